@@ -10,11 +10,12 @@ Rules
 -----
 1. The recomputation contains no ``await``, so its writes are committed in the same batch as the
    layout itself.
-2. Partitions that this node gains are fenced, because any old records that it has of them may
-   differ from those of the current replicas.
-3. Partitions that this node loses are marked as fenced if it could not trust its records of them at
-   that moment. The node then does not vouch for these records when it hands them over
-   (``kvnode.services.layout.transfer``, rule 5).
+2. Partitions that this node gains are fenced, which means that they serve no reads until they are
+   rebuilt, because any old records that it has of them may differ from those of the current
+   replicas.
+3. Partitions that this node loses are marked as fenced if they were fenced or had no lease at that
+   moment. Their records may be outdated, so they are handed over as hints, which the receiver
+   checks (``kvnode.services.layout.transfer``, rule 5).
 """
 
 import asyncio
@@ -226,7 +227,7 @@ class Node:
         await self._services
 
     def request_stop(self) -> None:
-        """Make ``run`` return once each service has finished its current unit of work."""
+        """Signal all services to stop. ``run`` returns once their current work has finished."""
         self._runner.stop()
         self._engine.prepare_to_close()
 

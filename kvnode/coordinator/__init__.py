@@ -17,6 +17,6 @@
     timestamps.py      checks requests while this node's clock is suspect
     handlers.py        RPC handlers for document services and other regions
 
-A response promises no more than is on disk, on as many distinct nodes as the request required.
+A write is acknowledged only once it is on disk on as many distinct nodes as the request required.
 Background work never passes through this folder (see ``kvnode.services``).
 """

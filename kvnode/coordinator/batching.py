@@ -8,9 +8,10 @@ Rules
 1. Items share a batch if they have the same writer and options, and nearly the same timeout. The
    batch gets the earliest of their deadlines.
 2. A batch has at most TOGETHER_MAX items, and no id twice. A repeated id starts the next batch.
-3. A batch starts in the next iteration of the event loop. It waits PAUSE_S only under recent
-   concurrent load, because clients that got their responses together return together. That time is
-   regained later: the commit of a batch need not wait for more (``kvnode.storage.commit``).
+3. A batch starts in the next iteration of the event loop. Under recent concurrent load it waits
+   PAUSE_S instead, because clients that got their responses together send their next requests
+   together. The delay is regained later, because the disk commit of a batch does not wait for
+   further writes (``kvnode.storage.commit``).
 4. Items with different owners start together, and so share messages and commits. But each group is
    a write of its own, so a slow node delays only the documents that it owns.
 """
@@ -37,7 +38,7 @@ _QUEUES_MAX: Final = 256
 
 
 class _Queue:
-    """The items that wait for the next batch of one kind."""
+    """The items that wait for the next batch with the same writer, options and timeout."""
 
     __slots__ = (
         "busy_until_s",
@@ -79,7 +80,7 @@ class Batcher:
         done: Done[R],
         group: Hashable = None,
     ) -> None:
-        """Queue an item, as ``kvnode.store.DocumentStore.batch`` describes.
+        """Queue an item for the next batch, and call ``done`` with its result once it is written.
 
         Args:
             group: Identifies the owners of an item that has an id (``WritePlan.group``).
@@ -101,7 +102,7 @@ class Batcher:
             queue.groups[document_id] = group
 
     def _open(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
-        """Schedule the next batch of a queue. If items are waiting, they are written now."""
+        """Write any items that are waiting in a queue, and schedule the queue's next batch."""
         # A callback that is called at once may add another item.
         while queue.items:
             self._flush(queue)

@@ -69,9 +69,10 @@ class RequestContext:
         self.abstention_until_s = -inf
 
     def straggler_deadline_s(self, deadline_s: float) -> float:
-        """Return until when a request that has its quorum still waits for the remaining nodes.
+        """Return the time until which a request waits for slow nodes once it has its quorum.
 
-        A healthy node has responded by then, and a node that hangs causes no longer delay.
+        The wait is long enough for a healthy node to respond, and limits the delay that a hung node
+        can cause.
         """
         now_s = self.clock.monotonic_s()
         return min(now_s + PROBE_RESPONSE_S, attempt_deadline_s(now_s, deadline_s))
@@ -79,9 +80,12 @@ class RequestContext:
     def merge_here(
         self, flat: Sequence[bytes], target: Target, sender: Sender, span: OpenSpan | None
     ) -> Exceptions:
-        """Merge records on this node. ``sender`` is notified as for a peer (``Merges.send``).
+        """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.
 
-        Returns the records that are not merged yet, or whose merged form differs.
+        ``flat`` alternates document ids and encoded records.
+
+        Returns, by position, the error for each rejected record and the merged record where it
+        differs from the one given.
         """
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None

@@ -1,9 +1,9 @@
 """``Coordinator``: creates, reads, deletes and takes documents over several replicas.
 
-Any node may coordinate any request. A create passes through ``batch``, ``create`` and ``Write``,
-then ``Replica.merge_all`` on this node and ``MERGE`` to the other owners at the same time. A read
-with R=1 that this node can answer passes through ``read`` and ``Replica.get`` only, without a task,
-a future or a network hop.
+Any node may coordinate any request. A create passes through ``batch``, ``create`` and ``Write``.
+The write stores it locally (``Replica.merge_all``) and sends it to the other replicas (``MERGE``)
+in parallel. A read with R=1 that this node can serve needs only ``read`` and ``Replica.get``,
+without a task, a future or a network hop.
 """
 
 import asyncio
@@ -80,7 +80,10 @@ class Coordinator:
         self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
     def mint_partition(self) -> int | None:
-        """Return a random partition of this node, so that the first copy needs no network hop."""
+        """Choose a random local partition for a new document id, or None if this node has none.
+
+        The document's first copy then needs no network hop.
+        """
         here = self.context.placement.readable_partitions
         if not here:
             return None
@@ -145,7 +148,11 @@ class Coordinator:
     async def _create_if_allowed(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create a document unless it needs a newer format, which must not fail its whole batch."""
+        """Create one document, or return an error if it needs a format that is not enabled yet.
+
+        The error is returned instead of raised, so that the other documents in the batch still
+        succeed.
+        """
         records = EncodedRecords.of([(document_id, record)])
         try:
             self._format.admit(records.flat[1])
@@ -194,7 +201,10 @@ class Coordinator:
         deadline_s: float,
         done: OnConfirmed,
     ) -> None:
-        """Have a peer confirm this node's record, as ``kvnode.store.OwnDisk`` describes."""
+        """Check with one peer that it has the same record as this node, for a read at R=2.
+
+        ``done`` is called with the result (``kvnode.store.OwnDisk``).
+        """
         Confirmation(self.context, partition, document_id, header, options, deadline_s, done)
 
     async def read_here(
@@ -222,7 +232,7 @@ class Coordinator:
         return fetched
 
     def _look_up_locally(self, document_id: bytes) -> tuple[bool, tuple[Record, bytes] | None]:
-        """Return whether this node is authoritative for a document, and its record if so."""
+        """Return whether the local replica may serve a document, and its record if it has one."""
         if self.can_read_locally(partition_of(document_id, self._partitions)):
             try:
                 return True, self.context.replica.get(document_id)
@@ -235,8 +245,9 @@ class Coordinator:
     ) -> None:
         """Store the record that a read is about to return, while its partition changes owners.
 
-        A later quorum of other owners could miss it otherwise. This is rule 4 of
-        ``kvnode.coordinator.read`` for the owners before and after the change.
+        Otherwise a later read could reach a quorum of different replicas and miss the record. This
+        extends read repair (``kvnode.coordinator.read``, rule 4) to both the old and the new
+        replicas.
         """
         if record is not None:
             options = WriteOptions(required, sloppy=False)
@@ -270,7 +281,7 @@ class Coordinator:
         return self.writes.by_owners(self.writes.start, records, options, deadline_s)
 
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
-        """Return a document once, as ``kvnode.store.DocumentStore`` describes."""
+        """Read a document and erase it, so that at most one caller ever receives it."""
         context = self.context
         self._format.require_v2("take")
         context.clock_guard.wall_ms()

@@ -1,6 +1,7 @@
 """Elects and stores the bodies of new idempotency keys in one round trip.
 
-A full election (``kvnode.coordinator.idempotency``) needs one round trip for the votes and another
+When clients send different request bodies with one idempotency key, the replicas elect one body. A
+full election (``kvnode.coordinator.idempotency``) needs one round trip for the votes and another
 for the write. With at most three owners, two votes are a majority. So an owner that coordinates
 stores its own vote first, and then sends the record with VOTE_MERGE. A peer that votes for the same
 body knows that the body has won, and stores the record in the same commit as its vote.
@@ -35,15 +36,18 @@ _OWNERS_MAX: Final = 3
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
-    """Return whether this node and any one peer are a majority of owners that are all healthy."""
+    """Return whether a write plan allows an idempotency key election in one round trip.
+
+    All replicas must be up, and this node together with any one peer must form a majority of them.
+    """
     return plan.is_healthy and plan.local is not None and 1 < len(plan.targets) <= _OWNERS_MAX
 
 
 class FastElection:
-    """One attempt for keyed creates with the same owners. The caller awaits ``outcome``.
+    """Votes on and stores a batch of creates with idempotency keys, in one round trip.
 
     Args:
-        may_continue: Returns whether ``plan`` still holds and this node may still write.
+        may_continue: Returns whether ``plan`` is still current and this node may still write.
     """
 
     def __init__(
@@ -86,7 +90,7 @@ class FastElection:
             replica.when_durable(self._send, deferrable=False)
 
     def expire(self) -> None:
-        """Give up, because this node's disk or both peers are slow."""
+        """Fall back to a full election, because the local disk or the peers are too slow."""
         self._finish(None)
 
     def _send(self) -> None:

@@ -11,17 +11,18 @@ Rules
 -----
 1. A replica votes for the first body that is proposed to it. It stores its vote durably, and keeps
    it until the key's document is removed (``kvnode.replica.votes``).
-2. Only primaries vote, and a majority of the N primaries elects a body.
+2. Only primaries (the partition's N replicas, not fallback nodes) vote, and a majority of the N
+   primaries elects a body.
 3. If all N have voted and no body has a majority, the body with the most votes wins, and a tie goes
    to the smaller fingerprint. The votes are final, so every coordinator that sees all of them finds
    the same winner. This rule does not apply while the partition is moving, because a new replica
    then votes without having taken part before.
 4. In any other case the election is undecided. The response is "unavailable", nothing is stored,
    and the client may retry.
-5. While a primary can't vote, rule 3 can't apply, so concurrent coordinators must avoid splitting
-   the votes. Each first requests the vote of the first responsive primary, and only then the
-   others. A coordinator that loses that first vote waits for the winning body to be stored, but
-   only briefly, because the winner's coordinator may have failed.
+5. While a primary can't vote, the tie-break of rule 3 is unavailable, so concurrent coordinators
+   must avoid splitting the votes. Each first requests the vote of the first responsive primary, and
+   only then the others. A coordinator that loses that first vote waits for the winning body to be
+   stored, but only briefly, because the winner's coordinator may have failed.
 
 So at most one body is elected and stored for a key until its document is removed.
 
@@ -139,7 +140,10 @@ async def _wait_for_turn(
     fingerprint: bytes,
     deadline_s: float,
 ) -> None:
-    """Wait until requesting all votes no longer risks splitting them (rule 5)."""
+    """Request one replica's vote first, so that concurrent elections don't split the votes.
+
+    If that replica has voted for another body, wait briefly for that body to be stored (rule 5).
+    """
     now_s, pause_s = context.clock.monotonic_s, _PAUSE_S
     until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)
     winner_due_s = None

@@ -1,7 +1,9 @@
 """``KeyedCreates`` stores documents whose ids come from idempotency keys.
 
-A key may have a document already. The create then replays that document if the body is the same,
-and is rejected otherwise. There are three paths, from the cheapest to the most general:
+A key may have a document already. The create then returns that document if the request body is the
+same, and is rejected otherwise. When the write quorum W is a majority of the N replicas, they also
+*elect* one body per key, so that concurrent creates can't both succeed. There are three paths, from
+the cheapest to the most general:
 
 1. With W up to half of N, an owner that has no record for the keys writes them as one batch, and
    checks the replicas' responses afterwards.
@@ -47,7 +49,7 @@ LookUpLocally = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
 
 
 class KeyedCreates:
-    """The keyed creates that one node coordinates."""
+    """Coordinates creates that have an idempotency key."""
 
     def __init__(
         self,
@@ -72,10 +74,10 @@ class KeyedCreates:
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Create documents, after this node's creates in flight for the same keys.
+        """Create documents, after waiting for any creates of the same keys in flight on this node.
 
-        Otherwise each create would find its key unused, and without an election all of them could
-        be acknowledged.
+        Without the wait, each create would find its key unused. If W needs no election, all of them
+        could then be acknowledged.
         """
         ids, in_flight = records.ids, self._in_flight
         if not in_flight.keys().isdisjoint(ids):
@@ -94,7 +96,10 @@ class KeyedCreates:
     async def _await_earlier(
         self, creates: Sequence["asyncio.Future[None]"], deadline_s: float
     ) -> None:
-        """Wait until creates have finished and their local copies are durable, or time is short."""
+        """Wait until the given creates have finished and are durable on this node.
+
+        The wait ends well before ``deadline_s``, to leave time for the caller's own write.
+        """
         now_s = self._context.clock.monotonic_s
         until_s = attempt_deadline_s(now_s(), deadline_s)
         await asyncio.wait(creates, timeout=until_s - now_s())
@@ -128,14 +133,17 @@ class KeyedCreates:
         ]
 
     def _is_unused_here(self, document_id: bytes) -> bool:
-        """Return whether this node is authoritative for a key, and has no record for it."""
+        """Return whether the local replica may serve a document id, and has no record for it."""
         is_authoritative, held = self._look_up_locally(document_id)
         return is_authoritative and held is None
 
     def _start_fast_election(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> FastElection | None:
-        """Start a fast election if one is possible. A traced create shows each vote instead."""
+        """Start an election in one round trip, or return None if a full election is needed.
+
+        A traced create always uses a full election, so that its trace shows each vote.
+        """
         plan = self._writes.plan_of(records.flat[0], sloppy=options.sloppy)
         is_possible = partial(self._can_elect_fast, records.flat[0], plan, options)
         if CURRENT.get() is not None or not allows_fast_election(plan) or not is_possible():
@@ -159,7 +167,7 @@ class KeyedCreates:
     async def _look_up_and_create(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create one document, or replay the document that its key has already."""
+        """Create one document, or return the existing document if its key was used before."""
         try:
             existing = await self._look_up(document_id, deadline_s)
             if existing is None:
@@ -176,7 +184,7 @@ class KeyedCreates:
     async def _create_after_fast_election(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create one document whose record a peer may have stored already."""
+        """Create one document after a failed fast election, in which a peer may have stored it."""
         try:
             return await self._create_new(document_id, record, options, deadline_s)
         except (KeyReused, KeyDeleted, WriteTimeout) as error:
@@ -231,7 +239,7 @@ class KeyedCreates:
         return held
 
     def _checked(self, result: Result, wanted: Record) -> Result:
-        """Return the result of a write, or an error if an owner has another document."""
+        """Return a write's result, or an error if a replica has another document for the key."""
         if isinstance(result, Stored):
             try:
                 self._check(result.record, wanted)

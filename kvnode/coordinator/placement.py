@@ -78,14 +78,14 @@ class WritePlan(msgspec.Struct, frozen=True):
 
     @property
     def countable(self) -> int:
-        """How many acknowledgements can count toward W."""
+        """The number of targets whose acknowledgements count toward the write quorum."""
         if not self.filling:
             return len(self.targets)
         return sum((target.hint_for or target.node) not in self.filling for target in self.targets)
 
 
 class Placement:
-    """Plans reads and writes for one node, or for a document service if ``self_node`` is None.
+    """Chooses the nodes that reads and writes are sent to, and caches these plans by partition.
 
     Args:
         zones: The zone of every member of the region.
@@ -149,7 +149,7 @@ class Placement:
         self._reads.clear()
 
     def is_fully_replicated(self, copies: int) -> bool:
-        """Whether every member owns every partition, so that all plans name the same nodes."""
+        """Return whether every node owns every partition, so that all writes share targets."""
         return len(self._zones) == copies and not self.ring.moves
 
     def owns(self, partition: int) -> bool:

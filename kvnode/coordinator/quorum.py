@@ -10,10 +10,11 @@ Rules
 2. A node counts once, however often it responds and in whichever roles (replica, fallback node).
 3. A fallback node's hint counts toward W unless the request is strict. The write's durability then
    depends on that hint.
-4. A record that was found counts, whichever node has it. "Absent" counts only from an owner that is
-   authoritative for the partition. The result is "absent" only when a majority of the N owners, and
-   at least R of them, report it, and all others have responded or had enough time to. One of them
-   may be the only replica that has a just-acknowledged document.
+4. A record that was found counts, whichever node has it. A response of "absent" counts only from a
+   replica that currently serves the partition. The read's result is "absent" only when a majority
+   of the N replicas, and at least R, report that. The remaining replicas must also have responded
+   or timed out, because one of them may have the only copy of a document that was just
+   acknowledged.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
@@ -60,13 +61,13 @@ class WriteTally:
             self.hints += hint
 
     def fail(self, *, maybe_stored: bool) -> None:
-        """Count a node that rejected the write, or was lost and may have stored it."""
+        """Count a node that rejected the write, or that did not respond and may have stored it."""
         self.open_count -= 1
         self.unknown += maybe_stored
 
     @property
     def verdict(self) -> Verdict:
-        """REACHED, LOST, or PENDING while open replies can still decide."""
+        """Whether the write quorum is REACHED, LOST, or still PENDING on outstanding responses."""
         if self.acked >= self.required:
             return Verdict.REACHED
         if self.acked + self.open_count < self.required:
@@ -95,17 +96,17 @@ class ReadTally:
         self.found += 1
 
     def miss(self) -> None:
-        """Count an authoritative owner that has no record."""
+        """Count a replica that serves the partition and has no record of the document."""
         self.open_count -= 1
         self.absent += 1
 
     def fail(self) -> None:
-        """Count a node that was lost, or that is not authoritative and responded "unknown"."""
+        """Count a node that did not respond, or that can't tell whether the document exists."""
         self.open_count -= 1
 
     @property
     def verdict(self) -> Verdict:
-        """REACHED, LOST or PENDING. REACHED with nothing found means "absent"."""
+        """The state of the read quorum. REACHED without any record found means "absent"."""
         answered = self.found + self.absent
         if self.found:
             reached = answered >= self.required

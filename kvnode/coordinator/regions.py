@@ -15,8 +15,9 @@ Rules for both
 Rules for reads from other regions
 ----------------------------------
 3. A miss in this region does not prove that a document is absent: another region may have created
-   it, and the write may not have arrived yet. The timestamp in the id decides, because every write
-   that a region coordinated before its watermark has arrived (``kvnode.replica.watermarks``).
+   it, and the write may not have arrived yet. Each region sends a *watermark*, a time before which
+   all its writes have arrived. So a region is queried only if the timestamp in the id is later than
+   its watermark (``kvnode.replica.watermarks``).
 4. An id is generated up to one request timeout before its create is coordinated, on a clock that
    may be off by the maximum clock skew. The check against the watermark allows for both.
 5. After a miss, all regions that may have created the document are queried in parallel, and the
@@ -27,8 +28,8 @@ Rules for reads from other regions
    session token, or wait for the watermark.
 7. If a client's session has seen a newer state than this region has, the read first queries the
    region in which the client saw it. It queries the others only if that region is also behind or
-   does not respond. A result that is older than the session's needs a response from every region,
-   and is "unavailable" while one is unreachable.
+   does not respond. A state older than the one that the session has seen is returned only if every
+   region has responded. Otherwise the read is "unavailable".
 
 Rules for ``each_quorum``
 -------------------------
@@ -175,7 +176,7 @@ class OtherRegions:
     async def read_seen(
         self, document_id: bytes, options: ReadOptions, read_here: ReadDocument, deadline_s: float
     ) -> Fetched:
-        """Read a document that the session has seen, first here and then elsewhere (rule 7).
+        """Read a document for a session, and query other regions if this one is behind (rule 7).
 
         Args:
             read_here: Reads from the replicas of this region only.
@@ -262,7 +263,11 @@ def _region_error(region: str, lost: Lost) -> Unavailable:
 
 
 def _merge(first: Fetched | None, second: Fetched) -> Fetched:
-    """Merge two regions' results. The counts are the second's only if it adds to the first."""
+    """Merge the read results of two regions.
+
+    The result has the replica counts of ``second`` if that changes the record, and those of
+    ``first`` otherwise.
+    """
     if first is None or first.record is None or second.record is None:
         return first if first is not None and second.record is None else second
     merged = merge(first.record, second.record)
@@ -270,7 +275,7 @@ def _merge(first: Fetched | None, second: Fetched) -> Fetched:
 
 
 class EachRegion:
-    """Serves requests at the level ``each_quorum`` (rules 1, 2 and 8 to 13)."""
+    """Serves ``each_quorum`` requests, which need a quorum of replicas in every region."""
 
     def __init__(self, context: RequestContext) -> None:
         self._context = context
@@ -347,7 +352,7 @@ class EachRegion:
     async def elect(
         self, document_id: bytes, fingerprint: bytes, deadline_s: float
     ) -> Record | None:
-        """Have the replicas of every region elect a document's body (rule 11).
+        """Have every region vote on which body to store for an idempotency key (rule 11).
 
         Returns:
             None if this body has won, or the record that a replica already holds.

@@ -1,9 +1,9 @@
 """Read-once: a take returns a document to at most one caller, and erases it.
 
 A take has two phases. First it reserves the document on its replicas and reads it there, which
-changes nothing on any disk. Then it stores an erasing tombstone, and each replica whose reservation
-is still valid votes for the take (``kvnode.replica.reservations``). The tombstone is repaired,
-moved, shipped and purged like any other, so a take leaves no other state.
+changes nothing on any disk. Then it stores a tombstone that erases the content, and each replica
+whose reservation is still valid votes for the take (``kvnode.replica.reservations``). The tombstone
+is repaired, moved, shipped and purged like any other, so a take leaves no other state.
 
 Rules
 -----
@@ -24,7 +24,8 @@ Rules
    responded or had time to. Nothing is written for an absent or expired document.
 6. The second phase is also an ordinary delete, which sends the tombstone to the other replicas,
    stores hints and fills the outbox. The winner does not depend on its result.
-7. A take finishes within TAKE_MAX_S. Probation and layout changes rely on that.
+7. A take finishes within TAKE_MAX_S. Rebuilt replicas and layout changes rely on that limit when
+   they wait for earlier takes to finish.
 """
 
 import asyncio
@@ -77,7 +78,7 @@ class Electorate(NamedTuple):
 
 
 def electorates_of(context: RequestContext, document_id: bytes) -> list[Electorate]:
-    """Return the electorate of each active region, in the order that all nodes share."""
+    """Return the replicas that vote on a take in each active region, sorted by region name."""
     partition = partition_of(document_id, context.rings.partitions)
     states, found = context.replica.region_states, []
     for region in sorted([states.own, *states.others]):
@@ -286,7 +287,7 @@ class _Attempt:
         return self._result(records[0][1], self._votes, found.create)
 
     def _left_s(self) -> float:
-        """Return the remaining time, which also elapses during a system suspend (rule 7)."""
+        """Return the seconds left for this take, counting time in system suspend too (rule 7)."""
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)

@@ -1,4 +1,4 @@
-"""Restricts clients' requests while this node's clock is suspect (``kvnode.clocks.guard``).
+"""Restricts client requests while this node's clock may be wrong (``kvnode.clocks.guard``).
 
 Rules
 -----
@@ -36,7 +36,7 @@ def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: Clo
 def with_safe_timestamps(
     records: EncodedRecords, guard: ClockGuard, late_before_ms: int
 ) -> EncodedRecords:
-    """Return a write's records, with tombstones dated by the later time (rule 2).
+    """Return a write's records with timestamps that are safe after a clock jump (rule 2).
 
     Args:
         late_before_ms: Replicas may quarantine a new document created at or before this time.

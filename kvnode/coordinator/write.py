@@ -1,9 +1,9 @@
 """``Write`` replicates documents to their owners, counts acknowledgements, and handles failures.
 
 Nearly all writes go to a partition whose owners are all up. No hints are needed then, so one
-``Write`` tracks a whole batch with a single tally. A document gets a ``DocumentWrite`` of its own
-as soon as it needs more: after an error, a differing record on an owner or a missed deadline, or
-from the start if an owner is down or the partition is moving.
+``Write`` tracks a whole batch with a single tally. A document is tracked individually, by a
+``DocumentWrite``, after an error, a missed deadline or a response with a differing record. If an
+owner is down or the partition is moving, all documents are tracked individually from the start.
 
 Rules
 -----
@@ -11,16 +11,17 @@ Rules
    responses still matter, because an unresponsive replica gets a hint.
 2. For a primary that is known to be down when the write starts, a fallback node keeps a hint. If
    there is none, the coordinator keeps it, in the same batch as its own copy.
-3. A target that fails before the verdict is replaced by the next fallback node, which keeps a hint.
-   Without a fallback node the coordinator keeps the hint itself. Unless the write is strict, a
-   hint counts toward W on a node that has not counted yet.
+3. A target that fails before the outcome is known is replaced by the next fallback node, which
+   keeps a hint. Without a fallback node the coordinator keeps the hint itself. With a sloppy
+   quorum, a hint counts toward W, but each node counts only once.
 4. A failed write is "unavailable" only if it has left nothing anywhere. If any hint was kept or
    any replica reached, its outcome is "unknown".
 5. While a partition moves to a new primary, neither that node's acknowledgement nor a hint for it
    counts, until the node is known to have the earlier records (``kvnode.topology.layout``).
 6. If there are other regions, the write is in this node's outbox before it is acknowledged
    (``kvnode.replica.outbox``), unless it was shipped from another region. For a shipped write, a
-   quarantined copy counts, because it is durable and its owners will be queried about it.
+   copy that a replica has quarantined counts toward W, because it is durable and will be resolved
+   later.
 7. A client's delete that has reached W still waits for all other healthy owners
    (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
    them. A create need not wait, because a read queries all owners before it returns "absent".
@@ -57,8 +58,8 @@ class Write:
 
     Args:
         records: Documents with their ids. All have the same owners.
-        shipped: Whether another region has them in its outbox; see rule 6.
-        late_counts: Whether a copy in quarantine counts.
+        shipped: Whether the records were replicated here, and so need no outbox entry (rule 6).
+        late_counts: Whether a copy that a replica has quarantined counts toward the quorum.
     """
 
     def __init__(
@@ -138,7 +139,10 @@ class Write:
         return absent
 
     def _check_timestamps(self) -> bool:
-        """Return whether the write may start. If not, its results are set to the error."""
+        """Make the timestamps safe after a clock jump, and return whether the write may start.
+
+        If it may not, every document's result is set to the error.
+        """
         if self._timestamps_checked:
             return True
         context, self._timestamps_checked = self.context, True
@@ -173,7 +177,7 @@ class Write:
         self._progress_all()
 
     def expire(self) -> None:
-        """Fail at the deadline. A delete expires once before, to stop waiting for more than W."""
+        """Handle a deadline: stop waiting for replicas beyond W, or else fail with a timeout."""
         if self.awaits_all:
             self.awaits_all = False
             self.deadline_s = self.until_s
@@ -219,7 +223,7 @@ class Write:
         self.release_if_finished()
 
     def release_if_finished(self) -> None:
-        """Stop watching the deadline once no response is outstanding."""
+        """Cancel the write's timeout and free its state if all replicas have responded."""
         individual = self._individual
         has_all = not self._tally.open_count or len(individual) == len(self.records)
         if not (has_all and self.is_logged):
@@ -283,7 +287,7 @@ class DocumentWrite:
             self.tally.acknowledge(node, hint=False)
 
     def start(self) -> None:
-        """Send the document to every target, and keep a hint for each uncovered primary."""
+        """Send the document to every target, and keep hints for down replicas with no fallback."""
         for _ in self._plan.uncovered:
             self._expect_hint()
         # Nodes that the response does not wait for may defer their commit.
@@ -331,13 +335,17 @@ class DocumentWrite:
         self.progress()
 
     def _is_disregarded(self, held: bytes | Lost | None) -> bool:
-        """Return whether an owner's response shows that the write had no effect; see rule 8."""
+        """Return whether a replica quarantined the document or ignored the tombstone (rule 8)."""
         if isinstance(held, Lost):
             return held.code == StaleCopy.code
         return held is not None and has_tombstone(self._encoded) and not has_tombstone(held)
 
     def _acknowledge(self, target: Target) -> None:
-        """Count a node that has the document on disk, as its own copy or as a hint; see rule 5."""
+        """Count a node that has the document on disk, as its own copy or as a hint.
+
+        A new replica that is still receiving its partition does not count, nor does a hint for it
+        (rule 5).
+        """
         if (target.hint_for or target.node) in self._plan.filling:
             self.tally.fail(maybe_stored=True)
         else:
@@ -356,9 +364,10 @@ class DocumentWrite:
         self.tally.fail(maybe_stored=lost.sent)
 
     def _next_fallback(self) -> NodeId | None:
-        """Return an unused fallback node of this document's partition, where reads look for hints.
+        """Return the next unused fallback node for this document, or None if there is none.
 
-        The plan of a batch is that of its first document, whose fallback nodes may differ.
+        Reads search for hints on the fallback nodes of the document's own partition. The batch's
+        plan can't be used, because it belongs to the batch's first document.
         """
         if self._fallbacks is None:
             placement, targets = self._context.placement, self._plan.targets

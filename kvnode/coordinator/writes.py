@@ -1,4 +1,4 @@
-"""``Writes`` admits writes on this node, and starts one ``Write`` for each set of owners."""
+"""``Writes`` checks whether this node can accept a write, and starts it on the right replicas."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence

@@ -1,6 +1,7 @@
 """Background services, which run beside client requests and yield to them.
 
-A service does one limited unit of work at a time. All services of a node share one budget.
+A service works in short runs, so that it never blocks client requests for long. All services of a
+node share one set of limits on bandwidth and event loop time, which is called the budget.
 
     service.py      the interface of a service
     context.py      the dependencies that services share, and their base class

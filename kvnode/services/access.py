@@ -5,15 +5,15 @@ Each node stores these entries in its access registry (``kvnode.replica.access``
 Rules
 -----
 1. A node sends its entire registry on each new connection, even to nodes of other regions and to
-   peers that it otherwise must not communicate with. It broadcasts each change immediately. A
-   receiver forwards the entries that were new to it, so two nodes need no direct connection.
-2. A starting node may have missed a revocation. It waits until it has received the registry of a
-   peer that is itself *synced*, or else the registries of all peers, because several nodes may have
-   started at the same time.
+   peers that may be sent no other requests. It broadcasts each change immediately. A receiver
+   forwards the entries that were new to it, so two nodes need no direct connection.
+2. A starting node may have missed a revocation. It therefore waits until it is *synced*, which
+   means that it has received the registry of a synced peer. If several nodes start at the same
+   time, none of them is synced yet, so receiving the registries of all peers counts too.
 3. Entries are sent only over TLS, because a cluster without TLS uses no tokens.
-4. If a replaced host comes back, each node that it reaches sends it the entry with its successor's
-   address. The host stores that entry like any other, so it still knows after a restart
-   (``kvnode.services.membership.dismissal``).
+4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
+   sends it the entry with the new address. The old host stores that entry, so even after a restart
+   it knows that it was replaced (``kvnode.services.membership.dismissal``).
 """
 
 import asyncio
@@ -83,7 +83,7 @@ class AccessSync(Component):
         return len(new_entries)
 
     async def wait_until_synced(self, timeout_s: float) -> None:
-        """Wait until this node has its peers' entries, or until the timeout (rule 2)."""
+        """Wait until this node has received its peers' access entries, or until the timeout."""
         self._update_synced()
         try:
             async with asyncio.timeout(timeout_s):
@@ -92,16 +92,20 @@ class AccessSync(Component):
             self._synced.set()
 
     def peer_linked(self, peer: NodeId) -> None:
-        """Send the entire registry on a new connection (rule 1). An empty message marks its end."""
+        """Send the entire access registry to a newly connected peer, in pages (rule 1).
+
+        An empty page marks the end.
+        """
         page: Sequence[Entry] = []
         while page := self._registry.page(page[-1][0] if page else b""):
             self._broadcast(page, only=peer)
         self._broadcast([], only=peer)
 
     def reject_replaced_host(self, peer: NodeId, connection: Connection) -> str:
-        """Return why a connection from a peer's former host is rejected, or "" to accept it.
+        """Check whether a connection comes from a host that ``peer`` has been moved away from.
 
-        A rejected host is also sent its successor's address (rule 4).
+        If so, send that host the node's new address (rule 4), and return the reason for rejecting
+        the connection. Otherwise return "".
         """
         if (place := place_of(connection.certificate)) is None:
             return ""

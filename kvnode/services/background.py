@@ -108,7 +108,7 @@ class BackgroundServices(Component):
 
     @property
     def erasure_overdue_s(self) -> float:
-        """How far past the erasure deadline the oldest content still awaiting erasure is."""
+        """How many seconds this node is behind its erasure deadline, or 0 if it is on time."""
         scanners = self.sweep, self.window, self.copy_review
         unchecked_s = (
             self._clock.wall_ms() - min(scanner.done_until_ms for scanner in scanners)
@@ -119,8 +119,9 @@ class BackgroundServices(Component):
     async def flush_hints(self, timeout_s: float, dismissed_by: Sequence[NodeId]) -> None:
         """Deliver as many hints as possible before this node stops.
 
-        The peers in ``dismissed_by`` reject a dismissed node's name, so such a node connects to
-        them as a document service. It also takes more time, because it will never restart.
+        ``dismissed_by`` is empty unless this node was replaced or removed. It then lists the peers
+        that reject this node's id, so the node connects to them as a client instead. It also keeps
+        trying for longer than ``timeout_s``, because it will never restart.
         """
         if not dismissed_by or not self._replica.hints.targets():
             await self.handoff.flush(timeout_s)
@@ -162,7 +163,7 @@ class BackgroundServices(Component):
 
 
 def create_budget(settings: ClusterSettings) -> Budget:
-    """Return a budget with the configured byte rate of each rate-limited service."""
+    """Return the rate limiter for background services, with the configured byte rates."""
     repair_bytes_per_s = settings.antientropy.rate_bytes_per_s
     return Budget(
         {

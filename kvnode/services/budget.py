@@ -1,13 +1,15 @@
 """``Budget`` limits the bandwidth and the event loop time that background work may use.
 
+Background services work in short *runs*, each of which is one call of ``run_once``.
+
 Rules
 -----
 1. Each kind of work has a byte rate, enforced by a token bucket: in any period it gets at most rate
    x time + one burst. A service may overdraw its bucket by one item, so that an item larger than
    the burst still gets through. It then waits until the bucket has refilled.
 2. All services together may occupy the event loop for a fixed share of the time, which is split
-   equally among the busy ones. After a unit of work, a service pauses in proportion to the unit's
-   duration and to the number of busy services.
+   equally among the busy ones. After a run, a service pauses in proportion to the run's duration
+   and to the number of busy services.
 3. Background work yields to clients. Requests wait in the same event loop queue as services, so the
    delay with which a service wakes up is the delay that clients see, and no request needs to be
    measured. While that delay is above the target, the rates and the time share shrink. While it is
@@ -39,24 +41,25 @@ LATENESS_TARGET_S: Final = 0.005
 _GAIN: Final = 0.1
 #: The weight of each wake-up in the moving average of the event loop lag.
 _LAG_GAIN: Final = 0.1
-#: The longest duration charged for a unit of work. A longer one means that the process stalled.
+#: The longest duration charged for one run of a service. A longer one means that the process
+#: stalled.
 _UNIT_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
-    """The bytes that one service may still use, as of the time ``filled_s``."""
+    """A service's token bucket: the bytes that it may still use, and the last refill time."""
 
     left_bytes: float
     filled_s: float
 
 
 class Budget:
-    """The byte rates, by service name, and the time share that a node's services divide up."""
+    """Throttles background services: each has a byte rate, and all share the event loop's time."""
 
     def __init__(self, rates_bytes_per_s: Mapping[str, int]) -> None:
         self._rates_bytes_per_s = dict(rates_bytes_per_s)
         self._buckets: dict[str, _TokenBucket] = {}
-        #: The services whose last unit of work reported that there is more to do.
+        #: The services whose last run reported that there is more to do.
         self._active: dict[str, None] = {}
         #: The fraction of the rates and the time share that is currently granted, from PACE_MIN to
         #: 1.
@@ -82,7 +85,8 @@ class Budget:
     def rest_s(self, kind: str, held_s: float, *, more: bool) -> float:
         """Return how long a service must pause after occupying the event loop for ``held_s``.
 
-        ``more`` is whether the service has further work; see rule 2.
+        A service that has no more work does not pause, and no longer counts among the busy services
+        that share the event loop's time (rule 2).
         """
         if not more:
             self._active.pop(kind, None)
@@ -92,7 +96,11 @@ class Budget:
         return min(held_s, _UNIT_MAX_S) * (1 / share - 1)
 
     def observe(self, late_s: float) -> None:
-        """Adjust the pace to the delay with which a service has just woken up (rule 3)."""
+        """Adjust the speed of background work to how late a service has just woken up.
+
+        A late wake-up means that the event loop is busy with clients, so services slow down (rule
+        3).
+        """
         self.lag_s += _LAG_GAIN * (late_s - self.lag_s)
         step = _GAIN * (LATENESS_TARGET_S - late_s) / LATENESS_TARGET_S
         # A single stall at most halves the pace, however long it lasted.

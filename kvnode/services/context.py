@@ -64,7 +64,7 @@ BACKGROUND_TIMEOUT_S: Final = 5.0
 
 
 class Component:
-    """Base class of services and background RPC handlers, with shortcuts into the context."""
+    """Base class of services and background RPC handlers. It exposes the context as attributes."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
@@ -94,7 +94,7 @@ class Component:
         return {owner: self._asker.send(owner, Op.FETCH, fields) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Store a record as a hint for another replica. Return whether the original can go.
+        """Store a record as a hint for another replica. Return whether it may be removed here.
 
         The caller must remove the original in the same batch as the hint, with no ``await`` between
         them. A corrupt record gets no hint, and can always be removed.

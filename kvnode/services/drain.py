@@ -54,7 +54,7 @@ class Drain(Component):
         return DrainState.DRAINED if self._job.state is JobState.DONE else DrainState.DRAINING
 
     def mark_stopping(self) -> None:
-        """Record that the process is shutting down (rule 4)."""
+        """Record that the process is shutting down, so that it can't return to service (rule 4)."""
         self._is_stopping = True
         self._log.info("node.draining")
 

@@ -5,7 +5,7 @@ from typing import Final
 from kvnode.services.context import Component
 from kvnode.services.service import Work
 
-#: Records read by one unit of work, which takes a few milliseconds.
+#: Records read per call of ``run_once``, which takes a few milliseconds.
 _UNIT_RECORDS: Final = 500
 #: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
 _HORIZON_MS: Final = 30_000
@@ -14,10 +14,11 @@ _UNRELIABLE_INTERVAL_S: Final = 1.0
 
 
 class Indexing(Component):
-    """Loads all stored ids into ``kvnode.replica.presence``, and advances its horizon.
+    """Builds the in-memory index that lets creates skip a disk lookup for new ids.
 
-    The ids are scanned after each start, and again if future-dated ids have raised the index's
-    floor.
+    The service scans all stored ids after each start. It scans them again if ids with future
+    timestamps have made the index ineffective. It also regularly advances the index's *horizon*,
+    the time beyond which an id's timestamp is implausible (``kvnode.replica.presence``).
     """
 
     name = "indexing"

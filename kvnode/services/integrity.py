@@ -16,7 +16,10 @@ def is_valid(document_id: bytes, encoded: bytes) -> bool:
 
 
 def is_unsupported(document_id: bytes, encoded: bytes) -> bool:
-    """Return whether a record is intact but from a later release. Never drop or replace one."""
+    """Return whether a record is intact, but was written by a newer release.
+
+    Such a record must never be dropped or overwritten.
+    """
     return not (is_valid(document_id, encoded) or is_corrupt(document_id, encoded))
 
 

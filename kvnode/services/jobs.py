@@ -1,7 +1,7 @@
 """``Jobs`` tracks long operations that an operator started, with progress and cancellation.
 
 A node keeps its running and most recently finished jobs in memory only. Losing them in a restart is
-safe, because services also do the same work without a job, or detect that it is due.
+safe, because a job only reports progress: the services resume or repeat the work by themselves.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class JobState(Enum):
 
 
 class Job(msgspec.Struct):
-    """One long operation. ``done`` and ``total`` count its units, such as partitions."""
+    """The progress of a long operation. ``done`` and ``total`` count items such as partitions."""
 
     id: str
     kind: str

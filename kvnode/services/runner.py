@@ -1,10 +1,11 @@
-"""Runs background services within the node's budget, and stops them cleanly.
+"""Runs background services within their rate limits, and stops them cleanly.
 
-Each call of a service does one limited unit of work. It returns a ``Work`` value, or a future on
-which the service sleeps. A service is stopped only between calls, never during one. An exception in
-a service stops the entire node, because a bug must not leave a node half running.
+The runner repeatedly calls each service's ``run_once``, which does a small amount of work. It
+returns a ``Work`` value, or a future on which the service sleeps. A service is stopped only between
+calls, never during one. An exception in a service stops the entire node, because a bug must not
+leave a node half running.
 
-The cost of a unit is the time for which it occupied the event loop, excluding waits for a disk or a
+The cost of a call is the time for which it occupied the event loop, excluding waits for a disk or a
 peer. Each pause also measures the event loop's lag (``kvnode.services.budget``).
 """
 
@@ -40,7 +41,7 @@ class Periodic(msgspec.Struct):
 
 
 class _TimedUnit(msgspec.Struct):
-    """Awaits a unit of work, and measures how long it occupied the event loop."""
+    """Awaits one ``run_once`` call, and measures how long it blocked the event loop."""
 
     work: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
     clock: Clock

@@ -6,7 +6,7 @@ from typing import Protocol
 
 
 class Work(Enum):
-    """The result of a unit of work, which determines when the service is called again."""
+    """The result of ``Service.run_once``, which determines when the service is called again."""
 
     #: There is more to do. Call again as soon as the budget allows.
     BUSY = auto()
@@ -26,7 +26,10 @@ class Service(Protocol):
     interval_s: float
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
-        """Do one limited unit of work. Return a future to sleep until that future completes."""
+        """Do a small amount of work, and return whether there is more to do.
+
+        If the result is a future, the service is not called again until that future completes.
+        """
 
 
 def wake(future: "asyncio.Future[None]") -> None:

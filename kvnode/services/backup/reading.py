@@ -4,8 +4,9 @@ Rules
 -----
 1. A response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node then pauses, as after
    any background work, so a backup never exceeds its share of the event loop.
-2. A replica reports the records of a partition only if that partition is not fenced.
-3. Where replicas differ, the command has one node fetch the records of all replicas and merge them.
+2. A replica reports no records of a partition that is fenced, which means waiting to be rebuilt.
+3. Where replicas differ, ``stele backup`` requests the document from one node, which fetches the
+   records of all replicas and merges them.
 """
 
 import asyncio
@@ -94,7 +95,7 @@ class BackupReader(Component):
                 return replace(rows, skipped=len(ids) - count)
 
     async def _paced(self, read: Callable[[], _Response]) -> _Response:
-        """Call ``read`` under the page lock, and then pause as the budget requires (rule 1)."""
+        """Call ``read``, then pause so that backups stay within their share of time (rule 1)."""
         async with self._page_lock:
             started_s = self._clock.monotonic_s()
             response = read()
@@ -148,7 +149,7 @@ class BackupReader(Component):
         return Rows(rows, places=list(places), after=after)
 
     def _segment_of(self, place: TreeRange) -> Span | Bucket:
-        """Validate a requested place, and return the span or bucket that it refers to."""
+        """Validate a requested range of a Merkle tree, and return its span of leaves or bucket."""
         partition = place.partition
         check_partition(partition, self._reader.partitions)
         if not self._replica.serves(partition):
@@ -183,7 +184,7 @@ class BackupReader(Component):
         return Rows(rows)
 
     def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
-        """Return a hinted document's row, or None if the hint adds nothing to the local record."""
+        """Return the backup row for a hint, or None if the local record already includes it."""
         held = self._local_copies(partition, document_id)
         if len(held) == 2:
             own, hint = (decode(document_id, encoded) for encoded in held)
@@ -204,7 +205,7 @@ class BackupReader(Component):
         return held
 
     def _count_fitting(self, ids: Sequence[DocumentId]) -> int:
-        """Return how many of the leading ids have records that fit into one page.
+        """Return how many records fit into one page, counting from the start of ``ids``.
 
         Every replica sends its copy, so the size must be estimated before they are queried. A
         record that this node lacks may have any size up to the configured limit.
@@ -246,10 +247,11 @@ class BackupReader(Component):
         return await self._paced(merged_rows)
 
     def _is_lost(self, partition: int, alive_ms: int) -> bool:
-        """Return whether a missing document that was live at ``alive_ms`` must have been lost.
+        """Return whether a missing document was lost, rather than deleted and then purged.
 
-        That is the case if no purge since then can have removed it. A delete that was in flight at
-        that time may be dated up to one request timeout earlier.
+        The document was live at ``alive_ms``. It was lost if no purge can have removed a tombstone
+        written since then. A delete that was in flight at that time may be dated up to one request
+        timeout earlier, so the check allows for that.
         """
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
         return alive_ms > 0 and self._replica.lifecycle.outlives_purges(partition, alive_since_ms)

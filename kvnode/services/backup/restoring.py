@@ -5,15 +5,16 @@ Rules
 1. A restored document is merged with the stored record, so a deleted document stays deleted. It
    counts as restored once a majority of its replicas in each region have stored it durably. A
    repair is scheduled for each replica that missed it.
-2. A purged document must not come back, although no tombstone of it remains. A backup contains
-   every delete that was acknowledged before a known time. If all purged tombstones of a partition
-   are older than that time, none of them can belong to a document that is live in the backup.
-   Deletes that were in flight at that time may be missing from the backup, so the tombstones must
-   be older by one more request timeout.
-3. If a newer tombstone was purged, documents that are old enough to have had that tombstone are
-   held back. They are not quarantined, because the backup still has them.
-4. Only a replica that serves the partition accepts its documents. It can therefore vouch for them
-   to the other replicas, as in anti-entropy repair.
+2. A restore must not resurrect a document whose tombstone has been purged. Each backup records a
+   cutoff time, and contains every delete that was acknowledged before it. If all purged tombstones
+   of a partition are older than the cutoff, none of them can belong to a document that is live in
+   the backup. Deletes that were in flight at the cutoff may be missing from the backup, so the
+   tombstones must be older by one more request timeout.
+3. If a newer tombstone was purged, documents that are old enough to have had that tombstone are not
+   restored, and are counted as ``held_back``. They are not quarantined, because the backup still
+   has them.
+4. Only a replica that serves the partition accepts its documents. It can therefore guarantee to the
+   other replicas that the documents are not stale copies, as in anti-entropy repair.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ class _StoredRecord(msgspec.Struct):
     document_id: DocumentId
     partition: int
     encoded: bytes
-    #: The bucket up to which this node had purged when it vouched for the record.
+    #: The bucket up to which this node had purged when it stored the record.
     purged_up_to: int
     #: The name of the counter in ``RestoreResult`` that this record increments.
     outcome: str
@@ -226,7 +227,7 @@ class Restorer(Component):
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     def _merge_response(self, record: _StoredRecord, held: bytes) -> None:
-        """Merge what another replica has in addition to a restored record, such as a tombstone."""
+        """Merge a replica's differing copy of a restored record, such as a tombstone."""
         # If this fails, the next anti-entropy repair fetches the record.
         with suppress(StoreError):
             verify(record.document_id, held)

@@ -4,8 +4,8 @@ Rules
 -----
 1. Staged changes are kept in this node's memory, so a restart discards them. After each addition,
    the staged change must be valid as a whole, so an impossible change is rejected early.
-2. A commit specifies the epoch that its plan was based on, so the operator gets exactly the planned
-   change.
+2. A commit specifies the layout version (epoch) that its plan was based on, so the operator gets
+   exactly the planned change.
 3. A committed change is on every member's disk, and runs to completion. It can't be cancelled, but
    a second change can reverse it.
 4. A node that is told to rebuild itself remains a member and keeps its partitions. Its peers must
@@ -120,7 +120,11 @@ class LayoutChanges(Component):
         return self._start_change(Staged(remove=(NodeId(name),)))
 
     def replace(self, name: str) -> Job:
-        """Rebuild this node from its peers (rule 4), and return the job. Raises Refused."""
+        """Fence this node's partitions and rebuild them from its peers (rule 4).
+
+        Returns the job that tracks the rebuild. Raises Refused if ``name`` is another node, or if a
+        rebuild is not safe now.
+        """
         if name != self._node:
             raise Refused(f"{self._node} can't rebuild {name}; send the request to {name} itself")
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:
@@ -150,9 +154,12 @@ class LayoutChanges(Component):
         return sum(map(self._is_up, local)) >= required and any(map(self._is_up, others))
 
     def _check_new_node(self, newcomer: NodeSettings) -> None:
-        """Validate a new node as ``cluster.config.topology`` does. Raises Malformed, Refused."""
+        """Check the host, id and ports of a node to be added. Raises Malformed or Refused.
+
+        ``cluster.config.topology`` applies the same checks to the cluster file.
+        """
         name = newcomer.id
-        # LayoutProtocol may still have the addresses of a cluster that ran on one host.
+        # The layouts may still have the addresses of a cluster that ran on one host.
         if is_loopback(self._context.own.host) and not is_loopback(newcomer.host):
             raise Malformed(f'{name} has host = "{newcomer.host}"; nodes listen on loopback only')
         if self._rings.region_of.get(newcomer.node_id, newcomer.region) != newcomer.region:

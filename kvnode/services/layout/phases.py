@@ -1,16 +1,20 @@
-"""``LayoutProtocol`` distributes layouts, and agrees with peers on the next phase of a change.
+"""``LayoutProtocol`` moves all nodes of a region through the phases of a layout change together.
+
+A *layout* assigns a region's partitions to nodes, and its *epoch* is its version number. Each phase
+of a change is a new layout. Nodes exchange layouts and their progress in the current phase.
 
 Rules
 -----
 1. A node adopts every newer layout that it receives, and stores it durably before it announces the
    version to all peers. The layout itself can be large, so it is sent only to neighbours
    (``kvnode.services.membership.neighbours``). A node that still lacks it a moment later requests
-   it from one peer. If a peer of the same region had a newer layout when it connected, the node
-   sends it no other requests until it has that layout too. The node's disk may be an old copy, and
-   a quorum of former replicas is no longer a quorum.
+   it from one peer. If a peer of the same region connects with a newer layout, the node sends it no
+   other requests before it has fetched that layout. Otherwise a node that was restored from an old
+   disk could count former replicas toward a quorum.
 2. In each phase, a member first *settles*: it waits until all requests that it started in earlier
    phases have finished, which their deadlines guarantee. It then does its work for the phase, and
-   is *done*. Nodes merge the reports of members' progress, which only grows within an epoch.
+   is *done*. Nodes pass on each member's progress. It never goes back within an epoch, so the
+   furthest report wins.
 3. Any node that sees that all members are done creates the next layout
    (``kvnode.topology.layout.advanced``).
 4. Only the first member starts a change, and only while all members are connected and have the same
@@ -67,7 +71,7 @@ class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     """The fields of a LAYOUT request or response."""
 
     versions: tuple[Version, ...]
-    #: LayoutProtocol that the receiver seems to lack.
+    #: The layouts that the receiver seems to lack.
     layouts: tuple[bytes, ...]
     #: The region and epoch of the layout that ``stages`` refers to.
     region: str
@@ -133,7 +137,11 @@ class LayoutProtocol(Component):
 
     @property
     def may_coordinate(self) -> bool:
-        """Whether this node may coordinate writes (rule 5)."""
+        """Whether this node may coordinate writes, given its role in the current layout.
+
+        A joining node must wait until all other regions know that it is a member (rule 5). A
+        leaving node stops in the last phase of the change.
+        """
         layout = self.own
         if self._node in layout.leaving:
             return layout.phase is not Phase.RETIRE or not layout.is_last_step
@@ -163,7 +171,7 @@ class LayoutProtocol(Component):
         }
 
     def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
-        """Return the nodes of other regions that may lack an epoch of this region's layout.
+        """Return the nodes of other regions that may not have this region's layout ``epoch`` yet.
 
         The default is the current epoch.
         """
@@ -176,7 +184,11 @@ class LayoutProtocol(Component):
         ]
 
     def begin(self, layout: Layout) -> None:
-        """Adopt the first layout of a change (rule 4). Raises Refused."""
+        """Start a layout change by adopting its first layout.
+
+        Raises Refused unless this node is the region's first member, and all members are connected
+        and have the current layout (rule 4).
+        """
         own, first = self.own, self.own.ids[0]
         if self._node != first:
             raise Refused(
@@ -259,9 +271,10 @@ class LayoutProtocol(Component):
         self._note_newer_layout(peer, self._handshake_epochs[peer])
 
     def may_talk(self, peer: NodeId) -> bool:
-        """Return whether this node has caught up with the layout that a peer connected with.
+        """Return whether this node's layout is recent enough to send requests to a peer.
 
-        Only peers of the same region are restricted; see rule 1.
+        It must be at least as new as the layout that the peer had when it connected. This applies
+        only to peers of the same region (rule 1).
         """
         if self._rings.region_of[peer] != self._region:
             return True
@@ -324,7 +337,10 @@ class LayoutProtocol(Component):
             self._send(peer, later)
 
     def _apply(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
-        """Adopt the newer layouts and merge the progress in a peer's message, and return it."""
+        """Adopt any newer layouts in a peer's message, and record the progress that it reports.
+
+        Returns the decoded message.
+        """
         message = msgspec.convert(fields, _LayoutMessage)
         for encoded in message.layouts:
             if layout := self._rings.newer(encoded):

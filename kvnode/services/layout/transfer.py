@@ -1,6 +1,8 @@
 """``Transfer`` copies the partitions that a node gains, and hands over those that it loses.
 
-``kvnode.topology.layout`` describes the phases of a layout change.
+A layout change has the phases FILL, LEVEL and RETIRE (``kvnode.topology.layout``). In each phase, a
+member has *settled* once all requests that it started in earlier phases have finished. A *fenced*
+partition serves no reads until it has been rebuilt from other replicas.
 
 Rules
 -----
@@ -14,13 +16,14 @@ Rules
 4. Stale copies in quarantine are handed to the new replicas, which resolve them. A node that leaves
    the region must also deliver its hints and its writes for other regions. It coordinates no writes
    by then, so no new ones are added.
-5. A lost partition can't be repaired if it was fenced at the time, or if it survives only in an old
-   copy of the disk. Its records become hints for a current replica, as do the stale copies of rule
-   4. The node does not vouch for hints, so the receiver quarantines any record that may have been
-   purged.
+5. A partition can't be handed over by repair if it was fenced when the node lost it, or if it is
+   left over on a restored disk. Its records are sent to a current replica as hints instead, and so
+   are the stale copies of rule 4. The receiver checks each hint, and quarantines it if its document
+   may have been purged.
 6. Every step can be repeated after a restart. The layout is on disk, and steps that were already
    completed find nothing to do.
-7. A record of a later release stays on this disk, because no repair can show who else has it.
+7. Records written by a newer release stay on this disk, because repair can't verify that another
+   node has them.
 """
 
 from collections.abc import Callable
@@ -35,7 +38,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
 
-#: Records or stale copies handed over by one unit of work.
+#: Records or stale copies handed over per call of ``run_once``.
 _UNIT_SIZE: Final = 500
 
 
@@ -82,7 +85,7 @@ class Transfer(Component):
 
     @property
     def peers(self) -> list[NodeId]:
-        """The peers that this phase needs repairs with."""
+        """The peers to run repairs with in the current phase of a layout change."""
         return list(dict.fromkeys(peer for peers in self._moved.values() for peer in peers))
 
     def layout_changed(self) -> None:
@@ -120,7 +123,10 @@ class Transfer(Component):
         return done == total and not (is_last and self.pending_handover())
 
     def pending_handover(self) -> list[str]:
-        """Describe what this node must still hand over besides its records (rule 4)."""
+        """Return what this node must still send to other nodes, apart from its records (rule 4).
+
+        Each item is a phrase for operators, such as "3 hints".
+        """
         outbox = self._replica.outbox
         waiting = {"stale copies": len(self._foreign_stale_copies())}
         if self._node in self._layout.leaving:
@@ -134,7 +140,10 @@ class Transfer(Component):
         return [f"{count} {label}" for label, count in waiting.items() if count]
 
     def _foreign_stale_copies(self) -> list[HeldCopy]:
-        """Return a batch of unresolved stale copies from partitions that this node doesn't own."""
+        """Return a batch of quarantined copies from partitions that this node no longer owns.
+
+        Copies that have already been marked as orphans are excluded.
+        """
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
         found: list[HeldCopy] = []
         after, size_bytes = b"", 0

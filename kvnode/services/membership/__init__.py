@@ -7,6 +7,6 @@
     dismissal.py    stops a node whose id now belongs to another host
     upgrade.py      raises the cluster's format number after a rolling upgrade, and distributes it
 
-Invariant: a node serves no reads of a partition until its other replicas have confirmed this
-incarnation, because a restored disk may hold documents that have been deleted since.
+Invariant: a node serves no reads of a partition until the other replicas have confirmed that its
+disk is current. A disk restored from an old copy may hold documents that have been deleted since.
 """

@@ -1,4 +1,10 @@
-"""``CheckIn`` has peers confirm that this node's disk is current, and obtains leases from them.
+"""``CheckIn`` keeps a node from serving reads from an outdated disk, such as a restored snapshot.
+
+Each start of a node is a new *incarnation*, which is recorded on its disk and by its peers. In a
+*check-in*, the node sends its incarnation to a peer. The peer *confirms* it if the node's disk
+knows all earlier incarnations that the peer has seen. Confirmations give the node a *lease*: the
+right to serve a partition for a limited time. A node with an outdated disk *fences* its partitions,
+so they serve no reads until they have been rebuilt from other replicas.
 
 Rules
 -----
@@ -12,13 +18,13 @@ Rules
    knew all the incarnations, the node checks in again and lists them, and the peer confirms this
    incarnation.
 3. A peer also reports how far it has purged tombstones. If that includes a purge that this node
-   never promised, the partition is fenced: either the node was away so long that it was left out,
-   or its disk is an old copy. A purge that the peer has only promised does not count, because
-   another node may have vetoed it, and this node would be fenced for nothing.
+   never voted for, the partition is fenced: either the node was away so long that it was left out,
+   or its disk is an old copy. A purge that the peer has voted for but that is not committed does
+   not count, because another node may have vetoed it, and this node would be fenced for nothing.
 4. Joining ends when all replicas that are connected, or may still connect, have responded, because
    one may have seen an incarnation that another missed. Peers also report the incarnations of other
-   nodes. A later incarnation is therefore detected even if the node that saw it is down, provided
-   that this witness has since met a node that is up.
+   nodes. So an outdated disk is detected even if the only peer that saw the later incarnation is
+   down, provided that this peer has reported it to a node that is up.
 5. A node checks in with every peer that connects. It repeats the check-in only with the peers that
    grant its leases, which are few in a cluster of any size. In a large cluster, some peers are
    known to be up without an open connection (``kvnode.rpc.links``). The node contacts those that
@@ -37,9 +43,9 @@ Rules
 9. The first lease of an incarnation needs at least one confirmation, however few replicas there
    are, because otherwise no other node has verified this disk. A sole replica needs none.
 
-Limitation: if only one other replica is up and it has not seen a later incarnation, an old copy of
-a disk is served until a node returns that has. Waiting for all replicas would prevent this, but
-then no node could restart while another is down.
+Limitation: if only one other replica is up and it has not seen the later incarnation, the outdated
+disk is served until a node that has seen it returns. Waiting for all replicas would prevent this,
+but then no node could restart while another is down.
 
 Source of leases: Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed
 file cache consistency", SOSP 1989.
@@ -128,7 +134,7 @@ class CheckIn(Component):
 
     @property
     def unconfirmed_peers(self) -> list[NodeId]:
-        """The connected peers that have not confirmed this incarnation yet."""
+        """The connected peers that have not accepted this node's check-in yet."""
         return [peer for peer in self._unconfirmed if self._transport.connected(peer)]
 
     @property
@@ -163,7 +169,11 @@ class CheckIn(Component):
         self._replica.incarnations.when_stored(NodeId(peer), reply)
 
     def _incarnations_for(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
-        """Return the incarnations to report to a peer (rule 6)."""
+        """Return the newest known incarnations of nodes, for the response to a peer's check-in.
+
+        In a large cluster, most peers get only those of the nodes that share their partitions (rule
+        6).
+        """
         incarnations, rings = self._replica.incarnations, self._rings
         if not may_rest(len(rings.region_of)) or peer in self._lease_grantors:
             return incarnations.newest_known(peer)
@@ -172,18 +182,21 @@ class CheckIn(Component):
         return incarnations.newest_known(peer, {peer, *owners})
 
     def confirmed_by(self, peers: Sequence[NodeId]) -> list[NodeId]:
-        """Return the given peers that have confirmed this node, or none while it is joining."""
+        """Return those of ``peers`` that have accepted this node's check-in.
+
+        The result is empty while any partition of this node lacks a lease.
+        """
         return [] if self.joining else list(filter(self.is_confirmed, peers))
 
     def is_confirmed(self, peer: NodeId) -> bool:
-        """Return whether a peer has confirmed this incarnation and its connection stays open."""
+        """Return whether a peer with a persistent connection has accepted this node's check-in."""
         return self._transport.is_persistent(peer) and self._has_confirmed(peer)
 
     def _has_confirmed(self, peer: NodeId) -> bool:
         return peer in self._confirmed_s and peer not in self._unconfirmed
 
     async def run_once(self) -> Work:
-        """Check in with the peers that have not confirmed, or whose lease is due for renewal."""
+        """Check in with peers that have accepted no check-in yet, and renew leases when due."""
         due_s = self._clock.elapsed_s() - self._renew_s
         joining = self.joining
         # A peer can be up without an open connection, in which case no check-in has been sent to
@@ -244,7 +257,11 @@ class CheckIn(Component):
                 self._renew_lease(partition)
 
     def _renew_lease(self, partition: PartitionId) -> None:
-        """Renew a partition's lease. A joining partition first waits for responses (rule 4)."""
+        """Extend a partition's lease, based on the latest check-ins that its replicas accepted.
+
+        A partition without a lease first waits until all reachable replicas have responded (rule
+        4).
+        """
         now_s, others = self._clock.elapsed_s(), self._local_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
         if joining and any(
@@ -294,8 +311,8 @@ def lease_end_s(confirmed_s: Iterable[float | None], lease_s: float) -> float:
     """Return when a partition's lease expires: -inf if it has none, inf if it never expires.
 
     Args:
-        confirmed_s: For each other replica, the time at which its latest confirmed check-in was
-            sent, or None if it has confirmed none of this incarnation.
+        confirmed_s: For each other replica, the time at which this node sent the latest check-in
+            that the replica accepted, or None if it has accepted none since the start.
     """
     others = list(confirmed_s)
     if not others:

@@ -1,4 +1,8 @@
-"""``ClockWatch`` feeds peers' clock readings to ``ClockGuard``, and cleans up after a wrong clock.
+"""``ClockWatch`` detects a wrong wall clock by comparing it with the clocks of peers.
+
+It passes the peers' readings to ``ClockGuard`` (``kvnode.clocks.guard``), which decides whether the
+local clock is reliable. After a sudden jump, the new time is *unconfirmed* until enough time has
+passed or an operator accepts it. This module also corrects timestamps that a wrong clock has left.
 
 Rules
 -----
@@ -6,7 +10,7 @@ Rules
    needs to decide: when a peer connects, while clocks disagree, and while a jump is unconfirmed.
 2. A peer is probed before the check-in on the same connection, so a node that starts with a wrong
    clock detects it before it has a lease.
-3. The guard's checkpoint is stored regularly, so that a restart does not confirm a jump.
+3. The last accepted time is stored regularly, so that a jump is still detected after a restart.
 4. Purge marks and watermarks only grow, so a clock that was ahead leaves them in the future. They
    are moved back as soon as peers agree that they are in the future.
 """
@@ -73,7 +77,7 @@ class ClockWatch(Component):
         self._probe([peer])
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
-        """Record a peer's wall time, returned for a request sent at local time ``sent_ms``."""
+        """Record the wall time that a peer returned for a request sent at ``sent_ms``."""
         self._guard.observe(peer, sent_ms, theirs_ms)
         self._log_skew(peer)
 

@@ -6,14 +6,14 @@ Rules
    access registry (``kvnode.replica.access``). A node that receives such an entry for itself, newer
    than its own certificate, has been replaced. It stores the entry, so it still knows after a
    restart.
-2. A replaced node coordinates no writes, fences all its partitions, and soon exits. It first waits
-   for peers to reject it. That shows them that the old host is back, and they may have a newer
-   entry that makes this host the right one after all.
+2. A replaced node coordinates no writes, fences all its partitions, and soon exits. Before it
+   exits, it tries to connect to its peers. They then report that the old host is back. They may
+   also have a newer entry that moves the node back to this host.
 3. A node is also dismissed if peers reject its id and it has had no connection for
    ISOLATION_TIMEOUT_S. Either a second process is running with the same node file, or the node was
    removed from its region. That can change, so this kind of dismissal is not stored.
-4. Writes that a dismissed node has acknowledged and that others lack are in its hints. It delivers
-   them before it exits (``kvnode.node``).
+4. A dismissed node may hold hints for acknowledged writes that other nodes lack. It delivers them
+   before it exits (``kvnode.node``).
 
 A node that is replaced during a network partition can't know it, and keeps serving its data. The
 writes that it accepts reach the cluster once it can contact another node.
@@ -37,7 +37,8 @@ ISOLATION_TIMEOUT_S: Final = 10.0
 class Dismissal(Component):
     """Detects that this node was replaced or that its peers reject its id, and stops it.
 
-    A replacement is detected only with TLS, because it is dated against the node's certificate.
+    A replacement is detected only with TLS, because the check compares the time of the replacement
+    with the issue time of the node's certificate.
     """
 
     def __init__(
@@ -75,7 +76,11 @@ class Dismissal(Component):
         )
 
     def exit_if_dismissed(self) -> None:
-        """Raise CannotStart once a dismissed node should exit. The node calls this periodically."""
+        """Raise CannotStart if this node was replaced or its peers keep rejecting its id.
+
+        The node calls this periodically. The error is raised only after a short delay (rules 2 and
+        3).
+        """
         now_s = self._clock.monotonic_s()
         if self.reason:
             reached = self._transport.linked_peers() or self._transport.refused
@@ -93,7 +98,10 @@ class Dismissal(Component):
                 raise CannotStart(self.reason)
 
     def _name_rejection(self) -> str:
-        """Return a peer's rejection of this node's id (if any), unless a peer is connected."""
+        """Return the message with which a peer rejected this node's id.
+
+        Returns "" if no peer has done so, or if any peer is connected.
+        """
         # A node that is not a member yet may legitimately be unknown to its peers.
         is_member = self._node in self._rings.layouts[self._region].ids
         if not is_member or self._transport.linked_peers():

@@ -9,9 +9,9 @@ Rules
    state itself only if the hashes differ.
 2. Urgent updates spread faster: each node that receives one forwards it once to its neighbours
    (``kvnode.services.membership.neighbours``).
-3. Suspicions (``Doubt``) are urgent. A node that receives one also checks its own connection to the
-   suspect (``kvnode.rpc.liveness``). So a node that hangs is disconnected everywhere at about the
-   same time, in other regions too.
+3. A suspicion that a node has failed (``Doubt``) is an urgent update. A node that receives one also
+   checks its own connection to the suspect (``kvnode.rpc.liveness``). So a node that hangs is
+   disconnected everywhere at about the same time, in other regions too.
 4. When a neighbour stops responding, this node may be the one that is cut off. It therefore checks
    its connections to that neighbour's entire region.
 """
@@ -94,7 +94,7 @@ class Gossip(Component):
         self.neighbours.needs_refresh = True
 
     def peer_connected(self, peer: NodeId) -> None:
-        """Greet a newly connected peer, so that neither suspects the other for past silence."""
+        """Exchange membership state with a newly connected peer, to clear any earlier suspicion."""
         self.membership.connected(peer)
         self.neighbours.peer_changed(peer)
         if self._rings.region_of[peer] == self._region:
@@ -105,7 +105,7 @@ class Gossip(Component):
         self.neighbours.peer_changed(peer)
 
     def peer_unresponsive(self, peer: NodeId) -> None:
-        """Spread a suspicion about a neighbour that has stopped responding (rules 3 and 4)."""
+        """Report to other nodes that a neighbour has stopped responding (rules 3 and 4)."""
         region = self._rings.region_of[peer]
         if region == self._region:
             self._spread_suspicions(self.membership.doubts_of([peer]))
@@ -122,7 +122,11 @@ class Gossip(Component):
     def _handle_doubt(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Refute suspicions for which this node has newer state, and act on the rest (rule 3)."""
+        """Handle a peer's report that some nodes may have failed (rule 3).
+
+        If this node has a newer heartbeat of a suspect, it responds with that. Otherwise it checks
+        its own connection to the suspect, and forwards the suspicion.
+        """
         (raw,) = fields
         membership = self.membership
         doubts = [

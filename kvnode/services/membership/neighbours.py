@@ -5,15 +5,16 @@
 Rules
 -----
 1. In a large cluster, a node has open connections to only a few nodes of each other region
-   (``kvnode.rpc.links``). It *follows* its neighbour there, which immediately reports which nodes
-   of that region it is connected to. All nodes of a region are connected to each other, so the
-   neighbour knows this first hand, and everyone learns of a failure as soon as its region does.
+   (``kvnode.rpc.links``). It *follows* one of them, which means that it subscribes to that node's
+   list of connected nodes in its region. All nodes of a region are connected to each other, so the
+   list is complete, and followers learn of a failure as soon as the failed node's own region does.
 2. The node keeps a few more connections to that region, in case the followed node fails. When it
    has no connection to a region at all, it considers the entire region down.
 3. In a large cluster, only a few nodes monitor each other region. When one of them suspects that
    region, it has all nodes of its own region check their connections to it.
 4. After a start, a node first connects to the peers that it needs immediately: its own region, the
-   nodes that it shares partitions with, and those of rule 2.
+   nodes that it shares partitions with, and the few nodes per region that it stays connected to
+   (rule 2).
 """
 
 import asyncio
@@ -41,7 +42,7 @@ _RECENT_TOKENS_MAX: Final = 64
 
 
 class LazyDialPolicy:
-    """A predicate for the peers that a starting node need not connect to right away (rule 4)."""
+    """Decides whether a starting node may postpone connecting to a peer (rule 4)."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self._rings = rings
@@ -206,7 +207,8 @@ class Neighbours(Component):
     def suspect_region(self, region: str, token: bytes | None = None) -> None:
         """Check all connections to a region, because a monitored node there is unresponsive.
 
-        ``token`` identifies a suspicion that another node has forwarded (rule 3).
+        In a large cluster, the other nodes of this region are told to do the same (rule 3).
+        ``token`` is the random id of that message, or None if the suspicion starts on this node.
         """
         if region != self._region and self._uses_lazy_links:
             if token is None:
@@ -253,4 +255,8 @@ def _follow_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
 
 
 def ignore(_: Outcome) -> None:
-    """Discard a response. Lost updates are gossiped again, and followers resubscribe."""
+    """Discard the response to a request whose failure needs no handling.
+
+    A lost membership update is gossiped again, and a follower that missed an update subscribes
+    again.
+    """

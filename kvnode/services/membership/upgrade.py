@@ -1,4 +1,7 @@
-"""``Upgrade`` raises the cluster's format number and distributes it (``kvnode.topology.formats``).
+"""``Upgrade`` finalizes a rolling upgrade, which enables the new release's data format.
+
+The cluster's *format number* determines which record versions nodes may write
+(``kvnode.topology.formats``). Finalizing raises that number on all nodes.
 
 Rules
 -----
@@ -8,8 +11,9 @@ Rules
 2. A node sends its number first on each new connection, and to all connected peers when it rises. A
    receiver keeps the larger number. So a node learns of a new format before it receives any record
    in that format.
-3. From then on, the node rejects older releases (``kvnode.rpc.transport``, rule 8). That includes a
-   node that was rolled back just after the check: it has to be upgraded again, and loses nothing.
+3. From then on, the node rejects older releases (``kvnode.rpc.transport``, rule 8). If a node was
+   rolled back just after the check of rule 1, it is rejected too. It loses no data, but must be
+   upgraded again.
 """
 
 import asyncio
@@ -65,7 +69,7 @@ class Upgrade(Component):
             self._transport.broadcast(Op.FORMAT, [number], self._deadline_s())
 
     async def finalize(self) -> UpgradeView:
-        """Raise the format number if rule 1 allows it, and return the resulting state.
+        """Enable the newest format if all members are up and support it. Return the new state.
 
         Raises Refused if this node's disk is full.
         """

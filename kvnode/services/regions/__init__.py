@@ -7,6 +7,6 @@
     links.py            disconnects a region that is declared gone, and readmits it
     reachability.py     tracks since when nodes and regions have been unreachable
 
-Invariant: a watermark never overstates. Every write that was coordinated in this region before the
-watermark has arrived in the other region.
+Invariant: a watermark is never ahead of the data. Every write that was coordinated in this region
+before the watermark has arrived in the other region.
 """

@@ -5,13 +5,13 @@ gone (``kvnode.replica.cluster_state``). An operator increments it, and nodes pr
 
 Rules
 -----
-1. Two nodes communicate only while neither's region is gone, they agree on the states of both
-   regions, and they have confirmed that on the current connection. A node that learns of a newer
-   state disconnects from the nodes that lack it, and discards responses that were in flight.
-2. A node sends the states first on each connection, even one that may carry nothing else, and
-   broadcasts each change immediately. A peer therefore always knows the states under which a later
-   message was produced. In particular, it learns that a region is gone before it learns of a purge
-   that left that region out.
+1. Two nodes communicate only if both of their regions are active, and both have sent the same
+   states of these regions on the current connection. A node that learns of a newer state
+   disconnects from the nodes that lack it, and discards responses that were in flight.
+2. A node sends the states first on each connection, even to a peer that rule 1 otherwise excludes,
+   and broadcasts each change immediately. A peer therefore always knows the states under which a
+   later message was produced. In particular, it learns that a region is gone before it learns of a
+   purge that left that region out.
 3. When the state of a node's own region changes, the node fences all its partitions in the same
    batch, because other regions may have purged without it. It serves nothing while its region is
    gone. Once the region is back, the node is rebuilt from another region like any fenced node
@@ -88,7 +88,10 @@ class RegionLinks(Component):
         )
 
     def accepts_from(self, sender: str) -> bool:
-        """Return whether to serve a sender: any non-node, or a node that passes ``may_talk``."""
+        """Return whether the region states allow this node to serve a sender's requests.
+
+        Senders that are not nodes, such as document services, are always served.
+        """
         peer = NodeId(sender)
         return peer not in self._rings.region_of or self.may_talk(peer)
 

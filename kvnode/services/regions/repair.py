@@ -1,4 +1,7 @@
-"""``RegionRepair`` limits the size of the outbox, and has unshipped writes repaired instead.
+"""``RegionRepair`` uses anti-entropy repair for writes that can't be shipped to another region.
+
+The *outbox* is this node's queue of writes for other regions. This service keeps it within its size
+limit, and tracks the repairs that replace the dropped entries.
 
 Rules
 -----
@@ -30,7 +33,7 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 _POLL_INTERVALS: Final = 5
 #: The most partitions in one request.
 _REQUEST_PARTITIONS_MAX: Final = 512
-#: Outbox bytes dropped by one unit of work.
+#: Outbox bytes dropped per call of ``run_once``.
 _SHED_BYTES: Final = 64 * 1024
 
 
@@ -130,7 +133,11 @@ class RegionRepair(OutboxReader):
                 self._outbox.complete_repair(repair)
 
     def _request_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
-        """Return the rows of a poll: each partition with the replica's baseline, if known."""
+        """Return the rows of a request that polls a replica for the progress of repairs.
+
+        Each row has a partition and the replica's repair sequence number at the first poll, or None
+        if this is the first poll.
+        """
         baselines = self._baselines
         return [
             [repair.partition, baselines.get((repair.number, owner), (b"", None))[1]]
@@ -146,7 +153,8 @@ class RegionRepair(OutboxReader):
     ) -> None:
         """Add the repairs that a replica has not completed to ``incomplete``.
 
-        If the replica has restarted, its sequence numbers start over, so its baseline is reset.
+        If the replica has restarted, its sequence numbers start over, so the number that later
+        polls compare against is reset.
         """
         if isinstance(response, Lost) or len(response[2]) != len(repairs):
             incomplete.update((repair.number, None) for repair in repairs)

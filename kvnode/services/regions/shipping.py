@@ -1,19 +1,23 @@
-"""``Shipping`` sends this node's outbox to another region, in order and in batches.
+"""``Shipping`` replicates this node's writes to another region, in order and in batches.
+
+The writes wait in the *outbox*, a durable queue. Each region has a *cursor* in it, which marks the
+last entry that the region has acknowledged.
 
 Rules
 -----
-1. A unit of work sends the entries that are in the outbox when it starts to one node of the region,
-   with several batches in flight. That node coordinates each record in its own region, and responds
-   once every record is on a majority of its replicas. Only then does the region's outbox cursor
-   advance, batch by batch and without gaps.
-2. A rejected or lost batch ends the unit of work. The next unit resumes at the cursor with the next
+1. Each round sends the entries that were queued at its start to one node of the remote region.
+   Several batches are in flight at once. That node coordinates each record in its own region, and
+   responds once every record is on a majority of its replicas. Only then does the region's outbox
+   cursor advance, batch by batch and without gaps.
+2. A rejected or lost batch ends the round. The next round resumes at the cursor with the next
    reachable node, after an exponential backoff. Duplicates are harmless, because merging is
    idempotent.
-3. If a replica no longer has an entry's record, the record has expired. It can't have been purged,
-   because a purge waits for the outbox. If the record is unreadable, or may have moved to other
-   replicas, a repair with the region is scheduled instead (``kvnode.services.regions.repair``).
-4. After a unit of work that has caught up, the service only waits for its interval and uses no
-   budget, to keep the replication lag low. While it is behind, it is paced like other services.
+3. Most entries hold only an id. If this node serves the partition and no longer has the record, the
+   record has expired. It can't have been purged, because a purge waits for the outbox. If the
+   record is unreadable, or may have moved to other replicas, a repair with the region is scheduled
+   instead (``kvnode.services.regions.repair``).
+4. Once it has caught up, the service runs at every interval without throttling, to keep the
+   replication lag low. While it is behind, it is throttled like other services.
 5. While there is nothing to send, the service sleeps until the node coordinates a write.
 """
 
@@ -41,7 +45,7 @@ from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
 
 #: The most batches in flight at once.
 _IN_FLIGHT_MAX: Final = 4
-#: Batches sent by one unit of work.
+#: Batches sent in one round.
 _UNIT_BATCHES: Final = 32
 #: The most trace ids in one log line.
 _LOGGED_TRACES_MAX: Final = 10
@@ -61,7 +65,10 @@ class OutboxReader(Component):
     """Base class of the services that remove entries from the outbox."""
 
     def _keep_unsupported(self, document_id: DocumentId, record: bytes) -> None:
-        """Preserve a later release's record that only the outbox has, before its entry goes."""
+        """Save a record that a newer release wrote, before its outbox entry is removed.
+
+        The outbox may have the only copy, so the record is stored as a hint or in quarantine.
+        """
         if not self._store_as_hint(document_id, record):
             self._replica.quarantine.hold(document_id, record)
         self._log.warning("record.unsupported", document=format_document_id(document_id))

@@ -1,16 +1,19 @@
-"""``WatermarkTree`` reports to other regions up to which time they have this region's writes.
+"""``WatermarkTree`` tells other regions how up to date their copy of this region's writes is.
+
+A *watermark* is a time: all writes coordinated before it have arrived in the other region. In a
+small cluster, each node sends its own watermark directly.
 
 Rules
 -----
-1. A node sends its watermark (``kvnode.replica.outbox``, rule 6) only while it holds all its
-   leases, and only to peers that have confirmed its incarnation. A disk that has lost its outbox
-   must not claim that all writes have arrived. Responses carry the peer's time, because regions
-   exchange no gossip but must still detect clock skew.
+1. A node sends its watermark (``kvnode.replica.outbox``, rule 6) only after its peers have verified
+   that its disk is current: it needs all its leases, and the receiver must have accepted its
+   check-in. A node that has lost its outbox must not claim that all writes have arrived. Responses
+   carry the peer's time, because regions exchange no gossip but must still detect clock skew.
 2. In a large cluster, the nodes of a region first aggregate their watermarks in a tree that is
-   derived from their ids. Each node reports to its parent the minimum watermark of its subtree, and
-   which members that covers. So a node exchanges few messages, whatever the size of the cluster.
-   The result is a few seconds older, and reads that find nothing query this region for that much
-   longer (``kvnode.coordinator.regions``, rule 3).
+   derived from their ids. Each node sends its parent the minimum watermark of its subtree, and the
+   list of members in that subtree. So a node exchanges few messages, whatever the size of the
+   cluster. The aggregated watermark lags by a few more seconds. For that time, a read that misses
+   in another region still queries this region (``kvnode.coordinator.regions``, rule 3).
 3. The root sends the minimum watermark of all members to one node of each other region. While a
    member's report is missing, the root repeats the previous watermark and names that member.
 4. Watermarks received from other regions travel up the tree if the parent lacks them, and responses
@@ -145,7 +148,7 @@ class WatermarkTree(Component):
         return Work.IDLE
 
     async def _send_directly(self) -> None:
-        """Send this node's own watermark to each remote node that has confirmed its disk."""
+        """Send this node's watermark to each node of another region that accepted its check-in."""
         watermarks = {
             peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions
@@ -192,7 +195,11 @@ class WatermarkTree(Component):
         return Report(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(minima))
 
     def _watermark_for(self, region: str, report: Report) -> RegionWatermark:
-        """Return this region's watermark to send to another region (rules 3 and 5)."""
+        """Return the watermark of this entire region, to be sent to ``region`` (rules 3 and 5).
+
+        It is the minimum over all members. If ``report`` lacks a member, the previous watermark is
+        repeated.
+        """
         members = int.from_bytes(report.members, "little")
         ids = self._rings.layouts[self._region].ids
         missing = [node for index, node in enumerate(ids) if not members >> index & 1]

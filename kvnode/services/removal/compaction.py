@@ -5,10 +5,10 @@ partition that receives no more writes.
 
 Rules
 -----
-1. Partitions are compacted once their removed records number at least a third of the remaining
-   ones. LevelDB reclaims much of the space by itself, and forcing it earlier costs more than it
-   returns: LevelDB first flushes its write buffer, and then rewrites all tables that overlap it,
-   which span all partitions.
+1. Partitions are compacted once there is at least one removed record for every three that remain.
+   LevelDB reclaims much of the space by itself, and forcing it earlier costs more than it returns:
+   LevelDB first flushes its write buffer, and then rewrites all tables that overlap it, which span
+   all partitions.
 2. For the same reason, small adjacent partitions are compacted as a group.
 3. One group is compacted at a time, and never while it is still being swept.
 4. The removal counts are lost in a restart. That space is reclaimed with later removals.

@@ -1,15 +1,17 @@
-"""``Erasure`` removes dropped content from the database's files before the erasure deadline.
+"""``Erasure`` physically removes deleted content from the database files, within a deadline.
 
-The replica marks each *slot* (key range) in which it dropped content (``kvnode.replica.residue``).
-A *pass* has the storage engine rewrite the files of all marked slots, in one or more *steps*.
+LevelDB keeps the bytes of a removed value until it rewrites the file. So the replica marks each
+*slot* (key range) from which it has removed content, with the time of removal
+(``kvnode.replica.residue``). A *pass* has the storage engine rewrite the files of all marked slots,
+in one or more *steps*.
 
 Rules
 -----
 1. A pass starts when the oldest mark is nearly half the deadline old, so that one rewrite covers
    many drops and the other half is left for the work. Neighbouring nodes start at different times,
    because replicas drop the same content at the same moment.
-2. Content that the node learns of late is due immediately, so there is also a minimum time between
-   passes.
+2. If the node learns of a delete late, the content is due for erasure immediately. A minimum time
+   between passes keeps that from causing continuous rewrites.
 3. A step rewrites adjacent slots together, because each step also flushes the write buffer and
    rewrites LevelDB's upper levels. Its size is limited, because a shutdown waits for it.
 4. A pass pauses between steps to stay within the repair rate, but never so long that it would
@@ -44,12 +46,16 @@ CHECK_SHARE: Final = 1 / 16
 
 
 def check_interval_s(settings: LifecycleSettings) -> float:
-    """Return how often the services that the deadline depends on check for work."""
+    """Return the polling interval of the services that must meet the erasure deadline."""
     return min(settings.sweep_interval_s, CHECK_SHARE * settings.erasure_deadline_s)
 
 
 def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], int]) -> int:
-    """Return how many of the sorted ranges the next step covers, at least one (rule 3)."""
+    """Return how many of the sorted key ranges to rewrite together, at least one (rule 3).
+
+    Ranges are combined while the gaps between them are small and their total size is within
+    STEP_BYTES.
+    """
     first = ranges[0][0]
     limit = bisect_right(
         ranges, STEP_BYTES, lo=1, key=lambda key_range: size_bytes(first, key_range[1])
@@ -66,7 +72,7 @@ def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], in
 
 
 class Erasure(Component):
-    """Schedules and paces the rewriting of files that contain dropped content."""
+    """Schedules and throttles the rewriting of database files that still hold deleted content."""
 
     name = "erasure"
 
@@ -87,7 +93,7 @@ class Erasure(Component):
 
     @property
     def pending_s(self) -> float:
-        """The age of the oldest dropped content that may still be in a file; 0 if there is none."""
+        """The age of the oldest removed content that may still be in a file, or 0 if none is."""
         oldest_ms = self._residue.oldest_ms()
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
@@ -118,7 +124,7 @@ class Erasure(Component):
         return Work.IDLE if self.interval_s > 0 else Work.BUSY
 
     async def erase_now(self, document_ids: Sequence[bytes]) -> int:
-        """Rewrite all files that may contain the documents' dropped content, without pausing.
+        """Immediately rewrite all files that may still hold the removed content of some documents.
 
         Returns the number of bytes written. Raises NotExpunged.
         """
@@ -142,7 +148,10 @@ class Erasure(Component):
         return [(slot, self._residue.stop_of(slot)) for slot in slots]
 
     async def _step(self, ranges: list[Range]) -> int:
-        """Rewrite the first ranges and remove them from the list. Returns the bytes written."""
+        """Rewrite the files of the first few key ranges, and remove those ranges from the list.
+
+        Returns the number of bytes written.
+        """
         async with self._step_lock:
             length = step_length(ranges, self._replica.size_bytes)
             slots = [start for start, _ in ranges[:length]]

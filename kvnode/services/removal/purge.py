@@ -1,17 +1,19 @@
 """The purge protocol, by which all nodes agree that a partition's old tombstones may be removed.
 
-Once a bucket of tombstones is *purged*, every replica removes it. Before that, the nodes must prove
-that none of them holds a copy of a document without its tombstone. All replicas compare digests of
-their deleted records: if these are equal, every replica has exactly the tombstones to be purged.
-Anti-entropy repair is what makes them equal.
+Tombstones are grouped into *buckets* by the time at which their retention ends. Once a bucket is
+*purged*, every replica removes its tombstones. Before that, the nodes must prove that none of them
+holds a copy of a document without its tombstone. All replicas compare digests of their deleted
+records: if these are equal, every replica has exactly the tombstones to be purged. Anti-entropy
+repair is what makes them equal.
 
-The proposer is the partition's first replica that is up, in the first region that has one. Every
-node of every region can veto.
+One node, the *proposer*, sends a proposal to every node of every region. Each node responds with a
+veto or with a *promise*, which is a durably stored vote for the purge. The proposer is the
+partition's first replica that is up, in the first region that has one.
 
 Rules
 -----
-1. A purge is due when a bucket of tombstones has ended on every clock, in confirmed time
-   (``kvnode.clocks.guard``).
+1. A purge is due when a bucket's retention has ended, with a margin for clock skew. An unconfirmed
+   clock jump does not count as elapsed time (``kvnode.clocks.guard``).
 2. A replica promises a purge only if it is not fenced and durably holds exactly the same records in
    those buckets as the proposer. Any node, replica or not, vetoes while it holds a hint for the
    partition, or unshipped writes that are no newer than the tombstones. A missing response counts
@@ -70,7 +72,7 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 class Agreement:
-    """The local decisions of the purge protocol: what to propose, and whether to promise."""
+    """This node's decisions in the purge protocol: what to propose, and how to vote."""
 
     def __init__(self, replica: Replica, rings: Rings) -> None:
         self._replica = replica
@@ -110,7 +112,8 @@ class Agreement:
     def replica_veto(self, proposal: Proposal) -> str | None:
         """Return why this replica can't agree to a purge, or None if it can.
 
-        The result is valid only until the next ``await``, so the caller must promise immediately.
+        The result is valid only until the next ``await``, so the caller must store its vote
+        immediately.
         """
         partition = proposal.partition
         state = self._lifecycle.purge_state(partition)
@@ -132,7 +135,10 @@ class Agreement:
         return None if shipped else "outbox"
 
     def promise(self, proposal: Proposal) -> str | None:
-        """Promise a purge, or return a veto. Respond only after the promise is durable."""
+        """Store this replica's vote for a purge and return None, or return the reason for a veto.
+
+        The caller must wait until the vote is durable before it responds to the proposer.
+        """
         if proposal.bucket > self._lifecycle.first_compared_expiring():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
@@ -173,7 +179,7 @@ class Veto(msgspec.Struct):
 
 
 class Purge(Component):
-    """Proposes purges for the partitions that this node leads, and serves peers' proposals."""
+    """Proposes tombstone purges for this node's partitions, and votes on other nodes' proposals."""
 
     name = "purge"
 
@@ -216,7 +222,7 @@ class Purge(Component):
         return Work.IDLE
 
     async def _run_proposal(self, proposal: Proposal) -> None:
-        """Collect promises from all nodes, and then commit the purge or record the veto."""
+        """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
         await self._replica.durable()
         layouts = self._agreement.layouts()
         veto = "layout" if layouts is None else self._agreement.replica_veto(proposal)
@@ -281,7 +287,10 @@ class Purge(Component):
         return None
 
     def absent(self) -> list[NodeId]:
-        """Return the nodes of this region that are absent (rule 4)."""
+        """Return this region's nodes that have been down for longer than the tombstone retention.
+
+        Purges proceed without them (rule 4).
+        """
         region = self._rings.nodes_of(self._region)
         return [node for node in region if node != self._node and self._is_absent(node)]
 

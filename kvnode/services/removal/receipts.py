@@ -2,7 +2,8 @@
 
 Rules
 -----
-1. ERASE carries the erasing tombstone, so it works on a node that missed the delete.
+1. An ERASE request carries the document's tombstone with the erased flag set, so it works on a node
+   that missed the delete.
 2. The node responds immediately with its progress, and the sender repeats the request until the
    work has finished. So a restart of either side loses nothing: the work simply starts again.
 3. The node reports success only after the tombstone is durable, no row has the content any more,
@@ -36,7 +37,7 @@ _ATTEMPTS_MAX: Final = 3
 
 
 class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """The response to ERASE."""
+    """The state of one document's erasure on this node, as returned to an ERASE request."""
 
     #: When the work finished, on this node's clock, or None while it is in progress.
     ended_ms: int | None = None
@@ -125,7 +126,10 @@ class EraseRequests(Component):
         raise NotExpunged("copies of the document keep arriving: stop creating it")
 
     async def _drop_rows(self, batch: Mapping[_Request, Progress]) -> bool:
-        """Drop the documents' content from all rows, durably. Returns whether there was any."""
+        """Durably remove the documents' content from records, hints, the outbox and quarantine.
+
+        Returns whether any content was found.
+        """
         replica = self._replica
         replica.require_space()
         found = [

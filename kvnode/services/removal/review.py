@@ -1,8 +1,8 @@
 """``CopyReview`` drops erased and expired content from hints, the outbox and the quarantine.
 
-These copies are waiting for a node, a region or an operator (``kvnode.replica.copies``). The review
-also drops the content fingerprints in key conflicts, and in the votes of partitions that have moved
-to other nodes.
+These three stores hold *copies* of documents outside the main records (``kvnode.replica.copies``),
+so erasing a record does not reach them. The review also removes hashes of content: from the log of
+idempotency key conflicts, and from the votes of partitions that have moved to other nodes.
 
 Rules
 -----
@@ -35,7 +35,7 @@ from kvnode.topology.ids import partition_of
 
 
 class CopyReview(Component):
-    """Scans the copies held outside the records, and drops their erased or expired content."""
+    """Scans hints, the outbox and the quarantine, and removes erased or expired content."""
 
     name = "review"
 
@@ -104,7 +104,7 @@ class CopyReview(Component):
                     break
 
     def _drop_if_ended(self, copy: Copy, record: Record) -> bool:
-        """Drop a copy's content if its own TTL or tombstone requires it. Return whether it did."""
+        """Remove a copy's content if its TTL or recovery window is over. Return whether it did."""
         lifecycle, tombstone = self._lifecycle, record.tombstone
         ends_ms = lifecycle.content_ends_ms(record)
         if ends_ms is None or ends_ms > lifecycle.safe_past_ms():
@@ -130,7 +130,11 @@ class CopyReview(Component):
         self._replica.residue.mark(SLOTS[copy.place], ended_ms)
 
     def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
-        """Return the pending FETCH responses that show a document's current state (rule 2)."""
+        """Look up the current record of a copy's document, and return the pending responses.
+
+        The local replica responds if it serves the partition. Otherwise the region's other replicas
+        are queried (rule 2).
+        """
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded)
         if self._replica.serves(partition):

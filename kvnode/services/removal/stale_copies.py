@@ -1,4 +1,4 @@
-"""``StaleCopyResolver`` decides the fate of quarantined copies by querying the other replicas.
+"""``StaleCopyResolver`` queries other replicas to decide whether a quarantined copy can be stored.
 
 A copy is *stale* if it arrives after a purge that may have removed its document
 (``kvnode.replica.quarantine``).
@@ -9,7 +9,8 @@ Rules
    deleted. The stale copy is merged with the replicas' records, and only the result is stored. If
    that result is already purged, nothing is stored, whereas the stale copy alone would have
    resurrected the document.
-2. A copy becomes an orphan only when every other replica confirms that it has no record.
+2. A copy is marked as an *orphan*, which an operator must resolve, only when every other replica
+   confirms that it has no record.
 3. While any replica can't confirm that, nothing is decided, and the replicas are queried again
    later. The same holds if a purge happens or a region's state changes during the query, because a
    different set of responses may be valid then.
@@ -28,12 +29,12 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
 from kvnode.services.service import Work
 
-#: Copies examined by one unit of work.
+#: Copies examined per call of ``run_once``.
 _UNIT_COPIES: Final = 64
 
 
 class StaleCopyResolver(Component):
-    """Merges each unresolved copy in quarantine, or marks it as an orphan."""
+    """Merges quarantined copies back into the store, or marks them as orphans for an operator."""
 
     name = "inquiry"
 

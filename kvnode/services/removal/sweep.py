@@ -1,6 +1,8 @@
 """``Sweep`` removes expired records and purged tombstones from the database.
 
-It makes no decisions of its own: a record's lifetime and the purge protocol determine what may go.
+Records with a TTL (EXPIRING) and tombstones (DELETED) are grouped into *buckets* by the time at
+which they may be removed. The sweep only does the removal: the TTL and the purge protocol decide
+when.
 
 Rules
 -----
@@ -21,14 +23,17 @@ from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId
 
-#: Records removed by one unit of work. Clients wait for a unit, so it takes less than 1 ms.
+#: Records removed per call of ``run_once``. A call blocks clients, so it must take less than 1 ms.
 _UNIT_RECORDS: Final = 16
 #: The number of removed ids per family that are retained for verification.
 _SAMPLE_SIZE: Final = 256
 
 
 class Sweep(Component):
-    """Removes the records of ended buckets, and tracks removals for compaction and verification."""
+    """Removes expired records and purged tombstones from the database.
+
+    It also counts the removals for ``Compaction``, and samples their ids for ``RemovalVerifier``.
+    """
 
     name = "sweep"
 
@@ -68,14 +73,14 @@ class Sweep(Component):
 
     @property
     def done_until_ms(self) -> int:
-        """The time up to which all expiry buckets have been swept."""
+        """The Unix time up to which all expired records have been removed."""
         forest = self._replica.records.forest
         numbers = (forest.oldest(EXPIRING, partition) for partition in range(forest.partitions))
         ends = [(number + 1) * forest.bucket_ms for number in numbers if number is not None]
         return min([self._clock.wall_ms(), *ends])
 
     def is_due(self, partition: int) -> bool:
-        """Return whether a partition has buckets that are waiting to be swept."""
+        """Return whether a partition has expired records or purged tombstones left to remove."""
         lifecycle = self._replica.lifecycle
         return bool(
             self._due_buckets(
@@ -84,7 +89,7 @@ class Sweep(Component):
         )
 
     def _first_kept_buckets(self, partition: int, first_kept: int) -> dict[Family, int]:
-        """Return, for each family, the first bucket whose records must be kept."""
+        """Return the oldest bucket that must be kept, for expiring records and for tombstones."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
         first_deleted = min(state.purged_up_to, lifecycle.first_compared_expiring())

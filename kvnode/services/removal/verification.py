@@ -1,8 +1,8 @@
 """``RemovalVerifier`` checks that a sample of removed documents is gone from every replica.
 
-A removal is verified when every replica confirms that it has no record. A copy without a tombstone
-contradicts the proof behind a purge, and a copy that outlives its TTL contradicts the expiry. Such
-a copy is counted and logged as an error, but not removed, because it is evidence of a bug.
+A removal is verified when every replica confirms that it has no record. No replica should still
+have a live copy of a purged or expired document. Such a copy is counted and logged as an error, but
+not removed, because it is evidence of a bug.
 """
 
 from typing import Final
@@ -16,12 +16,12 @@ from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, format_document_id, partition_of
 
-#: Ids of each family that one unit of work verifies.
+#: Ids of each family that one call of ``run_once`` verifies.
 _UNIT_IDS: Final = 16
 
 
 class RemovalVerifier(Component):
-    """Queries the replicas of the ids that ``Sweep`` has sampled, and counts the results."""
+    """Checks that a sample of removed documents is gone from all replicas."""
 
     name = "verify"
 

@@ -1,15 +1,19 @@
 """``RecoveryWindow`` erases the content of deleted documents once it can no longer be recovered.
 
+A deleted document keeps its content for a configured time, the *recovery window*, so that ``stele
+recover`` can restore it.
+
 Rules
 -----
-1. Content is erased when the recovery window or the TTL has passed on every clock, in confirmed
-   time (``kvnode.replica.lifecycle``, rule 10). The current setting is used, so lowering the window
-   also applies to earlier deletes.
+1. Content is erased when the recovery window or the TTL has passed, with a margin for clock skew.
+   An unconfirmed clock jump does not count as elapsed time (``kvnode.replica.lifecycle``, rule 10).
+   The current setting is used, so lowering the window also applies to earlier deletes.
 2. Each replica sets the erased flag on its own copy, and keeps the tombstone's times. So all
    replicas arrive at the same record without exchanging messages.
 3. An erased record has version 2, so nothing is erased until the cluster's format allows that.
 4. A round reads only the buckets that have changed since their last scan, or in which content has
-   become due since. Rounds take at most a twentieth of the time, unless the deadline needs more.
+   become due since. Scanning takes at most 5 % of the time, unless more is needed to meet the
+   erasure deadline.
 """
 
 from collections.abc import Iterator
@@ -28,13 +32,13 @@ from kvnode.storage.keys import Bucket
 #: The longest time between two rounds, as a fraction of the erasure deadline.
 ROUND_SHARE: Final = 1 / 4
 _REST_FACTOR: Final = 20
-#: The limits of one unit of work. Clients wait for a unit, so it takes about a millisecond.
+#: The limits of one call of ``run_once``. A call blocks clients, so it takes only about 1 ms.
 _UNIT_RECORDS: Final = 32
 _UNIT_BUCKETS: Final = 1000
 
 
 class RecoveryWindow(Component):
-    """Scans the deleted records in rounds, and erases the content that is due."""
+    """Periodically scans deleted records, and erases content whose recovery window has ended."""
 
     name = "window"
 
@@ -69,7 +73,7 @@ class RecoveryWindow(Component):
         return Work.IDLE
 
     def _run_round(self) -> Iterator[None]:
-        """Scan all partitions once, and yield after each unit of work."""
+        """Scan all partitions once for content to erase, and yield after each small batch."""
         started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.safe_past_ms()
         erased_before, seen = self.erased_count, 0
         for partition in range(self._rings.partitions):
@@ -103,7 +107,11 @@ class RecoveryWindow(Component):
         self._due_s = started_s + (rest_s if past_ms > 0 else 0)
 
     def _erase_ended(self, bucket: Bucket) -> Iterator[float]:
-        """Erase a bucket's due content page by page, and yield each page's next due time."""
+        """Erase the content in a bucket whose recovery window has ended, one page at a time.
+
+        After each page, yields the earliest time at which more of that page's content must be
+        erased.
+        """
         records, after = self._replica.records, b""
         while page := records.in_bucket(bucket, after, _UNIT_RECORDS):
             past_ms, earliest_ms, size_bytes = self._lifecycle.safe_past_ms(), inf, 0
@@ -122,7 +130,11 @@ class RecoveryWindow(Component):
             yield earliest_ms
 
     def _erase_if_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
-        """Erase a record's content if it is due. Return its future due time, or inf if none."""
+        """Erase a deleted record's content if its recovery window or TTL ended by ``past_ms``.
+
+        Returns the time at which the content must be erased later, or inf if nothing is left to
+        erase.
+        """
         tombstone, ends_ms = record.tombstone, self._lifecycle.content_ends_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:
             return inf

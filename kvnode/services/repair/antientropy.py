@@ -3,7 +3,8 @@
 Rules
 -----
 1. A round repairs all partitions that are shared with one peer, a few at a time, and then waits for
-   the interval. It is complete if no difference remained, and is dated by its start time.
+   the interval. A round is complete if no difference remained. Its start time is then reported as
+   the time of the last repair.
 2. A peer that is down or stops responding is retried with exponential backoff.
 3. Fenced partitions have priority, followed by those for which another service has requested a
    repair (``kvnode.services.repair.ledger``).
@@ -26,7 +27,7 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 
-#: Partitions compared by one unit of work.
+#: Partitions compared per call of ``run_once``.
 _UNIT_PARTITIONS: Final = 16
 #: The most attempts per partition and round. Concurrent writes can make a partition differ again.
 _ATTEMPTS_MAX: Final = 3
@@ -56,7 +57,7 @@ class Round(msgspec.Struct):
 
 
 class AntiEntropy(Component):
-    """Runs repair sessions with the other replicas, and with the peers of a layout change."""
+    """Schedules anti-entropy repair with other replicas, including those of moving partitions."""
 
     name = "anti-entropy"
     interval_s = _POLL_S

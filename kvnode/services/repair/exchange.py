@@ -10,15 +10,15 @@ Rules
 2. For each segment that differs, the ids and digests of both sides are compared. Records that the
    peer lacks are pushed, and the response contains anything that the peer has in addition. Records
    that are missing here are fetched.
-3. Both sides are replicas of the partition, so they vouch for the records that they send, and those
-   are never treated as stale copies.
-4. A fenced side only receives: it pushes nothing, and nothing is fetched from it. If it alone has a
-   document that may have been purged, it moves that document to its quarantine, and does so durably
-   before the partition is unfenced.
-5. A session ends early when its byte budget is exhausted, even within a partition. It always
-   repairs something first, because comparing the roots alone may use up a small budget. The next
-   session finds the rest, as well as any records whose transfer failed. A partition counts as
-   repaired only if no transfer failed.
+3. Both sides are replicas of the partition and have taken part in its purges. So the records that
+   they send are never quarantined as stale copies.
+4. A replica that is fenced (waiting to be rebuilt) only receives: it pushes nothing, and nothing is
+   fetched from it. If it alone has a document that may have been purged, it moves that document to
+   its quarantine, and does so durably before the partition is unfenced.
+5. A session ends early when it reaches its rate limit, even within a partition. It always repairs
+   something first, because comparing the roots alone may reach a low limit. The next session finds
+   the rest, as well as any records whose transfer failed. A partition counts as repaired only if no
+   transfer failed.
 6. A record that can't be merged because either copy is from a later release does not count as a
    failure. Otherwise its partition could never be rebuilt or handed over.
 
@@ -70,7 +70,7 @@ _ENTRY_BYTES: Final = 26
 
 
 class Difference(msgspec.Struct):
-    """The records to push, pull or quarantine so that some segments match on both sides."""
+    """The records that a repair must push, pull or quarantine so that two replicas match."""
 
     #: Records that the peer lacks, or has in a different state.
     push: dict[DocumentId, bytes] = {}
@@ -95,9 +95,10 @@ class Difference(msgspec.Struct):
         push: bool,
         pull: bool,
     ) -> None:
-        """Compare one page of a segment, and add its differences.
+        """Compare a page of local records with the peer's digests, and add the differences.
 
-        ``push`` and ``pull`` are whether this side and the peer, respectively, may act as a source.
+        ``push`` is whether records may be sent to the peer, and ``pull`` is whether they may be
+        fetched from it.
         """
         missing = [document_id for document_id in theirs if document_id not in ours]
         for document_id, encoded in ours.items():
@@ -114,7 +115,10 @@ class Difference(msgspec.Struct):
 
 
 class PeerLost(Exception):
-    """The peer failed or rejected a request. Records that were already repaired stay so."""
+    """A repair was aborted because the peer failed or rejected a request.
+
+    The records that were repaired before then are kept.
+    """
 
 
 class RepairStats(msgspec.Struct):
@@ -129,7 +133,10 @@ class RepairStats(msgspec.Struct):
 
 
 class RepairSession(Component):
-    """One repair of some partitions with one peer, charged to the budget named ``kind``."""
+    """One anti-entropy repair of some partitions with one peer.
+
+    Its traffic counts toward the rate limit of the service named ``kind``.
+    """
 
     def __init__(self, context: ServiceContext, peer: NodeId, kind: str) -> None:
         super().__init__(context)
@@ -287,7 +294,7 @@ class RepairSession(Component):
     async def _reconcile(self, partition: int, difference: Difference, *, pull: bool) -> bool:
         """Merge the differing records on both sides, and return whether all succeeded.
 
-        Large records may exhaust the budget. The ids that were not fetched then stay in
+        Large records may reach the rate limit. The ids that were not fetched then stay in
         ``difference.pull``.
         """
         succeeded = True

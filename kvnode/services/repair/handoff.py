@@ -4,16 +4,17 @@ Rules
 -----
 1. A hint is deleted only after its target has acknowledged it as durable, and only if the hint has
    not changed since it was sent. A copy that the target has quarantined is durable too.
-2. Targets don't wait for each other: each has its own batch in flight, and all share the budget.
+2. Targets don't wait for each other: each has its own batch in flight, and all share one rate
+   limit.
 3. A target's hints are sent in rounds, and each batch starts after the previous one, so rejected
    hints don't block the others. If an entire batch fails, the target is retried with exponential
    backoff until a delivery succeeds.
 4. A hint that is corrupt on this disk is dropped and counted. A hint from a later release is sent
    unchanged, and stays until a node accepts it.
-5. An expired hint is dropped as soon as some replica has its document. If no replica was up for the
-   write, it was acknowledged on hints alone, and they are its only copies. So they stay, however
-   old they are, until a replica accepts them. The hints of a target that is down are scanned when
-   the oldest of them expires.
+5. An expired hint is dropped only once some replica has its document. If all replicas were down
+   during a write, hints are its only copies. They are therefore kept, however old they are, until a
+   replica accepts them. The hints of a target that is down are scanned when the oldest of them
+   expires.
 6. A hint whose target no longer owns the document is delivered to a current replica. All hints are
    scanned for this after a layout change.
 
@@ -45,7 +46,7 @@ BATCH_HINTS: Final = 128
 
 
 class _Delivery(NamedTuple):
-    """A hint being sent to its target, or to another replica (rules 5 and 6)."""
+    """A hint in flight to its target, or to another replica if it has expired or was moved."""
 
     receiver: NodeId
     document_id: DocumentId
@@ -152,7 +153,11 @@ class Handoff(Component):
         return targets[start:] + targets[:start]
 
     def _is_ready(self, target: NodeId) -> bool:
-        """Return whether a target's hints can be sent now, or must be scanned (rules 5 and 6)."""
+        """Return whether to process a target's hints now.
+
+        Hints are sent while the target is up. While it is down, they are scanned only for expired
+        hints and moved partitions (rules 5 and 6).
+        """
         state = self._states[target]
         if state.in_flight or self._clock.monotonic_s() < state.backoff.until_s:
             return False
@@ -222,7 +227,7 @@ class Handoff(Component):
         return next(filter(self._is_up, receivers), None)
 
     def _is_stored_locally(self, document_id: DocumentId, record: bytes) -> bool:
-        """Return whether this node serves a document and its record already includes the hint."""
+        """Return whether this node's own replica already has everything in a hinted record."""
         if not self._replica.serves(partition_of(document_id, self._rings.partitions)):
             return False
         try:

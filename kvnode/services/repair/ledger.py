@@ -1,11 +1,11 @@
 """``RepairLedger`` tracks completed and requested repairs, and unfences rebuilt partitions.
 
 Anti-entropy eventually repairs every partition with every replica. Some callers need a repair
-sooner, and need to know that it started after a certain event: a hint was lost
-(``kvnode.replica.hints``), all writes to former replicas had finished
-(``kvnode.services.layout.transfer``), writes for another region were dropped
-(``kvnode.services.regions.repair``), or a partition on this disk was *fenced*. A fenced partition
-is rebuilt by repairing it against the other replicas.
+sooner, and must know that it started after a certain event. Hinted handoff needs one after a hint
+was lost (``kvnode.replica.hints``). A layout change needs one after the last write to the former
+replicas (``kvnode.services.layout.transfer``). Cross-region replication needs one after it has
+dropped writes (``kvnode.services.regions.repair``). Finally, a *fenced* partition, whose records
+may be outdated, serves no reads until it has been rebuilt by repairs with the other replicas.
 
 Rules
 -----
@@ -74,7 +74,7 @@ class RepairLedger(Component):
         self._attempted_s: dict[NodeId, dict[int, float]] = {}
 
     def is_complete(self, partition: int, peer: NodeId, since: int) -> bool:
-        """Return whether a repair with a sequence number above ``since`` has completed."""
+        """Return whether a partition was repaired with a peer after sequence number ``since``."""
         return self._completed.get((partition, peer), 0) > since
 
     def request(self, partition: int, peer: NodeId) -> None:
@@ -107,7 +107,7 @@ class RepairLedger(Component):
         )
 
     def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
-        """Report which partitions have been repaired with a region, and request the rest.
+        """Report which partitions have been repaired with a region, and schedule missing repairs.
 
         Each row is [partition, sequence number from an earlier response or nil]. Returns the
         current sequence number and one flag per row. Raises ValueError.
@@ -166,19 +166,22 @@ class RepairLedger(Component):
         return unit
 
     def clear_retry_delay(self, peer: NodeId, partitions: Sequence[int]) -> None:
-        """Let partitions whose repair ran out of budget be retried immediately."""
+        """Allow an immediate retry for partitions whose repair was cut short by the rate limit."""
         for partition in partitions:
             self._attempted_s[peer].pop(partition, None)
 
     def requested(self, peer: NodeId) -> list[PartitionId]:
-        """Return the sorted partitions with a pending or requested repair with a peer."""
+        """Return the sorted partitions that are waiting for a priority repair with a peer."""
         # A fenced partition must be rebuilt first (rule 2).
         fenced = self._replica.fenced
         found = {*self._pending_for_lost_hints(peer), *self._requested.get(peer, ())}
         return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
     def _pending_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
-        """Return the repairs pending for a peer's lost hints, where both nodes are replicas."""
+        """Return, by partition, the repairs that a peer needs because its hints were lost.
+
+        Only partitions that both nodes still replicate are included.
+        """
         return {
             repair.partition: repair
             for repair in self._replica.hints.pending_repairs()

@@ -1,12 +1,14 @@
 """Ends the probation of rebuilt partitions, so that they can vote in read-once takes again.
 
-``kvnode.replica.probation`` explains when a partition is on probation.
+A *take* reads and erases a document, and needs the votes of a majority of replicas. A replica that
+has lost its disk has forgotten its votes, so it is on *probation* and may not vote
+(``kvnode.replica.probation``).
 
 Rules
 -----
-1. A probation ends when the partition has been repaired against enough replicas to intersect every
-   majority that can have decided a take. In each active region, the remaining replicas, counting
-   this node, must be a minority. With three copies, that means repairing against both other
+1. A probation ends when the partition has been repaired against enough replicas to learn of every
+   completed take. In each active region, this node and the replicas that it has not been repaired
+   against must together be a minority. With three copies, that means repairing against both other
    replicas in this region.
 2. Only repairs that start at least TAKE_MAX_S after the start of the probation count. Until then, a
    take that this replica voted for before it lost its disk may still be in flight to the other
@@ -26,7 +28,7 @@ WAIT_S: Final = 1.1 * TAKE_MAX_S
 
 
 class ProbationReview(Component):
-    """Requests the repairs that partitions on probation need, and then ends the probation."""
+    """Requests repairs for rebuilt partitions, and then lets them vote in read-once takes again."""
 
     name = "probation"
     interval_s = 1.0
@@ -57,7 +59,11 @@ class ProbationReview(Component):
         return Work.IDLE
 
     def _has_enough_repairs(self, partition: PartitionId, after: int) -> bool:
-        """Return whether rule 1 holds, and request the missing repairs if it does not."""
+        """Return whether a partition has been repaired against enough replicas to vote (rule 1).
+
+        Only repairs with a sequence number above ``after`` count. If there are too few, the missing
+        repairs are requested.
+        """
         is_enough = True
         for region in (self._region, *self._replica.region_states.others):
             ring = self._rings.by_region[region]

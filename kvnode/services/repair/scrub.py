@@ -10,8 +10,8 @@ Rules
    anti-entropy fetches them again. Buckets are checked after the leaves, because a corrupt record
    and its replacement may belong to different digests.
 4. A record of a later release is left unchanged, and so is the digest that includes it.
-5. A large bucket is read over several units of work. Its digest is corrected only if the bucket has
-   not changed in the meantime.
+5. A large bucket is read over several calls of ``run_once``. Its digest is corrected only if the
+   bucket has not changed in the meantime.
 """
 
 from array import array
@@ -31,10 +31,10 @@ from kvnode.services.service import Work
 from kvnode.storage.keys import LEAVES, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
 
-#: The most leaves read by one unit of work.
+#: The most leaves read per call of ``run_once``.
 _UNIT_LEAVES: Final = 16_384
-#: After this many records, a unit of work stops at the next leaf or bucket boundary. Clients wait
-#: for a unit, so it takes about 2 ms.
+#: After this many records, ``run_once`` stops at the next leaf or bucket boundary. A call blocks
+#: clients, so it takes only about 2 ms.
 _UNIT_RECORDS: Final = 48
 
 _Page = list[tuple[DocumentId, bytes]]
@@ -51,7 +51,7 @@ class _BucketCheck(msgspec.Struct):
 
 
 class Scrub(Component):
-    """Scans all leaves and buckets, replaces corrupt records, and corrects wrong digests."""
+    """Verifies all stored records, replaces corrupt ones, and corrects Merkle tree digests."""
 
     name = "scrub"
 
@@ -60,7 +60,7 @@ class Scrub(Component):
         self.interval_s = context.settings.antientropy.interval_s
         self._next_leaf = 0
         self._buckets: list[Bucket] = []
-        #: The bucket check that the next unit of work continues.
+        #: The bucket check that the next call of ``run_once`` continues.
         self._unfinished: _BucketCheck | None = None
         self.passes = 0
         self.corrupt_count = 0
@@ -108,7 +108,10 @@ class Scrub(Component):
             await self._replica.durable()
 
     def _check_bucket(self, check: _BucketCheck) -> int:
-        """Correct a bucket's digest if all its records are valid. Return how many were read."""
+        """Recompute a bucket's digest, and correct it if needed. Return the number of records read.
+
+        The digest is left unchanged if any record in the bucket is unreadable.
+        """
         records, bucket = self._replica.records, check.bucket
         if records.forest.digest_of_bucket(bucket) != check.listed:
             return 0
@@ -168,7 +171,10 @@ class Scrub(Component):
         return size_bytes
 
     def _read_complete_leaves(self, first: int) -> tuple[_Page, int]:
-        """Read a batch of entire leaves from ``first``. Return the records and the next leaf."""
+        """Read all records of a few Merkle tree leaves, starting with leaf number ``first``.
+
+        Returns the records, and the number of the first leaf that was not read.
+        """
         in_span = self._replica.records.in_span
         stop = min(first + _UNIT_LEAVES, LEAVES)
         page = in_span(Span(first, stop - first), b"", _UNIT_RECORDS)

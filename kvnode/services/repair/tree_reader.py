@@ -5,10 +5,11 @@ responder. Backups use it too.
 
 Rules
 -----
-1. A *segment* is either a span of Merkle tree leaves, which holds LASTING records, or a bucket.
-   Both list their ids in key order, one page at a time.
+1. A *segment* is either a span of Merkle tree leaves, which holds live records without a TTL, or a
+   time bucket of expiring or deleted records. Both kinds list their ids in key order, one page at a
+   time.
 2. The trees' digests include records that are not durable yet, but listings contain only durable
-   records. A difference that has no other cause is gone by the next repair.
+   records. The differences that this causes disappear by the next repair.
 3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
    omit records of a later release, which stay on disk.
 4. Pages are also limited in bytes, and a page that was truncated for its size is flagged. Only
@@ -73,10 +74,10 @@ class TreeReader:
     def _handle_compare(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Respond with the partitions that differ here or that this node can't vouch for.
+        """Compare a peer's Merkle tree roots with this node's, and respond with those that differ.
 
-        This node can't vouch for a partition that is fenced or has no lease, because its records
-        may be incomplete.
+        A partition that is fenced or has no lease here is always reported, because its records may
+        be incomplete.
         """
         first_expiring, rows = fields
         check_bucket(first_expiring)

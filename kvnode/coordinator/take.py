@@ -66,7 +66,7 @@ class WriteHere(Protocol):
 
 
 class Electorate(NamedTuple):
-    """The replicas that vote in one region, and how many votes a take needs (rule 1)."""
+    """The replicas that vote on a take in one region, and the number of votes required."""
 
     region: str
     epoch: int

@@ -352,7 +352,7 @@ class DocumentWrite:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
     def _replace(self, target: Target, lost: Lost) -> None:
-        """Store a hint on another node for a target that has failed; see rule 3."""
+        """Store a hint for a failed target, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
             self.tally.add_pending()
@@ -386,7 +386,7 @@ class DocumentWrite:
             self._hints_uncounted += 1
 
     def _keep_hint(self, primary: NodeId) -> None:
-        """Keep a hint on this node. It counts toward W only when the write is sloppy."""
+        """Store a hint for ``primary`` on this node. It counts toward W only in a sloppy quorum."""
         target = Target(self._context.node, hint_for=primary)
         on_held = self._on_held if self._write.options.sloppy else self._on_uncounted
         hints = self._context.replica.hints

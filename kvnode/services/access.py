@@ -154,7 +154,7 @@ class AccessSync(Component):
     def _handle_access_page(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Send a document service the next page of the registry, unless its copy is up to date."""
+        """Send a document service the next page of access entries, unless it is up to date."""
         digest, after = fields
         self._registry.forget(self.now_s)
         page = self._registry.page(after) if digest != self._registry.digest else []

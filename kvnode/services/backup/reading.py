@@ -193,7 +193,7 @@ class BackupReader(Component):
         return self._row(document_id, held[-1], lines=False) if held else None
 
     def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
-        """Return this node's valid copies of a document: first its own record, then a hint."""
+        """Return this node's intact copies of a document: its stored record, then any hint."""
         replica, held = self._replica, []
         # A corrupt copy is skipped, because other replicas have the record.
         with contextlib.suppress(CorruptRecord):
@@ -257,9 +257,10 @@ class BackupReader(Component):
         return alive_ms > 0 and self._replica.lifecycle.outlives_purges(partition, alive_since_ms)
 
     def _is_absent(self, partition: int, responses: Mapping[NodeId, Outcome]) -> bool:
-        """Return whether a majority of replicas in each region confirm that a document is absent.
+        """Return whether a majority of replicas in each region report a document as absent.
 
-        An unresponsive region may have a document that has not reached any other region yet.
+        Every active region must respond, because a region may have a document that it has not
+        replicated to the others yet.
         """
         confirming = [node for node, response in responses.items() if is_absent(response)]
         if self._replica.serves(partition):

@@ -67,7 +67,7 @@ class LayoutChanges(Component):
 
     @property
     def stalled_s(self) -> float:
-        """How long the change has been blocked by this node or by members that are down."""
+        """How long the layout change has made no progress because of this node or a down node."""
         waits_for = self._layouts.waits_for()
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
         return self._clock.monotonic_s() - self._last_progress_s if is_blocked else 0.0
@@ -146,7 +146,7 @@ class LayoutChanges(Component):
         return self._rebuild_job
 
     def _can_rebuild(self, partition: int) -> bool:
-        """Return whether enough other replicas are up to serve and restore a partition."""
+        """Return whether enough other replicas are up to serve a partition during its rebuild."""
         region, copies = self._layouts.own.region, self._layouts.own.copies
         local = [owner for owner in self._rings.owners_in(region, partition) if owner != self._node]
         others = [owner for owner in self._rings.owners(partition) if owner != self._node]

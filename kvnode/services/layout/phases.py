@@ -250,7 +250,7 @@ class LayoutProtocol(Component):
             self._announce(peer)
 
     def _advance(self, now_s: float) -> None:
-        """Update this node's progress, and adopt the next layout if all members are done."""
+        """Update this node's progress in the phase, and start the next once all are done."""
         before = self._stages.get(self._node)
         if before is None and now_s - self._phase_started_s >= self._settle_s:
             self._stages[self._node] = PhaseProgress.SETTLED
@@ -286,7 +286,10 @@ class LayoutProtocol(Component):
             self._announce(peer)
 
     def _announce(self, peer: NodeId) -> None:
-        """Send a peer this node's versions and progress. Neighbours also get missing layouts."""
+        """Send a peer this node's layout versions and its progress in the current phase.
+
+        If the peer is a neighbour, the message also includes the layouts that it lacks.
+        """
         is_neighbour = peer in self._neighbours()
         self._send(
             peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []

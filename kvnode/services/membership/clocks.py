@@ -155,7 +155,7 @@ class ClockWatch(Component):
             self._checkpoint_stored_s = self._clock.monotonic_s()
 
     def _rewind_future_marks(self) -> None:
-        """Move back the purge marks and watermarks that lie in the future (rule 4)."""
+        """Reset purge times and watermarks that a fast clock has left in the future (rule 4)."""
         if partitions := self._replica.repair_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.

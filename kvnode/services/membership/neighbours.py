@@ -68,7 +68,7 @@ class LazyDialPolicy:
 
 
 class Neighbours(Component):
-    """Maintains this node's neighbours, and tracks which nodes of other regions are up."""
+    """Selects the peers that this node monitors, and tracks other regions' live nodes."""
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)

@@ -42,7 +42,7 @@ _NAME_LENGTH_MAX: Final = 32
 
 
 class RegionLinks(Component):
-    """Propagates the declared region states, and decides which peers may communicate."""
+    """Propagates which regions are declared gone, and blocks communication with them."""
 
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
         super().__init__(context)

@@ -87,7 +87,7 @@ class Agreement:
         return layouts if self.has_stable_layouts(layouts) else None
 
     def has_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
-        """Return whether this node has the given layout versions, and all of them are stable."""
+        """Return whether this node has the given layout versions, with no change in progress."""
         versions = list(map(list, self._rings.versions))
         return all(
             list(version) in versions and self._rings.layouts[str(version[0])].is_stable
@@ -126,7 +126,11 @@ class Agreement:
         return self.pending_writes_veto(proposal)
 
     def pending_writes_veto(self, proposal: Proposal) -> str | None:
-        """Return a veto if this node has hints or unshipped writes that could undo a delete."""
+        """Return a veto reason if this node holds writes that could resurrect a purged document.
+
+        Such writes are hints for the partition, or outbox entries that are no newer than the
+        tombstones. Returns None if there are none.
+        """
         if self._replica.hints.holds_in(proposal.partition):
             return "hints"
         outbox = self._replica.outbox
@@ -264,7 +268,12 @@ class Purge(Component):
     def _find_veto(
         self, partition: int, responses: Sequence[tuple[NodeId, Outcome]], aware: Container[NodeId]
     ) -> tuple[NodeId, str] | None:
-        """Return a node that blocks the purge and the reason, or None (rules 2 and 4 to 6)."""
+        """Return a node whose response blocks the purge, with the reason, or None.
+
+        A node blocks the purge if it vetoes, or if ``aware`` lacks it because it may not know which
+        regions are gone. A node that does not respond blocks it too, unless its own region reports
+        it as absent. Each region also needs a majority of its replicas (rules 2 and 4 to 6).
+        """
         unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}
         for node, response in responses:

@@ -62,7 +62,11 @@ class RemovalVerifier(Component):
         return Work.IDLE
 
     def _is_live(self, document_id: DocumentId, response: Outcome, before_ms: int) -> bool:
-        """Return whether a FETCH response shows a live copy of a document that was removed here."""
+        """Return whether a FETCH response has a live copy of a document that this node removed.
+
+        A document created after ``before_ms`` does not count, because it is a new one with the same
+        key.
+        """
         encoded = record_in(response)
         if encoded is None or not is_valid(document_id, encoded):
             # A corrupt copy proves nothing, so the replica is queried again later.

@@ -184,9 +184,10 @@ class RepairSession(Component):
             raise PeerLost(f"malformed response: {error}") from error
 
     def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
-        """Process one row of the peer's response to COMPARE.
+        """Apply the peer's purge state for one partition, and compare the Merkle tree roots.
 
-        Returns the partition, and whether both sides match after applying the peer's purge state.
+        ``row`` is one row of the peer's response to COMPARE. Returns the partition, and whether
+        both replicas match.
         """
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)

@@ -171,7 +171,10 @@ class Handoff(Component):
         return bool(is_due) or not is_member or self._is_up(target)
 
     def _next_batch(self, target: NodeId, size_bytes: int) -> list[_Delivery]:
-        """Return a target's next hints up to about ``size_bytes``, and drop the obsolete ones."""
+        """Return the next hints for a target, up to about ``size_bytes`` in total.
+
+        Hints that are corrupt or no longer needed are dropped along the way.
+        """
         state, hints, now_ms = self._states[target], self._hints, self._clock.wall_ms()
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
         if not state.after:

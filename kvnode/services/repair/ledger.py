@@ -55,7 +55,7 @@ class RepairAttempt(msgspec.Struct, frozen=True):
 
 
 class RepairLedger(Component):
-    """Records which repairs have completed, and which should run ahead of their schedule."""
+    """Records completed repairs, and tracks which partitions need a repair ahead of schedule."""
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
@@ -224,7 +224,7 @@ class RepairLedger(Component):
         self._fenced_at = self.sequence
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
-        """Unfence a partition if it has been repaired against enough replicas (rule 5)."""
+        """Let a fenced partition serve again if enough replicas have repaired it (rule 5)."""
         # The partition may have moved to another node in the meantime.
         if not self._replica.owns(partition):
             del self._rebuild_sources[partition]
@@ -238,7 +238,11 @@ class RepairLedger(Component):
                 self._log.info("node.rebuilt")
 
     def unfence_all(self) -> Job:
-        """Unfence all partitions at an operator's request (rule 6). Raises Refused."""
+        """Let all fenced partitions serve again without a rebuild, at an operator's request.
+
+        This is the way out when all replicas are fenced (rule 6). Raises Refused if this node's
+        region is declared gone.
+        """
         if self._replica.region_states.is_own_gone:
             raise Refused(
                 f"region {self._replica.region_states.own} is declared gone; "

@@ -1,13 +1,13 @@
 """The messages of backup and restore, and the JSON line that stores a record in a backup.
 
-Backup messages are MessagePack, because they are mostly digests and encoded lines. A node responds
-with one limited page, and with the position at which to continue.
+Backup messages use MessagePack, because they consist mostly of digests and encoded lines. Responses
+are paginated: each has one page of records and the position at which to continue.
 
-A line's fields have the meanings given in ``kvnode.record``. Absent parts are omitted: a document
-that was never deleted has no ``deleted_at_ms``, and a bare tombstone has no ``content``.
+The fields of a ``Line`` have the meanings given in ``kvnode.record``. Absent parts are omitted: a
+document that was never deleted has no ``deleted_at_ms``, and a bare tombstone has no ``content``.
 
-Token revocations and tenant quotas are entries with a key and a value. Of two values for a key, the
-greater wins. Only nodes interpret entries (``kvnode.replica.access``).
+A backup also holds token revocations and tenant quotas, as key-value pairs (``Entry``). If a key
+has two values, the greater one wins. Only nodes interpret the pairs (``kvnode.replica.access``).
 """
 
 import base64
@@ -70,13 +70,16 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def record_version(self) -> int:
-        """The version of this line's record. Releases before 0.2.0 misread version 2."""
+        """The record format version that this line needs. Releases before 0.2.0 support only 1."""
         is_large = len(self.data) > V1_CONTENT_BYTES_MAX
         return 2 if self.attributes or self.erased or is_large else 1
 
     @property
     def ends_at_ms(self) -> int:
-        """When the document expires or, after an ordinary delete, may be purged (0 = never)."""
+        """The time at which a live document expires, or a deleted one may be purged.
+
+        It is 0 for a live document without a TTL, and for an erased document.
+        """
         if self.deleted_at_ms is None:
             return self.expires_at_ms
         return 0 if self.erased else self.delete_at_ms
@@ -127,7 +130,10 @@ def merge_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
 
 
 class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A range of adjacent leaves in a partition's Merkle tree, or one of its time buckets."""
+    """Selects a partition's records: some adjacent Merkle tree leaves, or a time bucket.
+
+    Expiring and deleted records are grouped into buckets by the time at which they can be removed.
+    """
 
     partition: int
     family: int
@@ -145,7 +151,7 @@ class TreesRequest(msgspec.Struct, tag="trees", frozen=True):
 
 
 class Tree(msgspec.Struct, frozen=True, array_like=True):
-    """The digests of one partition on one node."""
+    """The Merkle tree digests of one partition on one node."""
 
     partition: int
     #: Whether the node is a replica that is not fenced. Other nodes send no digests.
@@ -170,7 +176,7 @@ class Trees(msgspec.Struct, frozen=True):
 
 
 class PageRequest(msgspec.Struct, tag="page", frozen=True):
-    """A request for the records in some leaves or buckets, in order. The response is ``Rows``."""
+    """Requests a page of the records in some Merkle tree ranges. The response is ``Rows``."""
 
     places: list[TreeRange]
     #: Continue after this id, in the first of ``places``.
@@ -182,7 +188,7 @@ class PageRequest(msgspec.Struct, tag="page", frozen=True):
 
 
 class HintedRequest(msgspec.Struct, tag="hinted", frozen=True):
-    """A request for the records that a node holds only as hints. The response is ``Rows``."""
+    """Requests the records that a node stores only for hinted handoff. The response is ``Rows``."""
 
     partition: int
     #: Continue after the hint with this target node and this id.
@@ -205,7 +211,7 @@ BackupRequest = TreesRequest | PageRequest | HintedRequest | RecordsRequest
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
-    """One record's id and digest, and the leaf or bucket to which it belongs."""
+    """One record's id and digest, and its position in the partition's Merkle tree."""
 
     id: bytes
     digest: int
@@ -233,7 +239,7 @@ class Rows(msgspec.Struct, frozen=True):
 
 
 def backup_entry(complete_to_ms: int) -> Entry:
-    """Build the entry that records a complete backup of all writes before a time."""
+    """Build the key-value pair that tells nodes that all writes before a time are backed up."""
     return BACKUP_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
 
@@ -271,6 +277,6 @@ class RestoreResult(msgspec.Struct):
     is_full: bool = False
 
     def add(self, other: "RestoreResult") -> None:
-        """Add another batch's counts to this result, except for missed documents."""
+        """Add another batch's counts to this result, except the count ``missed``."""
         for name in ("restored", "known", "deletions", "still_deleted", "ended", "held_back"):
             setattr(self, name, getattr(self, name) + getattr(other, name))

@@ -1,4 +1,6 @@
-"""The catalog of findings: the severity, symptom, advice and cause for each code.
+"""The catalog of findings: the problems and notices that ``stele doctor`` can report.
+
+Each finding has a code, for which the catalog gives the severity, symptom, advice and cause.
 
 Codes are public and never change. To add a finding, add its code to ``Code`` and its entry to
 ``SECTIONS``, declare any new value in ``kvnode.views.templates.Values``, and run

@@ -2,10 +2,11 @@
 
 Rules
 -----
-1. Every reported watermark is correct (``kvnode.replica.watermarks``), so the latest one in a
-   region holds for the whole region. A node that has just started reports an earlier one.
-2. Queued writes are in the outboxes of the nodes that coordinated them. Their count is the sum over
-   the region's responding nodes; the other nodes' queues are unknown.
+1. A watermark is the time up to which another region's writes have arrived
+   (``kvnode.replica.watermarks``). Every reported watermark is valid for the whole receiving
+   region, so the latest one is used. A node that has just started reports an earlier one.
+2. A write for another region waits in the queue (outbox) of the node that coordinated it. The count
+   of queued writes is the sum over the responding nodes; the other nodes' queues are unknown.
 3. A region is cut off from another if none of its responding nodes reaches a node there. That state
    starts when the last of them loses its connections.
 """
@@ -60,7 +61,7 @@ class NodeView(msgspec.Struct, frozen=True):
 
     @property
     def findings(self) -> list[Finding]:
-        """The findings that the node reports itself."""
+        """The problems that the node has detected and reported about itself."""
         if self.status is None:
             return []
         if self.status.findings is not UNSET:
@@ -103,7 +104,7 @@ class EdgeView(msgspec.Struct, frozen=True):
 
 
 def gone_regions(views: Sequence[NodeView]) -> list[str]:
-    """Return the regions that any responding node reports as declared gone."""
+    """Return the regions that an operator has declared lost, according to any responding node."""
     return list(
         dict.fromkeys(region for view in views if view.status for region in view.status.gone)
     )
@@ -139,7 +140,7 @@ class RegionPair(msgspec.Struct, frozen=True):
 
 
 def region_pairs(views: Sequence[NodeView]) -> list[RegionPair]:
-    """Return the replication state for each ordered pair of active regions."""
+    """Return the replication state from each active region to each other active region."""
     gone = gone_regions(views)
     # By region and node, that node's view of the other regions.
     reports: dict[str, dict[str, Mapping[str, RegionLinkView]]] = {}

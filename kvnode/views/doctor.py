@@ -1,12 +1,13 @@
 """Diagnoses a cluster from its nodes' responses, for the console and the ``stele`` command.
 
-``diagnose`` finds the problems that no single node can see, and combines them with the findings
-that nodes report about themselves. ``cluster_state`` derives the overall state from the findings.
+A *finding* is one problem or notice, with a code and advice. ``diagnose`` detects the problems that
+no single node can see, and combines them with the findings that nodes report about themselves.
+``cluster_state`` derives the overall state from the findings.
 
 Rules
 -----
-1. A node that lost its database, or set it aside as corrupt, fences its partitions until it has
-   rebuilt them from another replica. If no unfenced replica is up, it waits indefinitely.
+1. A node whose database was lost or corrupt *fences* its partitions: it does not serve them until
+   it has rebuilt them from another replica. If no unfenced replica is up, it waits indefinitely.
 2. A problem of an entire region is reported once, not for each of its nodes. Nodes that are cut off
    from the same peers also share one finding.
 3. A node counts as running if it responds here, or if another node is connected to it.
@@ -64,7 +65,7 @@ _PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("aut
 
 
 class ClusterState(Enum):
-    """The states of a cluster, from best to worst. A value is the exit code of ``stele status``."""
+    """A cluster's overall health, from best to worst. The value is ``stele status``'s exit code."""
 
     OK = 0
     DEGRADED = 1
@@ -99,7 +100,7 @@ def diagnose(
     owners: Mapping[str, Owners] | None = None,
     besides: Sequence[Finding] = (),
 ) -> list[Finding]:
-    """Return all findings, worst first.
+    """Return all problems and notices of a cluster, most severe first.
 
     Args:
         owners: The replicas of each partition, by region. May be None if no node is fenced.
@@ -128,10 +129,10 @@ def diagnose(
 
 
 def diagnose_subset(views: Sequence[NodeView], besides: Sequence[Finding] = ()) -> list[Finding]:
-    """Return the findings for only some of a cluster's nodes, worst first.
+    """Diagnose a selection of a cluster's nodes, and return the findings, most severe first.
 
-    Problems between nodes cannot be diagnosed from a subset, so a node's warning about one is
-    passed on as text. ``besides`` has findings from other sources.
+    Problems between nodes cannot be diagnosed without all nodes, so the nodes' own warning texts
+    are reported instead. ``besides`` has findings from other sources, to include in the result.
     """
     findings = list(besides)
     for view in views:
@@ -151,7 +152,7 @@ def _worst_first(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def suspected_peers(view: NodeView) -> dict[str, str]:
-    """Return the peers that a member does not consider healthy: suspect, dead or unreachable."""
+    """Return the peers that a node considers suspect, dead or unreachable, each with that state."""
     members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
     return {
         member.id: "unreachable" if member.state == "alive" else member.state
@@ -162,7 +163,11 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
 
 
 def _suspicion_findings(views: Sequence[NodeView], others: Sequence[Finding]) -> Iterator[Finding]:
-    """Report suspected members that were not queried, or whose state no other finding explains."""
+    """Report the nodes that their peers consider failed or unreachable.
+
+    A node that was queried directly is reported only if ``others``, the findings so far, do not
+    already show that the cluster is degraded.
+    """
     queried, is_explained = {view.node.id for view in views}, _has_member_problem(views, others)
     suspecting: dict[str, list[str]] = {}
     for view in views:
@@ -179,7 +184,7 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
     """Yield each node's findings. Nodes that are down come first, as they cause other problems.
 
     Args:
-        stuck: Nodes that cannot be rebuilt. Another finding already explains why they are unready.
+        stuck: Nodes whose rebuild is already reported, so that it is not reported twice.
     """
     reported_regions = {*gone_regions(views), *unreachable_regions(views)}
     order = [*reversed(NodeState)]
@@ -201,7 +206,10 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
 def _fencing_findings(
     owners_by_region: Mapping[str, Owners], views: Sequence[NodeView]
 ) -> Iterator[Finding]:
-    """Report fenced partitions: first those with no source to rebuild from, then the others."""
+    """Report the partitions that nodes do not serve until they have rebuilt them.
+
+    Partitions that have no healthy replica to rebuild from are reported first.
+    """
     gone = gone_regions(views)
     # A region that was declared gone rebuilds nothing, and is no source for the others.
     statuses = {
@@ -234,7 +242,7 @@ def _fencing_findings(
 
 
 def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report each node for which other nodes hold hints."""
+    """Report each node that has missed writes, which other nodes store for hinted handoff."""
     counts: dict[str, dict[str, int]] = {}
     for view in views:
         for target, held in view.status.hints.items() if view.status else ():
@@ -279,7 +287,7 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def _rejected_handshakes(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Attribute failed handshakes to as few nodes as possible, with one finding for each."""
+    """Report failed RPC handshakes, blaming the nodes that are involved in the most failures."""
     pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
         codes = view.status.refused_codes if view.status else {}
@@ -381,10 +389,11 @@ def _disconnected_groups(disconnected: _Disconnected) -> Iterator[tuple[list[str
 
 
 def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
-    """Return the nodes of each region that is unreachable from here, unless all regions are.
+    """Return the regions in which no node responds, each with its node ids.
 
-    Such a region gets one finding instead of one per node. A refused connection does not count,
-    because it shows that the host is reachable and the node is down.
+    Such a region is reported once instead of once per node. The result is empty if no region
+    responds at all. A refused connection counts as a response, because it shows that the host is
+    reachable.
     """
     states: dict[str, dict[str, NodeState]] = {}
     for view in views:
@@ -450,7 +459,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
 def _gone_region_findings(
     settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
-    """Report the regions that were declared gone."""
+    """Report the regions that an operator has declared lost with ``stele region gone``."""
     statuses = [view.status for view in views if view.status]
     gone = gone_regions(views)
     if gone and set(settings.region_names) <= set(gone):

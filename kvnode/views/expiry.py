@@ -24,7 +24,8 @@ def expiry_warning(
 ) -> CertificateWarning | None:
     """Return a warning if a certificate has expired, or expires within ``warning_period_s``.
 
-    ``phrase`` starts the warning's text, as in "has a certificate".
+    ``left_s`` is its remaining validity. ``phrase`` is the start of the warning's text, such as
+    "has a certificate".
     """
     if left_s <= 0:
         return CertificateWarning(kind, f"{phrase} that has expired", True)

@@ -1,8 +1,10 @@
-"""Findings: problems and notices as data, and their conversion into messages for people.
+"""Findings, and their conversion into messages for people.
 
-Nodes report findings about themselves, ``kvnode.views.doctor`` adds the problems that involve
-several nodes, and commands add the problems of their own machine. A finding stays data until it is
-displayed, so programs can rely on its code and values while the wording changes.
+A finding is one problem or notice about a cluster, stored as a code with values. Programs can rely
+on the code and the values, while the wording of the message may change.
+
+Nodes report findings about themselves. ``kvnode.views.doctor`` adds the problems that involve
+several nodes, and commands add the problems of their own machine.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,7 +24,7 @@ _ARGUMENTS_MAX: Final = 9
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One problem or notice. Its code is stable across releases."""
+    """One problem or notice about a cluster, as a stable code with a severity and details."""
 
     #: Not a ``Code``, because a node of a newer release may report one that is unknown here.
     code: str
@@ -42,7 +44,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Message(NamedTuple):
-    """The text of a finding: its subjects, its symptom and the advice."""
+    """A finding as text: the affected nodes, the symptom, and the advice on what to do."""
 
     about: str
     what: str
@@ -57,7 +59,7 @@ class Message(NamedTuple):
 
     @property
     def found(self) -> str:
-        """The subjects and the symptom, without the advice."""
+        """The affected nodes and the symptom as one sentence, without the advice."""
         return f"{self.about}{':' * self.is_of_each} {self.what}"
 
     def __str__(self) -> str:
@@ -72,11 +74,13 @@ def make_finding(
 
 
 def group_findings(findings: Iterable[Finding]) -> list[Finding]:
-    """Merge repeated findings for display. JSON output is never merged.
+    """Merge similar findings about different nodes, to shorten the output for people.
 
     Findings with the same code and severity are merged if their values are equal, or if there are
-    more than LISTED_MAX. A node without a database is not also reported as down, because the advice
-    to start it would fail.
+    more than LISTED_MAX of them.
+
+    A node without a database is not also reported as down, because the advice to start it would
+    fail.
     """
     findings = list(findings)
     without_database = {

@@ -22,7 +22,7 @@ def format_count(count: int, noun: str) -> str:
 
 
 def duration(duration_s: float) -> str:
-    """Format a duration, rounded to the largest unit that fits twice: ``90 s`` or ``3 h``."""
+    """Format a duration in the largest unit that gives at least 2, as in ``90 s`` or ``3 h``."""
     for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
         if duration_s >= 2 * unit_s:
             return f"{duration_s / unit_s:.0f} {unit}"

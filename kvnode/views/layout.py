@@ -1,6 +1,8 @@
 """The admin API's view of a layout change: its progress, the staged changes, and the plan.
 
-``kvnode.topology.layout`` explains layouts.
+A layout assigns a region's partitions to its nodes (``kvnode.topology.layout``). An operator
+changes it by staging additions, removals and weights, and then committing them, which starts
+rebalancing.
 """
 
 from collections import Counter
@@ -63,7 +65,10 @@ class RegionLayout(msgspec.Struct, frozen=True):
 
 
 class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Changes that an operator has staged; also the body of ``POST /admin/layout/stage``."""
+    """Node additions, removals and weight changes that an operator has not yet committed.
+
+    This is also the body of ``POST /admin/layout/stage``.
+    """
 
     add: tuple[NodeSettings, ...] = ()
     remove: tuple[NodeId, ...] = ()
@@ -73,9 +78,10 @@ class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.add or self.remove or self.weights)
 
     def joined(self, more: "Staged") -> "Staged":
-        """Return these changes combined with ``more``, which wins if both name the same node.
+        """Merge ``more`` into these staged changes, and return the result.
 
-        Removing a node that is only staged to be added cancels the addition.
+        If both name the same node, ``more`` wins. Removing a node that is only staged to be added
+        cancels the addition.
         """
         added = {node.node_id: node for node in (*self.add, *more.add)}
         removed = dict.fromkeys((*self.remove, *more.remove))
@@ -93,7 +99,7 @@ class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LayoutView(msgspec.Struct):
-    """Response to ``GET /admin/layout``."""
+    """Response to ``GET /admin/layout``: each region's members, and the rebalancing progress."""
 
     node: str
     region: str
@@ -155,7 +161,10 @@ def to_region_layout(layout: Layout) -> RegionLayout:
 
 
 def plan_change(before: Layout, first: Layout) -> PlanView:
-    """Compute the plan of a change from the current layout and the change's first layout."""
+    """Compute how many replicas a layout change would move, in total and for each node.
+
+    ``before`` is the current layout, and ``first`` is the layout with which the change would start.
+    """
     gained: Counter[NodeId] = Counter()
     lost: Counter[NodeId] = Counter()
     moves_by_partition = [0]
@@ -178,10 +187,10 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
 
 
 def load_relief_note(view: PlanView) -> str:
-    """Return a note if the joining nodes take no load off some other nodes, or "" otherwise.
+    """Return a note if the joining nodes would reduce the load of only some zones, else "".
 
-    With as many zones as copies, each zone has one copy of every document. A node then shares load
-    only with the nodes of its own zone.
+    If there are as many zones as copies, each zone has one copy of every document. A new node then
+    takes over data only from the nodes of its own zone.
     """
     staying = [member for member in view.nodes if not member.leaving]
     joining = [member for member in staying if member.joining]
@@ -209,7 +218,7 @@ def load_relief_note(view: PlanView) -> str:
 
 
 def copies_in_one_zone(zone_count: int, copies: int) -> int:
-    """Return the minimum number of a document's copies that must share a zone."""
+    """Return how many copies of a document the fullest zone has if they are spread evenly."""
     return -(-copies // zone_count)
 
 
@@ -231,7 +240,7 @@ def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
 
 
 def replicas_moved(views: Sequence[LayoutView]) -> int:
-    """Count the replicas that a layout change has moved, including those of the current step."""
+    """Count the partition replicas that the current layout change has moved so far."""
     newest = max(views, key=lambda view: view.own.epoch)
     done = max(view.moves_total for view in views) - newest.own.moves_left
     current = [view for view in views if view.own.epoch == newest.own.epoch]

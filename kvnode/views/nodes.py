@@ -46,7 +46,7 @@ class Readiness(msgspec.Struct):
 
 
 class RingShare(msgspec.Struct):
-    """A node's share of its region's ring."""
+    """How many of its region's partitions a node stores, and the ring's epoch."""
 
     epoch: int
     partitions: int
@@ -55,7 +55,7 @@ class RingShare(msgspec.Struct):
 
 
 class MemberView(msgspec.Struct):
-    """One node's view of another member."""
+    """What one node knows about another node: its address, liveness and clock offset."""
 
     id: str
     state: str
@@ -81,7 +81,7 @@ class MemberView(msgspec.Struct):
 
 
 class PendingHints(msgspec.Struct):
-    """The hints that a node holds for one target."""
+    """The count, size and age of the writes that await hinted handoff to one node."""
 
     count: int
     bytes: int
@@ -101,7 +101,7 @@ class StorageState(msgspec.Struct):
 
 
 class CapacityView(msgspec.Struct):
-    """A node's use of client connections and memory, its limits, and its rejections."""
+    """A node's client connections and buffer memory: usage, limits, and rejected requests."""
 
     connections: int
     connections_max: int
@@ -202,7 +202,7 @@ class NodeStatus(msgspec.Struct):
 
 
 class HintsView(msgspec.Struct):
-    """Response to ``GET /admin/hints``."""
+    """Response to ``GET /admin/hints``: the writes that a node stores for hinted handoff."""
 
     #: By the id of the hints' target node.
     targets: dict[str, PendingHints]
@@ -248,7 +248,7 @@ class RepairProgress(msgspec.Struct):
 
 
 class ClockView(msgspec.Struct):
-    """Response to ``GET /admin/clock``.
+    """Response to ``GET /admin/clock``: a node's time, and any jump of its clock.
 
     ``POST /admin/clock/confirm`` also returns it, with the state from before the confirmation.
     """
@@ -263,7 +263,7 @@ class ClockView(msgspec.Struct):
 
 
 class LifecycleView(msgspec.Struct):
-    """Response to ``GET /admin/lifecycle``."""
+    """Response to ``GET /admin/lifecycle``: expiry, purging, anti-entropy and scrubbing."""
 
     contradicted: int
     vetoes: list[VetoView]
@@ -289,7 +289,7 @@ class LifecycleView(msgspec.Struct):
 
 
 class QuarantineView(msgspec.Struct):
-    """Response to ``GET /admin/quarantine``."""
+    """Response to ``GET /admin/quarantine``: stale copies that the node hides from clients."""
 
     #: The number of stale copies that are being checked with their document's replicas.
     asked: int
@@ -300,7 +300,7 @@ class QuarantineView(msgspec.Struct):
 
 
 class NodeShare(msgspec.Struct):
-    """One node's entry in a ``RegionRing``."""
+    """A node's zone and weight, and the number of partitions that it stores."""
 
     id: str
     zone: str
@@ -350,7 +350,7 @@ class RecordView(msgspec.Struct):
 
 
 class ReplicaView(msgspec.Struct):
-    """One node's record and hints for a document, or the reason why it did not respond."""
+    """What one node stores for a document, or the reason why the node did not respond."""
 
     node: str
     region: str
@@ -487,7 +487,7 @@ class IssuedTokens(msgspec.Struct):
 
 
 class AccessView(msgspec.Struct):
-    """Response to ``GET /admin/tokens``."""
+    """Response to ``GET /admin/tokens``: issued tokens, revocations, quotas and node addresses."""
 
     issued: list[IssuedTokens] = []
     revoked: list[Revocation] = []

@@ -1,6 +1,7 @@
-"""Adapts the commands in messages to a cluster, so that users can paste them as printed.
+"""Rewrites the commands suggested in messages, so that users can paste them as printed.
 
-Messages contain commands in backquotes, written for the default cluster: `stele start a2`.
+Messages contain commands in backquotes, written for the default cluster: `stele start a2`. For
+another cluster, a command needs an extra option, or must run through ssh or kubectl.
 """
 
 import re

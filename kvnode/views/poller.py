@@ -6,7 +6,7 @@ the responses. It does no IO, because a node sends requests with aiohttp and a c
 Rules
 -----
 1. Each request names the last event received from the node, so no event arrives twice.
-2. A cluster with more than LARGE_CLUSTER_NODES nodes is polled for brief snapshots
+2. In a cluster with more than LARGE_CLUSTER_NODES nodes, requests ask for shortened responses
    (``kvnode.admin.reports``).
 3. A rate needs two consecutive responses. After a failed poll, measuring starts again.
 4. A node that has not been polled yet gets the state that its peers reported recently.
@@ -60,7 +60,7 @@ class PolledNode(msgspec.Struct):
         return self.interval_traffic.over(self.interval_s) if self.interval_traffic else None
 
     def record(self, snapshot: Snapshot, now_s: float) -> None:
-        """Store a response, and advance the positions in the node's events and history."""
+        """Store a node's response, and note its last event and history step for the next poll."""
         if self.snapshot is not None:
             self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
             self.interval_s = max(now_s - self.responded_s, _ELAPSED_MIN_S)
@@ -86,7 +86,7 @@ class Poller:
 
     @property
     def is_large(self) -> bool:
-        """Whether the cluster has too many nodes for full snapshots."""
+        """Whether the cluster is so large that nodes are asked for shortened responses."""
         return len(self.nodes) > LARGE_CLUSTER_NODES
 
     def set_nodes(self, nodes: Sequence[NodeSettings]) -> None:
@@ -104,9 +104,9 @@ class Poller:
             self.nodes[node.id] = polled
 
     def rotate(self, now_s: float) -> list[PolledNode]:
-        """Choose at most LARGE_CLUSTER_NODES nodes to poll next, least recently chosen first.
+        """Choose up to LARGE_CLUSTER_NODES nodes for the next poll, least recently polled first.
 
-        Unhealthy nodes get up to half of the places, so that a recovery is noticed soon.
+        Up to half of them are picked from the unhealthy nodes, so that a recovery is noticed soon.
         """
         by_age = sorted(self.nodes.values(), key=lambda polled: polled.chosen_s)
         urgent = [polled for polled in by_age if polled.is_unhealthy][: LARGE_CLUSTER_NODES // 2]
@@ -119,7 +119,8 @@ class Poller:
     def request_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
         """Return the path and query of the next request to a node.
 
-        ``with_history`` also requests new history steps, but only from sampled nodes.
+        ``with_history`` also requests the node's traffic history. In a large cluster, this applies
+        only to a sample of the nodes.
         """
         query = {"after": polled.last_event_id}
         if with_history and polled.is_sampled:

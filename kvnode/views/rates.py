@@ -44,7 +44,11 @@ class Traffic(msgspec.Struct, frozen=True):
     buckets: dict[str, float] = {}
 
     def since(self, before: "Traffic") -> "Traffic":
-        """Return the traffic since an earlier reading, or all of it if the process restarted."""
+        """Return the counts accumulated since the reading ``before``.
+
+        If the process has restarted in between, its counters were reset, so this reading is
+        returned.
+        """
         if self.requests < before.requests:
             return self
         counts = {name: getattr(self, name) - getattr(before, name) for name in _COUNTER_FIELDS}
@@ -54,7 +58,7 @@ class Traffic(msgspec.Struct, frozen=True):
         return Traffic(**counts, buckets=buckets)
 
     def over(self, elapsed_s: float) -> Rates:
-        """Return the rates that result from spreading this traffic over ``elapsed_s``."""
+        """Convert these counts to per-second rates over ``elapsed_s``, with latency percentiles."""
         cumulative = sorted((float(bound), count) for bound, count in self.buckets.items())
         per_s = {f"{name}_per_s": getattr(self, name) / elapsed_s for name in _COUNTER_FIELDS}
         return Rates(**per_s, p50_s=percentile(cumulative, 0.5), p99_s=percentile(cumulative, 0.99))

@@ -1,8 +1,8 @@
 """The codes with which a peer rejects a connection, and the fix for each.
 
-Nodes send the code together with an English reason (``kvnode/rpc/PROTOCOL.md``). Release 0.1.0
-sends only the reason, and matches it by its text. The texts below are therefore part of the
-protocol: they must still be sent, and must stay recognised.
+Nodes send the code together with an English reason (``kvnode/rpc/PROTOCOL.md``). Release 0.1.0 has
+no codes, and recognises a rejection by the text of its reason. The texts below are therefore part
+of the protocol: nodes must keep sending and recognising them.
 """
 
 from collections.abc import Mapping
@@ -105,7 +105,7 @@ REMEDIES: Final[Mapping[Rejection, str]] = {
 
 
 def classify(reason: str, code: object = None) -> Rejection:
-    """Return a rejection's code. If it is missing or unknown, derive it from the reason's text."""
+    """Return the ``Rejection`` for ``code``, or infer it from ``reason`` if the code is unknown."""
     with suppress(ValueError):
         return Rejection(str(code))
     for suffix, rejection in _SUFFIXES.items():

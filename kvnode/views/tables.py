@@ -43,13 +43,13 @@ def top_rows(
     spare: Sequence[str] = (),
     limit: int = ROWS_MAX,
 ) -> Table:
-    """Build a table from (weight, row) pairs, keeping the ``limit`` heaviest rows."""
+    """Build a table from (importance, row) pairs, keeping the ``limit`` most important rows."""
     shown = rows if len(rows) <= limit else nlargest(limit, rows, key=itemgetter(0))
     return Table(head, [row for _, row in shown], numbers, spare, len(rows) - len(shown))
 
 
 def replicas(document: OwnersView) -> Table:
-    """Tabulate a document's record on each node, omitting nodes that are not involved."""
+    """Tabulate what each node stores for a document, omitting non-replicas that have nothing."""
     return Table(
         _REPLICA_COLUMNS,
         [
@@ -76,7 +76,7 @@ def _replica_cells(document: OwnersView, replica: ReplicaView) -> Sequence[str]:
 
 
 def _remarks(replica: ReplicaView) -> list[str]:
-    """Return notes on a replica, such as that it is fenced, corrupt or holds hints."""
+    """Return notes on a replica, such as that it is unresponsive, rebuilding or corrupt."""
     remarks = {
         f"no response ({replica.reason})": not replica.answered,
         f"not serving yet: {replica.doubt}": replica.doubt,
@@ -88,7 +88,7 @@ def _remarks(replica: ReplicaView) -> list[str]:
 
 
 def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
-    """Tabulate the pending hints, by holder and target."""
+    """Tabulate the writes that await hinted handoff, by storing node and target node."""
     rows = [
         (
             held.count,

@@ -1,7 +1,8 @@
-"""The types with which ``kvnode.views.catalog`` declares findings, and formatters for their values.
+"""The types and formatters that ``kvnode.views.catalog`` uses to define the text of findings.
 
-When findings about many nodes are merged, a value becomes the list of the nodes' distinct values.
-So every formatter takes one value or a list, and prints a list of numbers as a range.
+Findings about many nodes may be merged into one, and each value then becomes a list of the nodes'
+distinct values. Every formatter therefore accepts either one value or a list. A list of numbers is
+printed as a range.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -70,7 +71,7 @@ class Values(TypedDict, total=False):
 
 
 class Context(Values):
-    """The input of a template: a finding's values, and its nodes as command arguments."""
+    """The input of a message template: a finding's values, and the ids of the affected nodes."""
 
     #: The node ids separated by spaces, for commands that take several nodes.
     nodes: str
@@ -82,7 +83,7 @@ Template = str | Callable[[Context], str]
 
 
 class FindingType(NamedTuple):
-    """The severity and the texts of all findings with one code."""
+    """The catalog entry for one finding code: its severity, symptom, advice and cause."""
 
     severity: Severity
     #: The problem, phrased to follow the name of the node or region, without a full stop.

@@ -23,7 +23,7 @@ class SpanView(msgspec.Struct):
 
 
 class TraceView(msgspec.Struct, omit_defaults=True):
-    """The part of a trace that the responding node knows.
+    """A request trace, limited to the spans that the responding node knows about.
 
     A name that starts with ``rpc.`` means that the trace started on another node.
     """
@@ -63,7 +63,7 @@ def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:
 
 
 def _merge_parts(parts: Sequence[TraceView]) -> TraceView:
-    """Merge the parts of one trace, and name it after its longest part that is not an RPC."""
+    """Merge several nodes' views of one trace. The longest non-RPC view provides the name."""
     longest = max(parts, key=lambda part: (not part.name.startswith("rpc."), part.duration_us))
     spans = {span.span_id: span for part in parts for span in part.spans}
     return replace(

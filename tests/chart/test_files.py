@@ -62,7 +62,7 @@ def test_rejects_secret_of_another_release_even_if_host_names_match(files):
         Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
-def test_copied_secret_supplies_restore_identity_but_not_the_ca(files):
+def test_copied_secret_is_accepted_for_a_restore_but_not_as_existing_secret(files):
     secrets = Secrets({"docs": files})
     store = Store(secrets, replace(DRILL, identity_secret="docs"))
     assert store.load() is None
@@ -94,7 +94,7 @@ def test_a_lost_secret_is_not_replaced_by_a_new_identity():
             check_can_create(PROD, stamps, running=running, stamp=stamp)
 
 
-def test_recorded_certificate_names_are_cleared_after_external_file_change(files):
+def test_saved_certificate_host_names_are_cleared_if_a_node_file_changes(files):
     """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
     state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
     data = Cluster(files, state).to_secret()
@@ -158,12 +158,12 @@ def test_a_removed_setting_reverts_to_its_default(start):
     assert (problem, settings.log.documents_per_s, settings.http.idle_timeout_s) == ("", 3, 75)
 
 
-def test_a_removed_table_is_left_out_for_older_releases(files):
+def test_removed_config_table_is_omitted_from_the_operator_file(files):
     cluster = Cluster(files, State()).accepting({"novel": {"enabled": True}})
     assert "novel" not in cluster.accepting({}).operator
 
 
-def test_a_command_cannot_change_the_accepted_settings(files):
+def test_editing_node_files_does_not_change_the_controllers_settings(files):
     cluster = Cluster(files, State())
     assert cluster.edited(cluster.accepting(IDLE).files).operator == cluster.operator
 

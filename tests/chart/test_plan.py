@@ -153,7 +153,7 @@ def test_a_rollback_at_any_point_of_a_scale_down_converges(rounds):
     model.settle()
 
 
-def test_leaving_nodes_are_drained_before_they_reject_writes():
+def test_scale_down_drains_nodes_right_after_starting_their_decommission():
     model = Model(4)
     model.goal = 3
     assert [model.controller() for _ in range(3)] == [Action.LEAVE, Action.DRAIN, Action.WAIT]
@@ -168,7 +168,7 @@ def test_a_stopped_cluster_is_left_alone():
     assert step_for(replicas=0, pods={}, layout=None).action is Action.WAIT
 
 
-def test_extra_volume_claims_are_deleted_only_after_a_known_layout_change():
+def test_extra_volume_claim_is_deleted_only_after_all_nodes_see_the_scale_down():
     claims = dict.fromkeys(range(4), "stamp")
     assert step_for(claims=claims).action is Action.DONE
     layout = replace(Model(3).layout(), epoch=9)
@@ -224,7 +224,7 @@ def test_pre_stop_hook_does_not_block_namespace_deletion():
     assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
-def test_new_node_reuses_placeholder_zone_of_initial_node_in_same_zone():
+def test_new_node_gets_the_zone_label_of_an_initial_node_in_its_zone():
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]

@@ -180,7 +180,7 @@ def test_a_region_name_cannot_add_a_header(proxy):
         client.get(ID)
 
 
-def test_a_call_needs_neither_aiohttp_nor_a_thread(api):
+def test_sync_client_imports_no_aiohttp_and_starts_no_thread(api):
     program = f"""
 import sys, threading, stele
 threading.Thread.start = None

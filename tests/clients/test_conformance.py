@@ -171,7 +171,7 @@ def test_invalid_id_key_or_option_sends_no_request(client, proxy, method):
     assert proxy.requests == []
 
 
-def test_values_out_of_range_get_the_servers_error_without_a_request(client, proxy):
+def test_client_rejects_out_of_range_values_with_the_servers_error_code(client, proxy):
     rejected = {
         "content-too-large": {"content": "é" * 500_000 + "x"},
         "invalid-document": {"content": "a", "ttl_seconds": 0},
@@ -247,7 +247,7 @@ def test_deadline_aborts_attempt_and_is_sent_to_the_server(driver, proxy, fault)
     assert all(1 <= int(ms) <= 180 for ms in proxy.header_values("stele-timeout-ms"))
 
 
-def test_a_stalled_try_is_retried_long_before_the_deadline(driver, proxy):
+def test_stalled_attempt_is_retried_after_the_per_attempt_timeout(driver, proxy):
     driver.connect(proxy.url, deadline_s=10 * PATIENCE_S, try_timeout_s=0.3)
     proxy.script.append(faults.stall)
     assert driver.create("text")["id"]
@@ -341,7 +341,7 @@ def test_a_transient_error_of_a_proxy_is_retried(client, proxy, reply):
     ],
     ids=["429", "401", "404 page", "200 page", "422"],
 )
-def test_an_unknown_outcome_survives_later_errors(client, proxy, first, last, expected):
+def test_outcome_stays_unknown_when_a_later_attempt_fails(client, proxy, first, last, expected):
     proxy.script += [first, last]
     assert failure(client.create("text")) == expected
 
@@ -435,7 +435,7 @@ def test_a_bulk_response_needs_a_result_for_each_operation(client, proxy, body):
 @pytest.mark.parametrize(
     ("status", "code"), [(401, "unauthorized"), (403, "scope-missing"), (413, "body-too-large")]
 )
-def test_proxy_rejection_maps_to_api_error_code(client, proxy, status, code):
+def test_error_from_a_proxy_is_mapped_to_an_api_error_code(client, proxy, status, code):
     proxy.script.append(page(status))
     assert failure(client.create("text")) == (code, "not_applied")
 
@@ -496,7 +496,7 @@ def test_a_read_carries_the_session_token_of_its_document(client, proxy, key):
     assert sent == [tokens[f'"{key} {number}"'] for number in range(2)]
 
 
-def test_a_rejected_session_is_dropped_once(client, proxy):
+def test_invalid_session_error_is_retried_once_without_the_session_token(client, proxy):
     created = client.create("text")
     proxy.script.append(problem("invalid-session"))
     assert client.get({"id": created["id"]})["content"] == "text"
@@ -575,7 +575,7 @@ def test_bulk_requests_are_split_by_bytes(client, proxy):
     assert sizes == [4, 8, 13]
 
 
-def test_truncated_bulk_read_continues_without_using_retry_budget(client, proxy):
+def test_resending_gets_after_response_full_does_not_count_as_a_retry(client, proxy):
     """30 rounds are more than the retry budget allows."""
     texts = [f"text {number}" for number in range(30)]
     ids = [item["id"] for item in client.create_many([{"content": text} for text in texts])]
@@ -584,7 +584,7 @@ def test_truncated_bulk_read_continues_without_using_retry_budget(client, proxy)
     assert len(proxy.requests) == 1 + 30
 
 
-def test_truncated_bulk_read_without_progress_counts_as_a_retry(driver, proxy):
+def test_response_full_without_any_result_counts_as_a_retry(driver, proxy):
     driver.connect(proxy.url, deadline_s=0.2)
     proxy.otherwise = fail_operations("response-full")
     result = driver.get_many([ID])
@@ -596,7 +596,7 @@ def test_truncated_bulk_read_without_progress_counts_as_a_retry(driver, proxy):
 # Erasure and read-once
 
 
-def test_an_erasing_delete_reaches_the_server_even_after_a_delete(client, proxy, key):
+def test_erase_option_is_sent_even_for_an_already_deleted_document(client, proxy, key):
     document_id = client.create("text", key=key)["id"]
     assert client.delete({"id": document_id}, erase=False) is None
     assert client.delete({"id": document_id}, erase=True) is None
@@ -614,7 +614,7 @@ def test_an_erasing_delete_reaches_the_server_even_after_a_delete(client, proxy,
     assert json.loads(plain_bulk.body)["operations"] == [operation]
 
 
-def test_one_of_eight_racing_takes_gets_the_document(client, proxy, key):
+def test_exactly_one_of_eight_racing_takes_gets_the_document(client, proxy, key):
     assert failure(client.take({"key": key})) == ("not-found", "not_applied")
     created = client.create("secret", key=key)
     names = [{"key": key}, {"id": created["id"]}] * 4
@@ -642,7 +642,7 @@ def test_a_take_without_a_usable_response_is_never_retried(client, proxy, fault)
     assert len(proxy.requests) == 2
 
 
-def test_take_is_retried_only_after_retryable_not_applied_errors(driver, proxy):
+def test_take_is_retried_only_if_the_error_says_nothing_was_written(driver, proxy):
     for code, listed in CATALOGUE.items():
         driver.connect(proxy.url)
         proxy.script.append(problem(code))
@@ -692,7 +692,9 @@ def node_that_owns(half, tenant, misses, partitions=8):
 
 
 @pytest.mark.parametrize(("tenant", "partitions"), [("", 2), ("shop", 256)])
-def test_client_routes_to_a_replica_after_one_miss_per_node(driver, new_proxy, tenant, partitions):
+def test_client_learns_partition_routing_after_one_wrong_request_per_node(
+    driver, new_proxy, tenant, partitions
+):
     nodes, misses = [new_proxy(), new_proxy()], []
     for half, node in enumerate(nodes):
         node.otherwise = node_that_owns(half, tenant, misses, partitions)

@@ -25,7 +25,7 @@ def test_every_released_name_and_parameter_still_exists():
         (["t" * (HEADER_CHARS_MAX - len("inherited,"))], False),
     ],
 )
-def test_has_room_for_works_and_is_deprecated(tokens, fits):
+def test_session_has_room_for_method_works_and_warns_of_deprecation(tokens, fits):
     session = stele.Session("inherited")
     for number, token in enumerate(tokens):
         session.note([f"id {number}"], token, "")

@@ -19,7 +19,7 @@ def start_worker(context):
         return Worker(context, "worker")
 
 
-def test_worker_runs_coroutines_in_its_thread_and_exits_its_context():
+def test_worker_runs_coroutines_in_its_thread_and_cleans_up_on_stop():
     exited = []
 
     @asynccontextmanager
@@ -71,7 +71,7 @@ assert "asyncio" not in sys.modules
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_helpers_accept_their_released_arguments():
+def test_internal_helpers_keep_the_signatures_of_the_last_release():
     assert asyncio.run(Tokens(lambda: "abc").header(10)) == "Bearer abc"
     assert isinstance(wire.error_in(wire.Answer(401, {}, b"")), Unauthorized)
     assert trust_from(None) is None

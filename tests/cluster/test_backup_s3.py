@@ -99,7 +99,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
         storage_at("s3://missing").open("manifest.json")
 
 
-def test_documents_survive_s3_and_export_unless_erased(bucket, shared, tmp_path):
+def test_s3_backup_restores_and_exports_all_but_erased_documents(bucket, shared, tmp_path):
     config = "[replication]\npartitions = 16\n[documents]\ncontent_bytes_max = 1000000\n"
     source = shared(nodes=1, config=config)
     blob, escaped, secret = Random(1).randbytes(1_000_000), b"\x01" * 1_000_000, b"<a secret>"

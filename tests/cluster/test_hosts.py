@@ -298,7 +298,7 @@ def test_remote_backup_to_directory_and_stream(hosts, tmp_path):
     assert (restored["known"], restored["restored"]) == (taken["documents"], 0)
 
 
-def test_added_host_is_staged_and_can_be_forgotten(hosts):
+def test_add_stages_a_new_host_and_forget_unstages_it(hosts):
     """``add`` makes its file; until it runs and is let in, nothing has changed."""
     add = ("add", "a4=127.0.1.4", "--no-wait", "-o", "json")
     made = json.loads(hosts.stele(*add))

@@ -67,7 +67,7 @@ def test_up_prints_the_urls_and_every_node_shows_the_last_write(make_cluster):
 
 
 @pytest.mark.long
-def test_races_have_one_winner_also_while_a_node_is_down(make_cluster):
+def test_racing_commands_have_one_winner_even_while_a_node_is_down(make_cluster):
     cluster = make_cluster(config=CONFIG)
     cluster.up()
     ports = [redis_port_of(cluster, node) for node in cluster.nodes]
@@ -77,7 +77,7 @@ def test_races_have_one_winner_also_while_a_node_is_down(make_cluster):
 
 
 @pytest.mark.long
-def test_races_between_regions_have_one_winner(make_cluster):
+def test_racing_commands_in_different_regions_have_one_winner(make_cluster):
     cluster = make_cluster(config=CONFIG, regions=2)
     cluster.up()
     asyncio.run(race([redis_port_of(cluster, node) for node in cluster.nodes]))
@@ -102,7 +102,7 @@ class SecureWithRedis(SecureStele):
 
 @pytest.mark.long
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
-def test_a_cluster_on_hosts_needs_tls_and_a_token(tmp_path):
+def test_redis_port_of_a_secure_cluster_requires_tls_and_a_token(tmp_path):
     with closing(SecureWithRedis(tmp_path / "cluster")) as cluster:
         cluster.up()
         tls = "--tls", "--cacert", cluster.directory / "prod/ca.crt"

@@ -45,7 +45,7 @@ def test_barriers_fire_in_order_after_earlier_writes_are_durable(bench):
     assert fired == [(number, b"v") for number in range(6)]
 
 
-def test_a_barrier_with_nothing_to_wait_for_fires_in_a_later_tick(bench):
+def test_barrier_callback_is_asynchronous_even_without_pending_writes(bench):
     """Callers need not be ready for an answer within the call."""
     fired: list[bool] = []
     bench.engine.barrier(lambda: fired.append(True))
@@ -359,7 +359,7 @@ def test_deferrable_writes_wait_until_an_urgent_write_arrives():
     assert disk.begun[-1] == {b"k": b"v"}
 
 
-def test_deferrable_writes_share_a_commit_at_low_load_and_delay_no_lone_client():
+def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
     disk = Committed()
 
     def replicate(key):

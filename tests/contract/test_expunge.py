@@ -48,7 +48,7 @@ def test_search_finds_content_in_compressed_tables_and_across_log_blocks(tmp_pat
     ]
 
 
-def test_rewrites_the_deepest_table_which_compaction_leaves_alone(bench):
+def test_expunge_removes_an_old_value_that_normal_compaction_keeps(bench):
     replace_secret(bench)
     assert holders(bench) == [".log"]
     for _ in range(2):
@@ -59,7 +59,7 @@ def test_rewrites_the_deepest_table_which_compaction_leaves_alone(bench):
     assert bench.engine.get(b"m") == b"erased"
 
 
-def test_removes_a_table_that_a_reader_kept_during_its_compaction(bench):
+def test_expunge_removes_an_old_table_once_its_reader_closes(bench):
     replace_secret(bench)
     bench.reopen()
     engine = bench.engine
@@ -90,7 +90,7 @@ def test_does_not_report_success_while_a_reader_keeps_an_old_table(bench):
 @pytest.mark.parametrize(
     ("skips", "reason"), [(lambda _: True, "flush"), (lambda start: start == b"a", "rewrite")]
 )
-def test_notices_a_compaction_that_did_nothing(bench, skips, reason):
+def test_expunge_fails_if_leveldb_silently_skips_the_compaction(bench, skips, reason):
     """After a background error, LevelDB returns from a compaction as if it had succeeded."""
     replace_secret(bench)
     engine = bench.engine
@@ -108,7 +108,7 @@ def test_notices_a_compaction_that_did_nothing(bench, skips, reason):
     assert holders(bench) == []
 
 
-def test_leaves_tables_outside_the_range_alone(bench):
+def test_expunge_does_not_rewrite_tables_outside_its_range(bench):
     for key in (b"a", b"x"):
         bench.engine.put(key, b"value")
         bench.settle()
@@ -127,14 +127,14 @@ def test_lists_tables_with_any_bytes_in_their_keys(bench):
     assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
 
 
-def test_lists_set_aside_directories_that_expunge_skips(bench):
+def test_engine_lists_the_directories_of_damaged_database_copies(bench):
     assert bench.engine.set_aside() == []
     aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
     assert bench.engine.set_aside() == [str(aside)]
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_leaves_only_current_values_in_its_range_after_any_history(bench, seed):
+def test_expunge_leaves_only_current_values_after_any_write_sequence(bench, seed):
     chance, current, dropped = Random(seed), {}, {}
 
     def change():

@@ -103,7 +103,7 @@ async def test_ballast_lets_writes_continue_on_a_full_disk(disk):
 
 
 @pytest.mark.usefixtures("library")
-async def test_non_waiting_engine_fails_on_full_disk_without_data_loss(disk):
+async def test_engine_that_does_not_wait_for_space_fails_without_losing_data(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast")
@@ -144,7 +144,7 @@ def _frequent_space_checks(monkeypatch):
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("limit_bytes", [32 * 1024, 32 * 1024 + 3, 45_000])
-async def test_a_write_that_fails_over_preallocated_zeros_is_repeated(tmp_path, limit_bytes):
+async def test_commit_that_fails_midway_in_a_preallocated_log_is_retried(tmp_path, limit_bytes):
     """The write ends between two records of a batch, in a header, or in a payload."""
     create_database(tmp_path, {})
     writer = Writer(tmp_path, tmp_path / "ballast", waits=True)
@@ -159,7 +159,7 @@ async def test_a_write_that_fails_over_preallocated_zeros_is_repeated(tmp_path, 
 
 
 @pytest.mark.usefixtures("library")
-async def test_without_a_ballast_reads_go_on_and_writes_resume_when_space_is_freed(disk):
+async def test_full_disk_without_ballast_serves_reads_and_resumes_writes_when_freed(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast", waits=True)
@@ -215,7 +215,7 @@ async def test_startup_releases_the_ballast(disk, monkeypatch, is_damaged):
 
 
 @needs_core
-async def test_a_read_only_database_has_all_rows_and_changes_no_file(tmp_path, crashed):
+async def test_read_only_open_returns_all_rows_and_modifies_no_file(tmp_path, crashed):
     before = files_of(tmp_path)
     with closing(open_database(tmp_path, read_only=True)) as database:
         assert rows_in(database, b"k") == crashed
@@ -236,7 +236,7 @@ async def started(directory, incarnation_id):
 
 
 @needs_core
-async def test_start_on_full_disk_serves_reads_and_persists_the_incarnation(tmp_path, crashed):
+async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tmp_path, crashed):
     """Peers that know a start which the disk has forgotten would have the node rebuilt."""
     peer, met = NodeId("a2"), Incarnation(7, b"the peer")
     with file_size_limit(0):

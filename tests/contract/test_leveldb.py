@@ -96,7 +96,7 @@ class Disk:
 
 
 @pytest.mark.parametrize("kind", [leveldb.IOError, OSError, RuntimeError])
-async def test_a_failed_write_is_reported_once_and_confirms_nothing(database, kind):
+async def test_failed_write_is_reported_once_and_never_acknowledged(database, kind):
     """The node must end: what is durable is not known any more, and a retry would lie."""
     failures, reported, fired = [], asyncio.Event(), []
 
@@ -148,7 +148,7 @@ async def test_idle_engine_syncs_pending_writes_after_fsync_interval(database, m
     await engine.close()
 
 
-def test_every_table_stays_open_however_many_there_are():
+def test_more_than_500_table_files_stay_open_at_once():
     """To open one again costs as much as several reads, in the event loop."""
     with memory_directory() as name:
         directory = Path(name)

@@ -158,7 +158,7 @@ def test_torn_manifest_write_is_truncated(tmp_path):
 
 
 @pytest.mark.parametrize("synced", [True, False])
-def test_missing_page_between_batches_is_corruption_only_with_fsync(tmp_path, *, synced):
+def test_zeroed_page_inside_the_log_is_corruption_only_if_fsync_is_on(tmp_path, *, synced):
     """With fsync = "interval" or "os" the pages of several batches may arrive in any order."""
     written = Written(tmp_path / "a1")
     for _ in range(20):
@@ -179,7 +179,7 @@ def test_missing_page_between_batches_is_corruption_only_with_fsync(tmp_path, *,
         check_holds(copy, 5)
 
 
-def test_without_fsync_torn_older_log_discards_the_newer_log(tmp_path):
+def test_recovery_without_fsync_discards_logs_after_a_torn_log(tmp_path):
     """A write that is there while an earlier one is not could undo what its node relies on."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)
@@ -202,7 +202,7 @@ def test_without_fsync_torn_older_log_discards_the_newer_log(tmp_path):
 
 
 @pytest.mark.parametrize("is_empty", [True, False])
-def test_without_fsync_short_older_log_discards_the_newer_log(tmp_path, *, is_empty):
+def test_recovery_without_fsync_discards_logs_after_a_truncated_log(tmp_path, *, is_empty):
     """What was appended after its last sync, or all of it, had not been given to the disk."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)

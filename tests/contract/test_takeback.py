@@ -56,7 +56,7 @@ def check_taken_back(aside, before):
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_take_back_merges_set_aside_data_with_newer_writes(aside, monkeypatch, *, links):
+def test_recovering_a_set_aside_database_keeps_newer_writes(aside, monkeypatch, *, links):
     """Also where the file system has no hard links."""
     before = files_of(aside)
     if not links:
@@ -73,7 +73,7 @@ def _failing(error):
 
 
 @pytest.mark.parametrize("step", ["truncate_torn", "merge_databases", "sync_directory"])
-def test_interrupted_take_back_can_be_repeated(aside, monkeypatch, step):
+def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step):
     """A copy that is left would fill the disk."""
     before = files_of(aside)
     with monkeypatch.context() as patched:
@@ -87,7 +87,7 @@ def test_interrupted_take_back_can_be_repeated(aside, monkeypatch, step):
     check_taken_back(aside, before)
 
 
-def test_take_back_fails_without_enough_free_space(aside, monkeypatch):
+def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):
     """Before it is full, if that can be known."""
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with monkeypatch.context() as patched:
@@ -104,7 +104,7 @@ def test_take_back_fails_without_enough_free_space(aside, monkeypatch):
     take_back(aside.parent, SETTINGS, A1)
 
 
-def test_corrupt_foreign_or_locked_database_is_not_taken_back(aside):
+def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
     """It would serve wrong answers, or foreign ones."""
     directory = aside.parent
     foreign = ClusterSettings(cluster_id="1" * 32, node=(A1,))
@@ -121,7 +121,7 @@ def test_corrupt_foreign_or_locked_database_is_not_taken_back(aside):
 
 
 @pytest.mark.parametrize("state", ["complete", "moving-in"])
-def test_take_back_started_by_an_older_release_blocks_startup(tmp_path, state):
+def test_unfinished_database_recovery_by_an_older_release_blocks_startup(tmp_path, state):
     """It moved files in a way that only it can finish."""
     build(tmp_path, [3], 1)
     (tmp_path / f"taking-back.{state}").mkdir()

@@ -103,7 +103,7 @@ def test_preflights_of_allowed_origins_succeed_without_any_node(balancer, node):
 
 
 @pytest.mark.parametrize(("behaviour", "expected"), [("serves", 200), ("refuses", 503)])
-def test_responses_of_nodes_get_no_cors_headers(balancer, node, behaviour, expected):
+def test_load_balancer_adds_no_cors_headers_to_node_responses(balancer, node, behaviour, expected):
     """Nodes decide by their own settings, which may be newer than the balancer's."""
     node.behaviour = behaviour
     for method, headers in (("GET", {}), ("OPTIONS", PREFLIGHT)):

@@ -155,7 +155,7 @@ def test_fails_over_to_next_region_only_when_no_local_node_is_ready(balancer, no
     assert answering(balancer) == {"a1"}
 
 
-def test_unready_but_serving_nodes_get_requests_if_none_is_ready(balancer, nodes):
+def test_degraded_nodes_get_requests_if_no_node_is_ready(balancer, nodes):
     """The store takes creates with one node of many; nodes that drain or were given up stay out."""
     nodes["a2"].serves = nodes["b2"].serves = True
     leave(balancer, nodes, "a1", "a2", "b1")

@@ -73,7 +73,7 @@ async def test_pipelined_requests_are_answered_in_order(served):
             assert (await wire.receive()).json(Document).content == f"number {number}"
 
 
-async def test_a_body_may_come_in_any_pieces(served):
+async def test_request_body_may_arrive_in_arbitrary_chunks(served):
     """Cut anywhere, also in the middle of a character; with a length or in chunks."""
     body = json.dumps({"content": "é😀" * 9}, ensure_ascii=False).encode()
     for step in (1, 3, 50):

@@ -51,7 +51,7 @@ async def bulk(served, operations):
     ],
     ids=range(9),
 )
-async def test_bytes_round_trip_and_use_record_version_1_if_possible(
+async def test_binary_content_round_trips_in_the_oldest_possible_record_version(
     content, attributes, version, is_text
 ):
     async with serving(documents=LARGE) as served:
@@ -84,7 +84,7 @@ async def test_large_creates_count_towards_the_memory_limit():
         served.capacity.release(30 * 1024 * 1024)
 
 
-async def test_replay_treats_text_and_bytes_alike_but_compares_attributes(served):
+async def test_repeated_create_may_differ_in_encoding_but_not_in_attributes(served):
     key = {"Idempotency_Key": "k"}
     await create(served, {"content": "é"}, **key)
     served.clock.now_ms += 1
@@ -120,7 +120,7 @@ async def test_rejects_invalid_fields_alone_and_in_bulk(served, fields, code, sa
         assert [result["status"] for result in results] == [201, 422, 201]
 
 
-async def test_batches_are_limited_in_bytes_and_separate_record_versions():
+async def test_create_batches_have_a_byte_limit_and_one_record_version_each():
     random, batches = Random(2), []
     sizes = [random.choice([1, 2048, 2049, 65_536, 200_000]) for _ in range(30)]
     contents = [random.choice([b"x", b"\xff"]) * size for size in sizes]
@@ -145,7 +145,7 @@ async def test_batches_are_limited_in_bytes_and_separate_record_versions():
         assert len(batch) == 1 or sum(map(len, batch)) <= BATCH_BYTES_MAX + 200 * len(batch)
 
 
-async def test_a_bulk_read_stops_at_the_response_limit_and_fetches_little_more():
+async def test_bulk_read_stops_fetching_once_the_response_is_full():
     async with serving(documents=LARGE) as served:
         created = await create(served, {"content": "x" * 1_000_000})
         get, before = {"op": "get", "id": json.loads(created.body)["id"]}, served.store.arrived
@@ -156,5 +156,5 @@ async def test_a_bulk_read_stops_at_the_response_limit_and_fetches_little_more()
         assert served.store.arrived - before <= len(read) + bulks.IN_FLIGHT_BYTES_MAX // 1_000_000
 
 
-def test_documents_of_the_default_size_never_fill_a_response():
+def test_default_size_documents_cannot_exceed_the_bulk_response_limit():
     assert bulks.OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX

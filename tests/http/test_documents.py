@@ -85,7 +85,7 @@ async def test_head_returns_the_headers_of_get_without_a_body(served):
     assert head.headers | varying == get.headers | varying
 
 
-async def test_a_deleted_document_is_gone_and_its_tombstone_stays(served):
+async def test_deleted_document_is_unreadable_and_leaves_a_tombstone(served):
     """The content stays in the store until delete_at, but no call shows it."""
     target = (await served.call("POST", "/documents", body("hello"))).headers["location"]
     served.clock.now_ms = NOW_MS + 5

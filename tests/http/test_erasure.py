@@ -21,7 +21,7 @@ def has_content(served):
 
 
 @pytest.mark.parametrize("way", ["id", "key", "bulk"])
-async def test_an_erasing_delete_drops_the_content_of_a_deleted_document(served, way):
+async def test_delete_with_erase_drops_the_content_of_an_already_deleted_document(served, way):
     path = (await create(served)).headers["location"]
     deleted = await served.call("DELETE", f"{path}?erase=false&w=2")
     assert has_content(served)

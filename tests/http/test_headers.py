@@ -114,7 +114,7 @@ def test_arbitrary_header_values_are_parsed_or_rejected(one, other):
         ([], False),
     ],
 )
-def test_the_first_return_preference_counts(prefer, wanted):
+def test_first_return_value_in_the_prefer_header_wins(prefer, wanted):
     """RFC 7240, section 2."""
     headers = having(*[("Prefer", value) for value in prefer])
     assert parse.wants_representation(headers) == wanted
@@ -215,7 +215,7 @@ DELETES = [
 
 
 @one_loop
-async def test_a_delete_is_carried_out_if_its_conditions_hold(served):
+async def test_conditional_delete_succeeds_only_if_its_preconditions_hold(served):
     """And what is refused has written nothing. One that succeeded may be repeated."""
     for headers, there, gone, unknown in DELETES:
         target = await create(served)

@@ -50,7 +50,7 @@ async def is_read_natively(served, path, status=200, **headers):
 
 @pytest.mark.parametrize("cors_origins", [(), ("https://shop.example",)])
 @pytest.mark.parametrize("client", REAL_HEADERS)
-async def test_the_first_request_of_a_real_client_is_native(client, cors_origins):
+async def test_native_core_serves_requests_with_headers_of_real_clients(client, cors_origins):
     headers = {**REAL_HEADERS[client], "traceparent": UNSAMPLED}
     async with serving(http=HttpSettings(cors_origins=cors_origins)) as served:
         path = await create(served, Idempotency_Key="a b", **headers)
@@ -62,7 +62,7 @@ async def test_the_first_request_of_a_real_client_is_native(client, cors_origins
 
 
 @pytest.mark.parametrize("ttl", ["60", "null"])
-async def test_a_create_with_a_ttl_and_a_late_body_is_native(served, ttl):
+async def test_native_core_serves_a_ttl_create_whose_body_arrives_separately(served, ttl):
     body = b'{"content": "a", "ttl_seconds": %b}' % ttl.encode()
     async with await served.connect() as wire:
         wire.send(request("POST", "/documents", body)[: -len(body)])
@@ -71,7 +71,7 @@ async def test_a_create_with_a_ttl_and_a_late_body_is_native(served, ttl):
     assert served.metrics.native == [True]
 
 
-async def test_a_revalidation_is_native(served):
+async def test_native_core_serves_a_304_for_a_matching_etag(served):
     path = await create(served)
     etag = (await served.call("GET", path)).headers["etag"]
     assert await is_read_natively(served, path, 304, If_None_Match=etag)
@@ -88,7 +88,9 @@ async def test_reads_that_need_other_replicas_go_to_the_coordinator(served):
 
 
 @pytest.mark.parametrize("confirms", [True, False])
-async def test_a_read_at_two_replicas_is_native_only_if_a_peer_confirms_it(served, confirms):
+async def test_quorum_read_uses_the_native_core_only_if_a_peer_has_the_same_record(
+    served, confirms
+):
     path = await create(served, Idempotency_Key="a")
     served.own.confirms = confirms
     for target in (f"{path}?r=2", "/documents?key=a&consistency=quorum"):
@@ -97,7 +99,7 @@ async def test_a_read_at_two_replicas_is_native_only_if_a_peer_confirms_it(serve
     assert served.calls.own_region["read"][2].outcomes == {"ok": 4}
 
 
-async def test_an_unconfirmed_read_keeps_its_deadline_and_reports_a_later_delete(served):
+async def test_quorum_read_falling_back_to_python_keeps_deadline_and_sees_a_delete(served):
     path, calls, store_read = await create(served), [], served.store.read
 
     async def read(document_id, options, deadline_s):
@@ -116,7 +118,7 @@ async def test_an_unconfirmed_read_keeps_its_deadline_and_reports_a_later_delete
     assert calls == [calls[0]] * 2
 
 
-async def test_a_read_that_misses_locally_consults_the_core_once(served):
+async def test_read_of_an_absent_document_calls_the_native_core_only_once(served):
     served.own.database = Mock(wraps=served.own.database)
     assert (await served.call("GET", "/documents?key=absent")).status == 404
     assert served.own.database.call_count == 1
@@ -130,14 +132,14 @@ async def test_deleted_document_is_not_served_from_the_cache(served):
     assert not await is_read_natively(served, path, 410)
 
 
-async def test_a_share_of_native_requests_is_traced():
+async def test_requests_on_the_native_path_are_traced_at_the_sample_ratio():
     async with serving(trace=TraceSettings(sample_ratio=0.1)) as served:
         path = await create(served)
         traced = ["traceparent" in (await served.call("GET", path)).headers for _ in range(9)]
         assert traced == [False] * 8 + [True]
 
 
-async def test_a_slow_native_read_leaves_a_span(served, monkeypatch):
+async def test_slow_read_on_the_native_path_records_a_trace_span(served, monkeypatch):
     path = await create(served)
 
     def answer_late(_):
@@ -150,7 +152,7 @@ async def test_a_slow_native_read_leaves_a_span(served, monkeypatch):
     assert (span.name, span.document) == (f"GET {DOCUMENT}", path.rpartition("/")[2])
 
 
-async def test_bulk_reads_are_native_under_the_same_conditions(served):
+async def test_bulk_reads_use_the_native_path_unless_quorum_or_traced(served):
     name = (await create(served)).rpartition("/")[2]
     body = json.dumps({"operations": [{"op": "get", "id": name}]}).encode()
     responses = []
@@ -166,7 +168,7 @@ async def test_bulk_reads_are_native_under_the_same_conditions(served):
     assert served.calls.own_region["read"][1].outcomes["ok"] == 2
 
 
-async def test_creates_are_logged_with_their_request_id_up_to_the_limit(served):
+async def test_create_log_events_have_the_request_id_and_are_rate_limited(served):
     now_s, limit = served.clock.monotonic_s(), LogSettings().documents_per_s
     served.service.documents._events._now_s = lambda: now_s
     responses = [await served.call("POST", "/documents", BODY) for _ in range(limit + 2)]
@@ -174,7 +176,7 @@ async def test_creates_are_logged_with_their_request_id_up_to_the_limit(served):
     assert logged == [response.headers["x-request-id"] for response in responses[:limit]]
 
 
-async def test_native_reads_see_only_the_tenant_of_a_valid_token():
+async def test_native_path_enforces_tenant_isolation_and_token_expiry():
     async with serving(book=AccessRegistry()) as served:
         mine, theirs = bearer(), bearer(name="other", tenant="other")
         path = await create(served, **mine)
@@ -186,7 +188,7 @@ async def test_native_reads_see_only_the_tenant_of_a_valid_token():
 
 
 @pytest.mark.parametrize("query", ["", "?r=2"])
-async def test_every_read_is_charged_to_its_tenant(query):
+async def test_every_read_counts_against_the_tenants_quota(query):
     book, headers = AccessRegistry(), bearer()
     async with serving(book=book) as served:
         path = await create(served, **headers) + query
@@ -203,7 +205,7 @@ async def test_every_read_is_charged_to_its_tenant(query):
         assert statuses == [200] * 4 + [429] * 2
 
 
-async def test_concurrent_creates_share_a_write_only_within_a_tenant():
+async def test_concurrent_creates_are_batched_only_within_one_tenant():
     """Each client still gets its own document, session and error."""
     async with serving(book=AccessRegistry()) as served:
         documents, sizes, store_create = served.service.documents, [], served.store.create

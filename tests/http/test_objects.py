@@ -51,7 +51,7 @@ async def test_object_path_and_document_key_address_the_same_document(served, ke
     assert (await served.call("POST", "/documents", body)).headers["idempotency-replayed"]
 
 
-async def test_a_path_that_ends_like_an_id_is_a_key(served):
+async def test_object_path_ending_in_a_document_id_is_treated_as_a_key(served):
     created = await served.call("POST", "/documents", b'{"content": "x"}')
     target = f"/objects/ab{json.loads(created.body)['id']}"
     assert (await served.call("GET", target)).status == 404
@@ -70,7 +70,7 @@ async def test_put_is_idempotent_for_equal_bytes_and_conflicts_otherwise(served)
     assert served.store.records == before
 
 
-async def test_exclusive_puts_have_one_winner_even_with_equal_bytes_at_one_instant(served):
+async def test_second_put_with_if_none_match_gets_412_even_for_equal_content(served):
     statuses = [(await put(served, "/objects/k", b"1", If_None_Match="*")).status for _ in range(2)]
     assert statuses == [201, 412]
     assert (await put(served, "/objects/k", b"1")).status == 200
@@ -86,7 +86,7 @@ async def test_the_ttl_comes_from_the_header_or_the_setting(header, life_s):
         assert record.create.expires_at_ms == (life_s and NOW_MS + 1000 * life_s)
 
 
-async def test_absent_expired_and_deleted_are_404_and_deleting_an_absent_key_blocks_nothing(served):
+async def test_missing_objects_return_404_and_deleting_one_does_not_block_its_key(served):
     assert (await served.call("DELETE", "/objects/deleted")).status == 404
     await put(served, "/objects/expired", b"x", Stele_TTL=1)
     assert (await put(served, "/objects/deleted", b"x")).status == 201

@@ -74,7 +74,7 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
         assert all(response["description"] for response in operation["responses"].values())
 
 
-def test_every_problem_is_a_response_of_some_operation():
+def test_every_error_code_is_documented_for_some_operation():
     """Apart from those of another path, of the edge, and of what never became a request."""
     described = json.dumps(OPENAPI["paths"])
     assert {code for code in CATALOGUE if f"`{code}`" not in described} == {
@@ -165,7 +165,7 @@ async def test_docs_pages_work_on_mobile_and_hide_the_token():
     assert asked == ["This document was not created on this page. Delete it permanently?"]
 
 
-async def test_the_page_lists_every_problem(served):
+async def test_docs_page_lists_every_error_code(served):
     """With a link to its explanation. That of a plain cluster leaves out those of tokens."""
     plain = (await served.call("GET", "/docs")).body.decode()
     async with serving(book=AccessRegistry()) as secure:

@@ -17,7 +17,7 @@ import stele.testing
 from tests.support.trusted import authority
 
 
-def test_advance_moves_only_the_document_clock():
+def test_advancing_the_test_server_clock_expires_documents_but_not_tokens():
     """``tests/cluster/test_contract.py`` compares the stand-in with a cluster."""
     with stele.testing.server(secure=True) as url, stele.Client(url, token=url.token) as client:
         created = client.create("text", ttl_seconds=86_400)

@@ -56,7 +56,7 @@ async def test_replaced_host_is_rejected_and_sent_the_new_address(new_peer, monk
     assert not a2.transport.connected(NodeId(name))
 
 
-async def test_replacement_keeps_connections_unless_old_host_has_a_newer_file(new_peer):
+async def test_old_host_cannot_displace_its_replacement_without_a_newer_certificate(new_peer):
     """The two took each other's connections."""
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     a2.answer = echo

@@ -220,7 +220,7 @@ async def test_plain_http_request_is_told_to_use_https(listening):
         assert "https://" in await answer.text()
 
 
-async def test_a_browser_signs_in_with_a_token_and_out(listening):
+async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
     """Its cookie is short-lived, no script can read it, and no other site can use it."""
     url = f"https://127.0.0.1:{listening.port}"
     tls = client_context(OURS)

@@ -42,7 +42,7 @@ def installed(version):
 
 @needs_core
 @pytest.mark.parametrize("version", pythons())
-def test_a_module_built_with_newer_headers_runs_on_the_oldest_python(version, tmp_path):
+def test_extension_built_with_new_python_headers_runs_on_the_oldest_python(version, tmp_path):
     """3.12's headers return None without a reference, and 3.13's break "#" formats."""
     if installed(version) is None:
         pytest.skip(f"Python {version} is not installed with its headers")

@@ -41,23 +41,23 @@ def is_merged(
     return not left
 
 
-def test_a_delete_never_gives_a_corrupt_record_a_valid_checksum():
+def test_core_does_not_merge_a_delete_into_a_corrupt_record():
     assert is_merged(deleted(), created())
     assert not is_merged(deleted(), flipped(created()))
 
 
-def test_only_the_delete_of_a_stored_live_document_without_a_ttl_is_merged():
+def test_core_skips_deletes_of_absent_deleted_or_expiring_documents():
     for stored in (None, deleted(), created(expires_at_ms=9000)):
         assert not is_merged(deleted(), stored)
 
 
-def test_a_corrupt_record_is_not_merged():
+def test_core_does_not_merge_an_incoming_corrupt_record():
     assert not is_merged(flipped(created()))
     assert not is_merged(flipped(deleted()), created())
 
 
 @pytest.mark.parametrize(("record", "stored"), [(created(b""), None), (deleted(), created())])
-def test_record_of_unsupported_format_is_not_merged_even_if_trusted(record, stored):
+def test_core_rejects_unsupported_records_even_without_checksum_verification(record, stored):
     assert is_merged(record, stored, is_sound=True)
     assert is_merged(record + bytes(2048), stored, is_sound=True)
     truncated = [record[:size] for size in range(HEADER_BYTES)]
@@ -66,7 +66,7 @@ def test_record_of_unsupported_format_is_not_merged_even_if_trusted(record, stor
         assert not is_merged(wrong, stored, is_sound=True)
 
 
-def test_a_create_that_may_have_been_purged_or_has_expired_is_not_merged():
+def test_core_does_not_merge_an_expired_or_possibly_purged_create():
     assert is_merged(created(), created_after_ms=CREATED_MS - 1)
     assert not is_merged(created(), created_after_ms=CREATED_MS)
     assert is_merged(created(expires_at_ms=9000), first_kept=9000)
@@ -76,7 +76,7 @@ def test_a_create_that_may_have_been_purged_or_has_expired_is_not_merged():
     assert not is_merged(created(expires_at_ms=BUCKETS))
 
 
-def test_a_delete_is_merged_only_into_a_bucket_that_is_open():
+def test_core_merges_a_delete_only_if_its_purge_time_is_in_the_allowed_range():
     assert is_merged(deleted(5000), created(), first_bucket=5000)
     assert not is_merged(deleted(4999), created(), first_bucket=5000)
     assert is_merged(deleted(BUCKETS - 1), created())

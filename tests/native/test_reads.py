@@ -115,7 +115,7 @@ def test_a_document_expires_at_its_exact_millisecond(database, now_ms, is_live):
 
 
 @given(ids=st.lists(IDS, max_size=33), random=st.randoms(use_true_random=False))
-def test_the_core_accepts_exactly_the_tokens_that_python_accepts(ids, random):
+def test_core_and_python_accept_the_same_session_tokens(ids, random):
     session = Session()
     for document_id in ids:
         session.note(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
@@ -168,7 +168,7 @@ def test_the_core_accepts_the_same_utf8_as_python_at_every_boundary():
 
 
 @given(record=st.binary(max_size=200), at=st.integers(0, 5000))
-def test_deleted_and_corrupt_records_are_left_to_python(database, record, at):
+def test_native_read_returns_none_for_deleted_and_corrupt_records(database, record, at):
     document_id = sha256(record).digest()[:16]
     create = Create(b"text", 1, NEVER_MS, sha256(b"text").digest())
     intact = encode(document_id, Record(create))

@@ -112,7 +112,7 @@ def test_notices_have_each_licence_once_and_name_missing_ones(tmp_path):
 
 
 @pytest.mark.skipif(not Path("/usr/share/common-licenses").exists(), reason="not Debian")
-def test_notices_include_the_licences_that_debian_only_refers_to(tmp_path):
+def test_licence_notices_include_texts_from_debian_common_licenses(tmp_path):
     (tmp_path / "copyright").write_text("See /usr/share/common-licenses/Apache-2.0.")
     assert "TERMS AND CONDITIONS" in notices({"OpenSSL": [tmp_path / "copyright"]})
 

@@ -124,7 +124,7 @@ def test_immutable_fields_are_those_of_the_first_chart_version():
     assert (spec["serviceName"], spec["podManagementPolicy"]) == ("docs-nodes", "Parallel")
 
 
-def test_a_rollback_can_remove_every_service_account_from_its_pods():
+def test_pods_set_the_deprecated_service_account_field_for_rollbacks():
     """Regression: the API server set the alias, which then outlived a rollback to chart 0.1.0."""
     specs = [spec for spec in pod_specs(rendered(*RELEASED)) if "serviceAccountName" in spec]
     assert {spec["serviceAccountName"] for spec in specs} == {"docs-node", "docs-members"}
@@ -132,7 +132,7 @@ def test_a_rollback_can_remove_every_service_account_from_its_pods():
         assert spec.get("serviceAccount") == spec["serviceAccountName"]
 
 
-def test_reuse_values_from_the_first_chart_version_gets_the_new_defaults(tmp_path):
+def test_upgrade_with_reuse_values_from_the_first_chart_gets_new_defaults(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")
     values = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -174,7 +174,7 @@ def test_any_release_name_gives_valid_object_names(name):
             assert "." not in object_name
 
 
-def test_a_subchart_does_not_take_its_parents_name(tmp_path):
+def test_subchart_object_names_have_the_stele_suffix(tmp_path):
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
     shutil.copytree(CHART, tmp_path / "charts" / "stele")
     assert all("docs-stele" in name for _, name in rendered(chart=tmp_path))

@@ -41,7 +41,7 @@ async def test_nothing_works_without_a_valid_token(served, wire):
 
 
 @pytest.mark.parametrize("words", ["AUTH", "AUTH default", "AUTH anyone", "HELLO 2 AUTH default"])
-async def test_a_token_is_the_password_also_for_commands_pipelined_behind_it(wire, words):
+async def test_token_as_password_authenticates_commands_pipelined_after_it(wire, words):
     value = b"v" * (2 * HANDSHAKE_BYTES_MAX)
     replies = await wire.pipeline([[*words.split(), token()], ["SET", "k", value], ["GET", "k"]])
     assert replies[1:] == [OK, bulk(value)]

@@ -25,7 +25,7 @@ async def test_an_overwrite_is_an_error_and_changes_nothing(wire):
     assert await wire.call("GET", "k") == bulk("first")
 
 
-async def test_the_same_value_again_succeeds_and_the_first_ttl_holds(wire):
+async def test_repeated_set_of_the_same_value_succeeds_and_keeps_the_original_ttl(wire):
     assert await wire.call("SET", "k", "v", "EX", 100) == OK
     assert await wire.pipeline([["SET", "k", "v", "EX", 5], ["SET", "k", "v"]]) == [OK, OK]
     assert await wire.call("TTL", "k") == b":100\r\n"
@@ -86,7 +86,7 @@ async def test_no_command_of_a_transaction_runs(served, wire, end, reply):
     assert (after, served.http.store.writes) == (PONG, [])
 
 
-async def test_input_cannot_forge_a_reply(wire):
+async def test_line_breaks_in_a_command_cannot_inject_a_reply(wire):
     for words in ([b"x\r\n+OK\xff" * 99], ["CLIENT", "a\r\n+OK"], ["CLIENT", "SETINFO", "\n", ""]):
         error, pong = await wire.pipeline([words, ["PING"]])
         assert (error[:4], pong) == (b"-ERR", PONG)
@@ -187,7 +187,7 @@ async def test_consistency_follows_the_settings(regions, settings, reads, everyw
 
 
 @pytest.mark.parametrize(("options", "reply"), [(["NX"], NIL), (["EX", 5], OK)])
-async def test_a_set_that_lost_the_vote_waits_until_the_winner_is_stored(
+async def test_set_that_lost_a_race_waits_until_the_winning_value_is_stored(
     served, wire, monkeypatch, options, reply
 ):
     put, store = objects.put, served.http.store
@@ -205,7 +205,7 @@ async def test_set_nx_returns_tryagain_if_the_competing_set_never_finishes(monke
         assert (await served.call("SET", "k", "v", "NX")).startswith(b"-TRYAGAIN another SET")
 
 
-async def test_equal_values_in_one_millisecond_have_one_winner(served):
+async def test_only_one_concurrent_setnx_succeeds_even_with_equal_values(served):
     replies = await asyncio.gather(*(served.call("SETNX", "k", "v") for _ in range(4)))
     assert sorted(replies) == [b":0\r\n"] * 3 + [b":1\r\n"]
 

@@ -66,7 +66,7 @@ async def test_commands_on_different_keys_run_concurrently_up_to_a_limit(served,
     assert [await wire.reply() for _ in range(100)] == [NIL] * 100
 
 
-async def test_a_pipeline_waits_instead_of_taking_the_memory_of_others(served, wire):
+async def test_pipelined_commands_wait_instead_of_exhausting_the_memory_limit(served, wire):
     capacity = served.http.capacity
     capacity.held_bytes_max = 500_000
     gate = await held_at_the_store(served, wire, *(["GET", n] for n in range(9)), arriving=3)
@@ -76,7 +76,7 @@ async def test_a_pipeline_waits_instead_of_taking_the_memory_of_others(served, w
     assert not any(capacity.refused_count.values())
 
 
-async def test_reading_pauses_while_commands_wait_and_no_deadline_runs(served, wire):
+async def test_connection_paused_by_backpressure_does_not_time_out(served, wire):
     gate = await held_at_the_store(served, wire, ["GET", "k"], ["GET", "k"])
     wire.send(command("ECHO", bytes(50_000)) * 40)
     await until(lambda: not connection_of(served).transport.is_reading())
@@ -129,7 +129,7 @@ async def test_command_over_the_memory_limit_gets_oom_error(served, wire):
     assert await wire.ends()
 
 
-async def test_half_a_command_times_out_but_an_idle_connection_stays(served, wire):
+async def test_incomplete_command_times_out_but_an_idle_connection_does_not(served, wire):
     assert await wire.call("PING") == PONG
     served.http.let_pass(86_400)
     wire.send(command("PING") + command("SET", "k", "value")[:-3])

@@ -138,7 +138,7 @@ def test_any_commands_round_trip_byte_by_byte(commands):
     assert parsed([bytes([byte]) for byte in data], 200) == commands
 
 
-def test_limits_are_exact_and_the_next_command_is_parsed():
+def test_size_limits_are_exact_and_parsing_continues_after_a_violation():
     fits, over = [b"a" * 20, b"b" * 4], [b"a" * 20, b"b" * 5]
     many = [b""] * ARGUMENTS_MAX
     data = command(*fits) + command(*over) + command(*many) + command(*many, b"") + b"PING\r\n"

@@ -71,7 +71,7 @@ def test_a_late_body_is_sent_after_all_headers():
     assert request.late == b'{"content":"text"}'
 
 
-def test_selecting_a_kind_also_selects_its_baseline():
+def test_selecting_a_request_kind_also_selects_its_baseline():
     chosen = with_baselines(KINDS, ["create-ttl", "read-tokens"])
     assert [kind.name for kind in chosen] == ["read-token", "read-tokens", "create", "create-ttl"]
 
@@ -99,7 +99,7 @@ def result(name, cpu_us, *, old_us=100, balancer_us=0, per_second=1_000, native_
     return Result(BY_NAME[name], {THIS_TREE: lane(cpu_us), "old": lane(old_us)}, native_share)
 
 
-def test_rows_are_compared_with_their_baseline_and_with_other_versions():
+def test_result_table_has_ratios_to_the_baseline_and_to_other_versions():
     results = [result("read", 40), result("read-envoy", 50, balancer_us=90, native_share=0.987)]
     table = requests_table(results, PLAN, [])
     plain, balanced = table.rows
@@ -111,7 +111,7 @@ def test_rows_are_compared_with_their_baseline_and_with_other_versions():
     assert balancers_table(results, PLAN, []).rows == [{"": "Envoy", "us per read": 90}]
 
 
-def test_the_headline_rounds_down_and_needs_all_rows():
+def test_headline_rounds_rates_down_and_is_empty_if_a_result_is_missing():
     rates = (5_999, 19_999, 1_650, 4_321)
     results = [
         result(kind.name, 100, balancer_us=1, per_second=rate)

@@ -80,7 +80,7 @@ def test_response_is_counted_once_however_it_is_split(judge, answer, good, cuts)
             responses.require_success()
 
 
-async def test_connections_share_a_burst_and_can_send_the_next_one():
+async def test_load_is_spread_over_all_connections_and_can_be_sent_repeatedly():
     """Each takes a request when it is free, until none is left."""
     servers = [Server(OK) for _ in range(3)]
     sending = load(*servers)
@@ -114,7 +114,7 @@ async def test_latency_of_a_stall_avoids_coordinated_omission():
     assert responses.seconds >= 199 / rate_per_s
 
 
-async def test_the_late_part_of_a_request_is_a_separate_later_write():
+async def test_delayed_request_body_is_sent_in_a_separate_write():
     server, written = Server(), asyncio.Queue()
     server.write = written.put_nowait
     server.link.send(Request(b"head", requests.succeeds, late=b"body"), lambda _: None)

@@ -47,7 +47,7 @@ def test_the_capacity_model_agrees_with_what_was_measured():
         assert model == pytest.approx(measured, rel=LENIENCE[what]), (what, nodes)
 
 
-def test_the_model_has_the_coefficients_that_were_measured():
+def test_capacity_model_coefficients_match_the_growth_measurements():
     """Whoever measures again sees here when the model must follow."""
     few, many = PROCESSES[0], PROCESSES[-1]
     # The smallest cluster in which a node may have to ask another one for a document.

@@ -229,7 +229,7 @@ def test_ctrl_c_ends_a_run_with_all_its_processes(started, tmp_path):
         os.kill(int(seen.read_text()), 0)
 
 
-def test_many_quick_tests_are_chosen_before_slow_ones(tmp_path):
+def test_quick_tests_are_selected_before_slow_ones_within_the_time_limit(tmp_path):
     """Those that run the block, as far as there is time."""
     coverage = Coverage(tmp_path, {"gates.py": _MODULE}, tmp_path / "reach.json")
     line = _MODULE.split(b"\n").index(b"            return True") + 1

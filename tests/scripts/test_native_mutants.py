@@ -57,6 +57,6 @@ def test_seed_and_location_determine_the_mutants():
     assert {mutant.line for mutant in shuffled_mutants(1, [f"{place}:{line}"])} == {line}
 
 
-def test_the_table_of_tests_names_only_files_that_exist():
+def test_mapping_from_sources_to_tests_lists_only_existing_files():
     assert set(TESTS) - {file.stem for file in (ROOT / NATIVE).iterdir()} == {""}
     assert [test for tests in TESTS.values() for test in tests if not (ROOT / test).exists()] == []

@@ -106,7 +106,7 @@ def test_interrupted_run_stops_and_prints_how_to_resume(tmp_path):
     assert re.search(r"^to go on: --seed (2 --seeds 77|77 --seeds 2)$", out, re.MULTILINE)
 
 
-def test_uncovered_path_fails_only_a_long_run():
+def test_code_path_that_no_seed_reaches_fails_a_run_with_many_seeds():
     """A path that nothing takes any more is a check that checks nothing."""
     tally = Tally(MANY_SEEDS)
     for outcome in [Outcome(Case("histories", 1), met={"hint": 1, "orphan": 0})] * MANY_SEEDS:
@@ -142,7 +142,7 @@ def test_invalid_case_is_rejected_with_the_expected_format(text):
 
 
 @given(faults=_FAULTS, data=st.data())
-def test_a_plan_is_reduced_to_the_faults_that_are_needed(faults, data):
+def test_shrinking_keeps_only_the_faults_needed_to_reproduce_a_failure(faults, data):
     """Whichever they are, and however many; another failure on the way is not mistaken for it."""
     needed = set(data.draw(st.lists(st.sampled_from(faults)) if faults else st.just([])))
 

@@ -184,7 +184,7 @@ async def test_backup_contains_every_write_acknowledged_before_it_started(cluste
 
 
 @simulated(ending(), seeds=4)
-async def test_incremental_layers_add_up_to_the_cluster_state(cluster):
+async def test_incremental_backups_together_equal_the_cluster_state(cluster):
     """Between them documents are created, deleted and purged. Nothing comes back."""
     chance = cluster.loop.stream("clients")
     with TemporaryDirectory() as place:
@@ -245,7 +245,7 @@ async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster)
 
 
 @simulated()
-async def test_partitions_read_without_quorum_stay_flagged_after_interruption(cluster):
+async def test_interrupted_backup_still_flags_partitions_read_without_a_quorum(cluster):
     """Else the next run would not read it again."""
     await cluster.create("a1", "text", write=2)
     cluster.kill("a2", "a3")
@@ -366,7 +366,7 @@ async def hints_left_out(self):
     BackupReader,
     "_is_absent",
     r"\[Line\(.* == \[\]",
-    partial(test_incremental_layers_add_up_to_the_cluster_state, 0),
+    partial(test_incremental_backups_together_equal_the_cluster_state, 0),
 )
 def purges_left_out(*_):
     """A document that the cluster has purged stays in the backup."""

@@ -85,7 +85,7 @@ async def test_content_is_removed_when_the_cluster_drops_it(
 
 
 @simulated()
-async def test_ordinary_delete_keeps_the_earlier_layer(cluster, tmp_path):
+async def test_delete_without_erase_leaves_the_content_in_the_backup(cluster, tmp_path):
     document_id, _ = await create(cluster, "<deleted by mistake>")
     before = (await backed_up(cluster, tmp_path)).manifest
     await cluster.delete("a1", document_id, write=3)
@@ -148,7 +148,7 @@ async def test_stale_region_does_not_bring_erased_content_back(cluster, tmp_path
 
 
 @simulated(ending())
-async def test_content_is_removed_when_its_key_is_reused_for_an_expired_document(cluster, tmp_path):
+async def test_old_content_leaves_the_backup_when_its_key_is_reused_and_expires(cluster, tmp_path):
     """The new document gets no line, so no later line would supersede the old content."""
     document_id, traces = await create(cluster, "<old>", key="reused")
     await backed_up(cluster, tmp_path)

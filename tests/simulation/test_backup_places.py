@@ -80,7 +80,7 @@ async def test_share_without_lock_support_is_rejected_with_advice(cluster, monke
         await backed_up(cluster, Path(place))
 
 
-def test_a_backup_is_compared_with_its_own_cluster_only():
+def test_comparing_a_backup_with_a_different_cluster_is_rejected():
     """Regression: it was compared with any, and the advice was to restore one into the other."""
     with TemporaryDirectory() as place:
 
@@ -179,7 +179,7 @@ def test_backup_includes_revocations_and_quotas():
         simulate(another, 1)
 
 
-def test_lost_document_stays_in_a_backup_without_a_complete_layer(tmp_path):
+def test_lost_document_is_kept_even_if_no_earlier_backup_run_was_complete(tmp_path):
     """A cluster with empty disks must not be mistaken for one that has purged the document."""
 
     async def incomplete_backup(cluster):
@@ -197,7 +197,7 @@ def test_lost_document_stays_in_a_backup_without_a_complete_layer(tmp_path):
     assert [line.content for line in states(tmp_path).values()] == ["the only copy"]
 
 
-def test_a_hint_that_is_delivered_during_a_run_is_in_the_backup(monkeypatch):
+def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
     """It is delivered after the trees were read, so whoever asked for hints later would miss it."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
     is_ready, trees, deliver = Handoff._is_ready, Comparison._trees, []

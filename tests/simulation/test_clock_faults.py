@@ -12,7 +12,7 @@ from tests.simulation.clocks import ClockFaults
 
 @pytest.mark.parametrize("kind", [Kind.READ, Kind.TAKE])
 @pytest.mark.parametrize("via", ["a1", "a2"])
-def test_early_expiry_is_excused_only_on_the_node_with_the_wrong_clock(kind, via):
+def test_checker_tolerates_early_expiry_only_on_a_node_with_a_wrong_clock(kind, via):
     operation = Operation(1, kind, via, ReadOptions(2, sloppy=False), 2.0, 3.0, bytes(16))
     expiring = SimpleNamespace(create=SimpleNamespace(expires_at_ms=1), tombstone=None)
     operation.answered_s, operation.answer = 2.1, DocumentDeleted(record=expiring)

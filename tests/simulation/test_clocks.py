@@ -225,7 +225,7 @@ async def test_forward_jump_of_all_clocks_removes_no_data(cluster, restarts):
 
 
 @simulated(brief())
-async def test_a_new_disk_learns_from_its_peers_that_the_time_is_unconfirmed(cluster):
+async def test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump(cluster):
     await settled(cluster)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     jump(cluster, YEAR_S)
@@ -285,7 +285,7 @@ async def test_writes_accepted_after_all_clocks_jump_back_are_not_lost(cluster):
 
 
 @simulated(brief())
-async def test_forward_clock_jump_does_not_expire_revocations(cluster):
+async def test_forward_clock_jump_does_not_expire_token_revocations(cluster):
     await settled(cluster)
     node = cluster.nodes["a1"].serving
     node.access.revoke("stolen", node.access_sync.now_s, 0)
@@ -308,7 +308,7 @@ def mark_ahead(cluster, newest_deleted_ms):
 
 @pytest.mark.parametrize("deleted_ago_s", [60.0, -YEAR_S / 2])
 @simulated(brief())
-async def test_purge_marks_in_the_future_are_repaired(cluster, deleted_ago_s):
+async def test_purge_progress_recorded_with_a_future_time_is_corrected(cluster, deleted_ago_s):
     await settled(cluster)
     created = await cluster.create("a1", "deleted while a3 is down", write=3)
     mark_ahead(cluster, int(created.create.created_at_ms - 1000 * deleted_ago_s))
@@ -326,7 +326,7 @@ async def test_purge_marks_in_the_future_are_repaired(cluster, deleted_ago_s):
 
 
 @simulated(brief())
-async def test_future_purge_mark_does_not_remove_a_tombstone_early(cluster):
+async def test_purge_progress_with_a_future_time_removes_no_tombstone_early(cluster):
     """As before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)

@@ -48,6 +48,6 @@ def outcomes(monkeypatch):
     [random_history, random_sessions, pytest.param(random_layouts, marks=pytest.mark.long)],
 )
 @each_seed(2)
-def test_confirmed_reads_keep_all_invariants(history, seed, outcomes):
+def test_invariants_hold_when_quorum_reads_take_the_fast_path(history, seed, outcomes):
     history(seed)
     assert outcomes["confirmed"]

@@ -99,7 +99,7 @@ async def with_copies_pending(cluster, **options):
 
 
 @simulated(erasing(4, "ab"), seeds=3)
-async def test_erased_content_leaves_hints_and_outbox_while_their_targets_are_down(cluster):
+async def test_erasure_removes_content_from_hints_and_outbox_while_targets_are_down(cluster):
     created, owner = await with_copies_pending(cluster)
     await erasing_delete(cluster, owner, created.document_id, sloppy=False)
     await asyncio.sleep(DEADLINE_S)
@@ -113,14 +113,14 @@ async def test_erased_content_leaves_hints_and_outbox_while_their_targets_are_do
 
 
 @simulated(erasing(4, "ab"), seeds=3)
-async def test_expired_content_leaves_hints_and_outbox_while_their_targets_are_down(cluster):
+async def test_expiry_removes_content_from_hints_and_outbox_while_targets_are_down(cluster):
     created, _ = await with_copies_pending(cluster, ttl_s=3)
     await asyncio.sleep(2.5 + DEADLINE_S)
     assert traces(cluster.alive(), created) == []
 
 
 @simulated(erasing(4, "ab", erasure_deadline_s=86_400.0), seeds=3)
-async def test_receipts_confirm_exactly_the_nodes_that_have_no_trace(cluster):
+async def test_erase_receipt_confirms_only_nodes_whose_files_lack_the_content(cluster):
     created, owner = await with_copies_pending(cluster)
     await cluster.delete(owner, created.document_id, write=2, sloppy=False)
 
@@ -158,7 +158,7 @@ async def test_restarts_do_not_postpone_the_deadline(cluster):
 
 
 @simulated(erasing())
-async def test_content_that_an_earlier_release_dropped_leaves_after_the_upgrade(cluster):
+async def test_content_deleted_by_an_earlier_release_is_erased_after_the_upgrade(cluster):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", write=3)
     await erasing_delete(cluster, "a1", created.document_id)
@@ -238,7 +238,7 @@ async def test_a_deleted_document_loses_its_content_when_its_ttl_passes(cluster)
 
 
 @simulated(erasing())
-async def test_a_lowered_window_applies_to_earlier_deletes_once_the_format_allows(cluster):
+async def test_shorter_recovery_window_applies_to_old_deletes_after_finalizing(cluster):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", write=3)
     await cluster.delete("a1", created.document_id, write=3)

@@ -72,7 +72,7 @@ async def test_exactly_one_of_many_racing_creates_wins_with_a_node_down(cluster,
 
 
 @simulated(seeds=2)
-async def test_abandoned_minority_vote_does_not_block_the_key(cluster):
+async def test_create_that_failed_without_a_majority_does_not_block_its_key(cluster):
     first, *others = cluster.owners(id_of_key(KEY))
     await cluster.lose(*others)
     assert await attempt(cluster, first, BODIES[0]) == "unknown"
@@ -96,7 +96,7 @@ async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
 
 
 @simulated(seeds=6)
-async def test_weak_mode_conflicts_converge_and_are_counted(cluster):
+async def test_conflicting_creates_at_w1_converge_and_are_counted(cluster):
     """Both may be acknowledged on two sides of a cut. Then the earlier create wins everywhere."""
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
     heard = [
@@ -150,7 +150,7 @@ async def test_create_with_a_lost_response_is_not_reported_as_not_applied(cluste
 
 
 @simulated(seeds=2)
-async def test_a_record_is_sent_only_after_its_coordinators_vote_is_durable(cluster):
+async def test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create(cluster):
     had_vote = []
 
     def check(send, _peer):
@@ -163,7 +163,7 @@ async def test_a_record_is_sent_only_after_its_coordinators_vote_is_durable(clus
 
 
 @simulated(seeds=2)
-async def test_a_fast_election_whose_responses_are_lost_has_an_unknown_outcome(cluster):
+async def test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost(cluster):
     for peer in ("a2", "a3"):
         cluster.loop.network.cut(peer, "a1")
     with pytest.raises(Unavailable) as failure:

@@ -66,7 +66,7 @@ async def test_long_absent_node_serves_no_purged_document(cluster, away):
 
 
 @simulated(ending(), seeds=4)
-async def test_check_in_waits_for_all_connected_replicas(cluster):
+async def test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk(cluster):
     """One owner has missed an incarnation and answers first. The other one knows of it."""
     copy = dict(cluster.nodes["a3"].disk.values)
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
@@ -87,7 +87,7 @@ async def test_check_in_waits_for_all_connected_replicas(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_replica_learns_a_missed_incarnation_from_a_peer(cluster):
+async def test_replica_learns_of_another_nodes_restart_through_a_third_node(cluster):
     """So it recognises an old copy of that disk, even if all that met the incarnation are down."""
     copy = dict(cluster.nodes["a3"].disk.values)
     disks = [cluster.nodes[name].disk.values for name in ("a1", "a2")]
@@ -167,7 +167,7 @@ async def test_single_restored_disk_is_rebuilt_and_trusted_again(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_disks_restored_one_at_a_time_need_no_operator(cluster):
+async def test_disks_restored_one_at_a_time_are_rebuilt_automatically(cluster):
     """The other nodes run on, and know what was on the disks."""
     await placed(cluster)
     for name in cluster.nodes:
@@ -179,7 +179,7 @@ OFTEN = settings_of(antientropy=AntiEntropySettings(interval_s=2.0))
 
 
 @simulated(OFTEN, seeds=3)
-async def test_node_is_not_rebuilt_from_a_peer_with_an_unconfirmed_disk(cluster):
+async def test_node_is_not_rebuilt_from_a_peer_whose_disk_may_be_an_old_copy(cluster):
     """It answers "unknown" when records are fetched, and that does not mean that there are none."""
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2")
@@ -198,7 +198,7 @@ async def test_node_is_not_rebuilt_from_a_peer_with_an_unconfirmed_disk(cluster)
 
 
 @simulated(OFTEN, seeds=3)
-async def test_two_replaced_disks_do_not_confirm_each_other(cluster):
+async def test_two_nodes_with_empty_disks_wait_for_the_replica_that_has_data(cluster):
     """Their databases say that they are new, or each would confirm any incarnation of the other."""
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2", "a3")

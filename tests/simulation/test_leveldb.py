@@ -37,7 +37,7 @@ def test_no_document_is_resurrected_on_leveldb_under_disk_faults():
         random_lifetimes(2)
 
 
-def test_a_history_is_the_same_on_either_engine(monkeypatch):
+def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
     """So whatever the simulation shows with the engine in memory is true for LevelDB.
 
     Processes are killed instead of power cuts, for what is left then depends on the files.

@@ -195,7 +195,7 @@ async def test_delete_known_only_to_a_returning_node_is_not_lost(cluster):
 
 
 @simulated(ending(4), seeds=2)
-async def test_a_copy_from_a_backup_is_quarantined_and_never_served(cluster):
+async def test_restored_hint_of_a_purged_document_is_quarantined_and_not_served(cluster):
     """A restored directory contains a hint for a document that was deleted and purged long ago."""
     created = await cluster.create("a1", "deleted for good", write=3)
     document_id, record = created.document_id, cluster.nodes["a1"].stored(created.document_id)
@@ -265,7 +265,7 @@ async def test_stale_disk_is_fenced_even_after_many_isolated_restarts(cluster, w
 
 
 @simulated(ending(), seeds=2)
-async def test_two_wiped_owners_are_rebuilt_from_the_third(cluster):
+async def test_two_wiped_replicas_are_rebuilt_from_the_third(cluster):
     """Both are untrusted and have nothing for each other, so they must not wait for each other."""
     created = await cluster.create("a1", "kept", write=3)
     cluster.wipe("a2", "a3")
@@ -421,7 +421,7 @@ async def _purged_meanwhile(cluster, behind, peer, document_id):
 
 
 @simulated(seeds=4)
-async def test_delete_of_an_impossible_future_id_is_not_stored(cluster):
+async def test_delete_of_an_id_with_a_far_future_timestamp_stores_no_tombstone(cluster):
     """One from a far future would have each later create look for its own id on the disk.
 
     A node with a wrong clock makes such ids, and their documents are deleted as all others.

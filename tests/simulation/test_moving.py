@@ -214,7 +214,7 @@ async def test_no_node_is_rebuilt_from_a_still_empty_new_replica(cluster):
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
-async def test_vote_of_a_new_replica_cannot_elect_a_second_create(cluster):
+async def test_adding_a_replica_does_not_let_two_creates_win_the_same_key(cluster):
     """Another body was elected without the newcomer, whose coordinator was paused since."""
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,), (one, _) = way.outside, way.stay

@@ -173,7 +173,7 @@ async def test_wrongly_declaring_a_region_gone_resurrects_nothing(cluster):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_region_wrongly_declared_gone_is_fenced_and_all_nodes_learn_it(cluster):
+async def test_healthy_region_declared_gone_stops_serving_until_readmitted(cluster):
     """It was given up under traffic, without any fault, and taken back."""
     chance = cluster.loop.stream("words")
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(5)]

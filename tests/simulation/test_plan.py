@@ -90,7 +90,7 @@ def test_a_timeline_has_faults_requests_messages_and_commits_in_their_order(seed
 ROOT = Path(__file__).parents[2]
 
 
-def test_shrunken_constants_exist_and_are_restored_afterwards():
+def test_reduced_size_limits_exist_and_are_restored_afterwards():
     """A constant that was renamed would keep its size, and nobody would notice."""
     drawn = sizes.draw(Random(1))
     names = [(module, name) for module, its in sizes.SMALL.items() for name in its]
@@ -101,7 +101,7 @@ def test_shrunken_constants_exist_and_are_restored_afterwards():
     assert [getattr(importlib.import_module(module), name) for module, name in names] == before
 
 
-def test_constant_is_shrunk_in_every_module_that_imports_it():
+def test_size_limit_is_reduced_in_every_module_that_imports_it():
     """Otherwise one side of a protocol would have another size than the other."""
     for path in [*ROOT.glob("kvnode/**/*.py"), *ROOT.glob("docservice/**/*.py")]:
         importing = ".".join(path.relative_to(ROOT).with_suffix("").parts)

@@ -125,7 +125,7 @@ async def test_sloppy_write_is_readable_while_all_replicas_are_down(cluster):
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_a_fallbacks_copy_is_not_served_after_a_delete_that_it_missed(cluster):
+async def test_hint_on_a_fallback_node_is_not_served_after_the_document_is_deleted(cluster):
     """The hint has the create, the owners have the tombstone (scenario 2).
 
     While the cut lasts the fallback node serves the document, for it can't know better.

@@ -135,7 +135,7 @@ async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
     settings_of(5, regions="ab", between=RegionSettings(ship_interval_s=0.1, outbox_bytes_max=400)),
     seeds=2,
 )
-async def test_hint_only_write_stays_in_the_outbox_until_a_replica_has_it(cluster):
+async def test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows(cluster):
     """This holds however full the outbox is, for no comparison finds what no owner has."""
     owners, holder = ("a3", "a4", "a5"), "a1"
     keys = [key for _, key in zip(range(10), cluster.keys_of(*owners), strict=False)]
@@ -164,7 +164,7 @@ async def test_hint_only_write_stays_in_the_outbox_until_a_replica_has_it(cluste
     ),
     seeds=2,
 )
-async def test_possibly_purged_entries_do_not_keep_the_outbox_overflowing(cluster):
+async def test_overflowing_outbox_drops_entries_of_purged_documents(cluster):
     """Its owners have it in quarantine, however long the other region is cut off."""
     holder, owners = "a1", ("a3", "a4", "a5")
     key = cluster.key_of(*owners)
@@ -353,7 +353,7 @@ async def test_each_quorum_error_names_the_unreachable_region_and_its_acks(clust
 
 
 @simulated(TWO, seeds=3)
-async def test_coordinator_paused_after_its_election_causes_no_second_winner(cluster):
+async def test_pausing_a_coordinator_does_not_let_two_creates_win_the_same_key(cluster):
     """It is the earlier of the two, so it would replace one that was acknowledged."""
     cluster.nodes["b1"].clock.jump(-2.0)
 

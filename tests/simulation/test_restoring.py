@@ -146,7 +146,7 @@ def test_restore_into_another_topology_resurrects_nothing(seed):
     bring_back(seed)
 
 
-def test_restore_without_tombstones_fails_the_resurrection_check():
+def test_checker_detects_resurrection_if_a_restore_omits_tombstones():
     """The check above must notice."""
     with pytest.raises(AssertionError, match=r"on [abc]\d.* == \[\]"):
         bring_back(0, tombstones=False)
@@ -216,7 +216,7 @@ async def test_lost_document_is_restored_even_after_later_purges(cluster):
 
 
 @simulated()
-async def test_backup_completion_time_never_exceeds_the_node_clocks(cluster):
+async def test_backup_time_is_limited_by_node_clocks_if_the_local_clock_is_ahead(cluster):
     """On a host whose clock is ahead, it would vouch for documents that are deleted later."""
     clock = cluster.nodes["a1"].clock
     with TemporaryDirectory() as directory:

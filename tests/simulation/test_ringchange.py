@@ -135,7 +135,7 @@ TWO_REGIONS = settings_of(regions="ab", spares=1)
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_new_node_accepts_writes_in_all_phases_once_other_region_knows_it(cluster):
+async def test_joining_node_keeps_accepting_writes_across_rebalancing_phases(cluster):
     """Regression: in each phase it accepted none until all nodes there knew of that phase too."""
     refused = []
     begin(cluster, add=("a4",))
@@ -149,7 +149,7 @@ async def test_new_node_accepts_writes_in_all_phases_once_other_region_knows_it(
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_write_moved_before_shipping_still_reaches_the_other_region(cluster):
+async def test_queued_write_reaches_the_other_region_after_its_partition_moves(cluster):
     """Regression: its coordinator had no copy left, and took it for expired."""
     cluster.cut_off("b")
     documents = await on_all_owners(cluster)

@@ -163,7 +163,7 @@ def test_session_guarantees_hold_under_random_faults(seed):
 
 
 @pytest.mark.long
-def test_session_histories_cover_the_rare_paths():
+def test_random_session_workloads_reach_the_rare_code_paths():
     """A checker sees only what happens, so each of these paths must be met now and then."""
     met = Counter()
     for seed in (0, 2, 4):
@@ -260,7 +260,7 @@ def test_session_read_queries_only_the_region_in_the_token(seed):
 
 
 @simulated(LATE_THREE, seeds=2)
-async def test_session_read_tries_other_regions_if_token_region_lacks_document(cluster):
+async def test_session_read_tries_all_regions_if_the_last_seen_one_lacks_the_data(cluster):
     """Region b has shown it without having it. The token names b, and region c asks further."""
     created = await cluster.create("a1", CONTENT)
     session = SimSession()

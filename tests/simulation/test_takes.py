@@ -86,7 +86,7 @@ def cluster_of(seed):
 
 
 @simulated(cluster_of, seeds=12)
-async def test_racers_have_exactly_one_winner_also_with_any_one_node_down(cluster):
+async def test_racing_takes_have_exactly_one_winner_even_with_a_node_down(cluster):
     for down in (None, *cluster.nodes):
         documents = [await secret(cluster) for _ in range(3)]
         if down is not None:
@@ -113,7 +113,7 @@ async def test_take_has_one_winner_despite_an_undetected_hung_node(cluster):
 
 
 @simulated(seeds=2)
-async def test_take_still_wins_if_a_tombstone_overtakes_it(cluster):
+async def test_take_returns_the_document_even_if_a_tombstone_arrives_mid_take(cluster):
     """Its own delete, read repair and a racing delete all arrive before CONSUME."""
     document_id = await secret(cluster)
     intercept(cluster, "a1", Op.CONSUME, lambda send, _: cluster.loop.call_later(0.3, send))
@@ -153,7 +153,7 @@ async def test_taking_an_absent_expired_or_deleted_document_changes_nothing(clus
 
 
 @simulated(settings_of(5))
-async def test_without_a_majority_of_the_owners_the_document_stays(cluster):
+async def test_take_without_a_majority_fails_and_keeps_the_document(cluster):
     """Fallback nodes are up, and could keep hints."""
     document_id = await secret(cluster)
     _, *down = cluster.owners(document_id)
@@ -164,7 +164,7 @@ async def test_without_a_majority_of_the_owners_the_document_stays(cluster):
 
 
 @simulated(settings_of(**UNREPAIRED), seeds=2)
-async def test_an_owner_that_missed_a_take_gives_no_second_winner(cluster):
+async def test_replica_that_missed_a_take_does_not_return_the_document_again(cluster):
     document_id = await secret(cluster)
     missed, first, second = cluster.owners(document_id)
     await cluster.lose(missed)
@@ -177,7 +177,7 @@ async def test_an_owner_that_missed_a_take_gives_no_second_winner(cluster):
 
 @pytest.mark.parametrize("loss", ["disk", "record"])
 @simulated(settings_of(**UNREPAIRED), seeds=2)
-async def test_a_replica_restored_from_an_owner_that_missed_a_take_has_no_vote(cluster, loss):
+async def test_replica_rebuilt_from_a_stale_peer_cannot_allow_a_second_take(cluster, loss):
     taken, untouched = await secret(cluster), await secret(cluster)
     await cluster.lose("a3")
     assert await take(cluster, "a1", taken) == "won"
@@ -207,7 +207,7 @@ async def test_a_replica_restored_from_an_owner_that_missed_a_take_has_no_vote(c
 
 
 @simulated(settings_of(5, **UNREPAIRED), seeds=2)
-async def test_a_disk_that_is_lost_and_rebuilt_during_a_take_gives_no_second_winner(cluster):
+async def test_disk_loss_during_a_take_does_not_let_a_second_take_succeed(cluster):
     """The first take has one vote from the lost disk, and its second vote is still on its way."""
     document_id = await secret(cluster)
     slow, lost, missed = cluster.owners(document_id)
@@ -228,7 +228,7 @@ async def test_a_disk_that_is_lost_and_rebuilt_during_a_take_gives_no_second_win
 
 
 @simulated(settings_of(5, **UNREPAIRED), seeds=2)
-async def test_an_owner_that_has_lost_its_reservation_does_not_vote(cluster):
+async def test_take_does_not_succeed_if_replicas_restart_after_its_reservation(cluster):
     document_id = await secret(cluster)
     via, other = cluster.fallbacks(document_id)
     held = []
@@ -246,7 +246,7 @@ async def test_an_owner_that_has_lost_its_reservation_does_not_vote(cluster):
 
 
 @simulated()
-async def test_the_reservations_of_a_dead_coordinator_expire(cluster):
+async def test_document_can_be_taken_after_a_crashed_takes_reservation_expires(cluster):
     document_id = await secret(cluster)
     for op in (Op.MERGE, Op.CONSUME):
         intercept(
@@ -258,7 +258,7 @@ async def test_the_reservations_of_a_dead_coordinator_expire(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_service_that_lost_the_winning_response_does_not_report_deleted(cluster):
+async def test_take_whose_response_is_lost_reports_unknown_instead_of_deleted(cluster):
     """It repeats the take through another node, and loses to itself."""
     document_id = await secret(cluster)
     cluster.loop.network.cut(cluster.owners(document_id)[0], DOCS)
@@ -266,7 +266,7 @@ async def test_a_service_that_lost_the_winning_response_does_not_report_deleted(
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_a_document_that_was_not_shipped_yet_is_taken_from_the_other_region(cluster):
+async def test_take_finds_a_document_not_yet_replicated_from_another_region(cluster):
     intercept(cluster, "b1", Op.SHIP, lambda send, _: cluster.loop.call_later(1.0, send))
     document_id = await secret(cluster, "b1", key="not shipped")
     assert await take(cluster, "a1", document_id) == "won"
@@ -275,7 +275,7 @@ async def test_a_document_that_was_not_shipped_yet_is_taken_from_the_other_regio
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_regions_that_are_cut_off_take_nothing_until_one_is_given_up(cluster):
+async def test_take_fails_while_a_region_is_cut_off_until_it_is_declared_gone(cluster):
     document_id = await secret(cluster, write=2, sloppy=False, each_region=True)
     cluster.cut_off("b")
     await asyncio.sleep(2 * SILENCE_S)
@@ -288,7 +288,7 @@ async def test_regions_that_are_cut_off_take_nothing_until_one_is_given_up(clust
 
 
 @simulated(ending())
-async def test_a_key_can_be_taken_again_after_its_purge(cluster):
+async def test_key_reused_after_a_purge_can_be_taken_again(cluster):
     document_id = await secret(cluster, key="key")
     assert await race(cluster, document_id) == ONE_WINNER
     with pytest.raises(KeyDeleted):
@@ -301,7 +301,7 @@ async def test_a_key_can_be_taken_again_after_its_purge(cluster):
 
 
 @simulated(settings_of(spares=1, regions="ab"), seeds=2)
-async def test_racers_have_exactly_one_winner_in_every_phase_of_a_layout_change(cluster):
+async def test_racing_takes_have_one_winner_in_every_phase_of_a_layout_change(cluster):
     begin(cluster, add=("a4",), remove=("a1",))
     seen = set()
     while not cluster.rings.layouts[REGION].is_stable or not seen:
@@ -326,7 +326,7 @@ async def moving(cluster, phase):
 
 
 @simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
-async def test_split_between_old_and_new_replicas_gives_neither_a_majority(cluster):
+async def test_take_fails_on_both_sides_of_an_even_split_during_rebalancing(cluster):
     document_id = await moving(cluster, Phase.SWITCH)
     await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
     cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])
@@ -335,7 +335,7 @@ async def test_split_between_old_and_new_replicas_gives_neither_a_majority(clust
 
 
 @simulated(settings_of(spares=1, regions="ab", **UNREPAIRED))
-async def test_owners_reserve_nothing_for_a_coordinator_with_an_outdated_layout(cluster):
+async def test_replicas_reject_a_take_from_a_coordinator_with_an_outdated_layout(cluster):
     """It would count two old owners as a majority, as another take counts two new owners."""
     outdated = cluster.rings.by_region[REGION]
     document_id = await moving(cluster, Phase.SWITCH)

@@ -47,7 +47,7 @@ async def check_rejected(cluster, via):
 
 @pytest.mark.usefixtures("old_format")
 @simulated(SETTINGS)
-async def test_calls_that_need_the_new_format_name_the_command_and_change_nothing(cluster):
+async def test_requests_needing_the_new_format_are_rejected_before_finalizing(cluster):
     for via in ("a1", DOCS):
         await check_rejected(cluster, via)
     large, small = await asyncio.gather(
@@ -58,7 +58,7 @@ async def test_calls_that_need_the_new_format_name_the_command_and_change_nothin
 
 
 @simulated(SETTINGS)
-async def test_a_document_service_sends_nothing_new_to_nodes_of_the_old_release(cluster):
+async def test_document_service_sends_no_new_format_requests_to_old_nodes(cluster):
     """They would close the connection, or report a corrupt record."""
     transport = cluster.docs._client._transport
     transport.format_of = lambda _: OLDEST_FORMAT

@@ -458,7 +458,9 @@ def test_replaced_host_is_sent_the_new_address_of_its_node(monkeypatch):
     ("host", "since_s", "was_replaced"),
     [("10.0.0.1", NOW_S - 1, True), ("10.0.0.1", NOW_S, False), ("10.0.0.7", 0, False)],
 )
-def test_new_address_does_not_supersede_a_later_certificate(host, since_s, was_replaced):
+def test_host_counts_as_replaced_only_if_its_certificate_predates_the_move(
+    host, since_s, was_replaced
+):
     """The node may have been replaced once more."""
     book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)

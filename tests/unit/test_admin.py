@@ -354,7 +354,7 @@ _steps = st.lists(
 
 
 @given(_steps)
-def test_reader_gets_each_event_once_in_order_or_a_missed_count(steps):
+def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(steps):
     """What it has seen, and what it was told it missed, add up to all that happened before."""
     ring = EventRing("b00t", KEPT)
     positions, seen, missed = [0, 0, 0], [0, 0, 0], [0, 0, 0]

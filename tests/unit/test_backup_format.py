@@ -151,7 +151,7 @@ def sized(size, number):
 
 
 @pytest.mark.parametrize("doubt", [{"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_merging_incomplete_layers_keeps_the_last_complete_time(doubt):
+def test_merging_layers_keeps_the_time_of_the_last_complete_backup(doubt):
     """Regression: after 128 runs with a region cut off, nothing was sure any more."""
     layers = [sized(1, number) for number in range(1, LAYERS_MAX)]
     for number in range(LAYERS_MAX, 20 * LAYERS_MAX):
@@ -253,7 +253,7 @@ def test_empty_index_encodes_as_four_zero_bytes():
 
 
 @pytest.mark.parametrize("doubt", [{}, {"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_legacy_deletion_journal_applies_until_a_complete_run(tmp_path, doubt):
+def test_legacy_deletion_journal_is_used_until_the_next_complete_backup(tmp_path, doubt):
     """It has deletions that nobody may have told the runs since."""
     manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "a secret", 1)])
     manifest = add_layer(tmp_path, manifest, [Line(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)])

@@ -199,7 +199,9 @@ async def test_document_is_absent_only_if_a_majority_lacks_it(silent, is_sure, a
 @pytest.mark.parametrize("owns", [False, True])
 @pytest.mark.parametrize("is_readable", [False, True])
 @virtually
-async def test_tree_response_reflects_fencing_ownership_and_hints(is_readable, owns, hinted):
+async def test_merkle_tree_response_reports_whether_the_node_serves_the_partition(
+    is_readable, owns, hinted
+):
     cluster = Cluster()
     if hinted:
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
@@ -216,7 +218,7 @@ async def test_tree_response_reflects_fencing_ownership_and_hints(is_readable, o
 
 @pytest.mark.parametrize("leaves", [False, True])
 @virtually
-async def test_replica_reports_digests_and_first_bucket_numbers(leaves):
+async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves):
     cluster = Cluster()
     replica = cluster.asked.replica
     replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
@@ -231,7 +233,7 @@ async def test_replica_reports_digests_and_first_bucket_numbers(leaves):
 
 @pytest.mark.parametrize("is_gone", [False, True])
 @virtually
-async def test_absence_needs_no_response_from_a_region_declared_gone(is_gone):
+async def test_region_declared_gone_is_not_needed_to_confirm_a_document_absent(is_gone):
     cluster, b1 = Cluster(), NodeId("b1")
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN

@@ -40,7 +40,7 @@ class Writes:
 
 
 @virtually
-async def test_full_batch_starts_at_once_and_the_remainder_on_the_next_tick():
+async def test_full_batch_is_written_immediately_and_the_rest_asynchronously():
     writes = Writes()
     futures = [writes.add(f"a{number}") for number in range(TOGETHER_MAX + 6)]
     assert writes.sizes == [TOGETHER_MAX]

@@ -88,7 +88,7 @@ def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
 
 
 @virtually
-async def test_node_limits_responses_in_bytes_and_rejects_an_old_cli(monkeypatch):
+async def test_backup_pages_have_a_byte_limit_and_reject_old_clis_for_new_records(monkeypatch):
     cluster = Cluster()
     await cluster.hint(A2, DOCUMENTS[0], Record(tombstone=Tombstone(2_000, 10**9, erased=True)))
     await cluster.hint(A2, DOCUMENTS[1], ALIVE)

@@ -119,7 +119,7 @@ def wanting(connections):
 
 @example(limit=170, wanted=1024, tables=True)
 @given(limit=st.integers(1, 2**31), wanted=st.integers(1, 100_000), tables=st.booleans())
-def test_connections_fit_the_file_limit_and_the_suggested_limit_suffices(limit, wanted, tables):
+def test_connection_limit_fits_open_file_limit_and_suggested_ulimit_suffices(limit, wanted, tables):
     """Whoever types the number from the message must not meet the message again.
 
     Clients are refused with files that nobody else needs.

@@ -82,7 +82,7 @@ def test_detects_a_document_missing_from_one_replica(told, monkeypatch):
     assert told.broken_if_left("of one", None, None, None) == set()
 
 
-def test_detects_a_tombstone_missing_before_the_purge(told, monkeypatch):
+def test_detects_a_replica_that_lacks_an_unpurged_tombstone(told, monkeypatch):
     """One that has it alive would bring it back to the others."""
     its = told.of("deleted")
     alive = Record(its[CREATE].answer.create)
@@ -139,7 +139,7 @@ def test_detects_key_reuse_before_the_purge(told, monkeypatch):
     assert told.broken() == set()
 
 
-def test_session_accepts_a_recreated_key_only_after_the_retention(told):
+def test_key_reuse_in_a_session_is_valid_only_after_the_tombstone_retention(told):
     """Within the retention no purge can have come between: the later create is the older state."""
     first = told.of("of two")[READ]
     second = copy(first)
@@ -154,7 +154,7 @@ def test_session_accepts_a_recreated_key_only_after_the_retention(told):
         assert told.broken() == broken
 
 
-def test_detects_two_bodies_under_one_key_in_strong_mode(told):
+def test_detects_two_acknowledged_quorum_creates_that_conflict_on_a_key(told):
     """Both were acknowledged, and one of the clients holds what is not stored."""
     second = copy(told.of("of two")[CREATE])
     second.content = "another"

@@ -187,7 +187,7 @@ def test_newly_gained_partition_gets_its_own_lease():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_unknown_own_incarnation_fences_all_partitions(is_known):
+def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_known):
     node = Node()
     node.up.add(A2)
     if is_known:
@@ -219,7 +219,7 @@ def test_unknown_own_incarnation_fences_all_partitions(is_known):
     assert node.checkin.unconfirmed_peers == [A2]
 
 
-def test_purge_that_the_node_never_promised_fences_the_partition():
+def test_partition_is_fenced_if_peers_purged_it_without_this_node():
     """It is told once; and what can't be an answer changes nothing."""
     node = Node()
     node.up.add(A2)
@@ -241,7 +241,7 @@ def test_purge_that_the_node_never_promised_fences_the_partition():
     assert len(node.events) == 1
 
 
-async def test_checks_in_with_a_replica_that_has_no_direct_link():
+async def test_node_checks_in_with_a_live_replica_it_is_not_yet_connected_to():
     """Others say that b1 is there, and it may know of a later incarnation."""
     node = Node()
     node.up |= {A2, A3, B1}
@@ -312,7 +312,7 @@ def test_no_majority_can_purge_without_this_node_during_its_lease(heard_s, kept_
 
 
 @given(heard_s=st.lists(times, max_size=8))
-def test_lease_is_as_long_as_is_safe(heard_s):
+def test_lease_lasts_until_a_majority_could_purge_without_this_node(heard_s):
     """It is no shorter than need be: one owner less that minds it, and there is a majority."""
     end_s = lease_end_s(heard_s, 10.0)
     if end_s in (inf, -inf):

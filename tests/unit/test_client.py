@@ -290,7 +290,7 @@ async def ended(client, call):
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("first", [each_refused, always(silent)])
 @pytest.mark.parametrize("last", ["unavailable", None])
-def test_an_unknown_outcome_survives_later_transient_errors(call, first, last):
+def test_outcome_stays_unknown_after_later_transient_errors(call, first, last):
     later = partial(each_refused, code=last) if last else always(refusing)
 
     async def outcomes(client):
@@ -301,7 +301,7 @@ def test_an_unknown_outcome_survives_later_transient_errors(call, first, last):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_permanent_rejection_makes_the_outcome_not_applied(call):
+def test_permanent_error_after_a_retry_has_outcome_not_applied(call):
     """Whoever refuses it has looked, so no earlier try had an effect."""
 
     async def outcomes(client):
@@ -513,7 +513,7 @@ def test_the_best_ranked_server_is_chosen(events, seed):
             assert known[chosen].latency_s == pytest.approx(fastest)
 
 
-def test_only_the_slowest_server_gets_no_requests():
+def test_requests_are_spread_over_all_servers_except_the_slowest():
     """Otherwise all clients would ask the fastest at the same time."""
     endpoints = Endpoints({"": [A, B, "http://c"]}, None, Random(1))
     for latency_s, endpoint in enumerate(endpoints._all, 1):
@@ -577,7 +577,7 @@ def test_concurrent_requests_do_not_overwrite_session_tokens():
         assert tokens == [f"t{one}" for one in range(number + 1)][-AT_ONCE_MAX:]
 
 
-def test_long_tokens_are_sent_a_few_at_a_time():
+def test_long_session_tokens_are_spread_over_several_requests():
     """Otherwise none would ever be: no answer replaces what was not sent."""
     session = Session()
     for number in range(8):
@@ -788,7 +788,7 @@ def test_a_document_converts_to_json():
     assert dataclasses.replace(document, content="other").content == "other"
 
 
-def test_stale_responses_are_rejected_after_a_large_bulk_request():
+def test_session_hides_stale_responses_even_after_a_large_bulk_request():
     """A region that lags behind has neither the documents nor their deletion."""
     stale = [{"status": 404, "problem": msgspec.json.decode(problem("not-found").body)}]
     held = msgspec.to_builtins(DOCUMENT)

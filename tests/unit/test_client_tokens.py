@@ -158,7 +158,7 @@ def test_waiting_for_a_token_ends_at_the_deadline():
     play(server, program, AsyncClient("http://a", token=provider.token, deadline_s=2.0))
 
 
-def test_a_token_call_cancelled_at_exit_logs_nothing(caplog):
+def test_token_function_cancelled_at_program_exit_logs_no_error(caplog):
     async def program():
         with pytest.raises(NoAnswer):
             await get(
@@ -194,7 +194,7 @@ def test_a_rejected_session_token_is_dropped():
     ("call", "first"),
     [("create", always(silent)), ("create_many", always(silent)), ("create_many", each_refused)],
 )
-def test_an_unknown_outcome_survives_an_authentication_error(code, call, first):
+def test_outcome_stays_unknown_after_an_authentication_error(code, call, first):
     """A token that expires between two tries; or a proxy in between that has lost its way."""
     refused = always(problem(code) if code else Answer(404, {}, b"<html>"))
     server = Guarded(OLD, say=once(first, refused))

@@ -144,7 +144,7 @@ def test_a_tiny_skew_setting_takes_no_node_out_of_service():
     assert (len(machine.guard.far), machine.guard.is_wrong) == (2, False)
 
 
-def test_only_a_peer_with_matching_time_and_a_smaller_jump_confirms_a_jump():
+def test_clock_jump_is_reduced_to_that_of_a_peer_whose_time_agrees():
     machine = Machine()
     machine.restart(HOUR_MS)
     machine.hear(0, 0, 0)
@@ -158,7 +158,7 @@ def test_only_a_peer_with_matching_time_and_a_smaller_jump_confirms_a_jump():
     assert machine.guard.jump_ms == 0, "an older release vouches for downtime"
 
 
-def test_new_disk_does_not_trust_its_clock_until_peers_agree():
+def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)
     machine.run(2 * SETTLE_MS)

@@ -54,7 +54,7 @@ def test_merge_is_commutative_associative_and_idempotent(a, b, c):
 
 
 @given(both, both)
-def test_merge_returns_its_first_argument_itself_when_the_second_adds_nothing(a, b):
+def test_merge_returns_the_same_object_if_nothing_changes(a, b):
     """A replica writes only what changed, and it sees that by identity."""
     joined = merge(a, b)
     assert (joined is a) == (joined == a)
@@ -62,7 +62,7 @@ def test_merge_returns_its_first_argument_itself_when_the_second_adds_nothing(a,
 
 
 @given(records, records)
-def test_merge_takes_create_and_tombstone_unchanged_from_its_inputs(a, b):
+def test_merge_never_mixes_fields_of_two_creates_or_tombstones(a, b):
     """No mixture of two creates. And deletion is final: no join lacks a tombstone of one side."""
     joined = merge(a, b)
     assert joined.create in (a.create, b.create)
@@ -72,7 +72,7 @@ def test_merge_takes_create_and_tombstone_unchanged_from_its_inputs(a, b):
 
 
 @given(both, tombstones)
-def test_an_erasing_tombstone_drops_the_create_even_if_another_tombstone_wins(record, tombstone):
+def test_merge_with_an_erasing_tombstone_always_drops_the_content(record, tombstone):
     erasing = msgspec.structs.replace(tombstone, erased=True)
     merged = merge(record, Record(tombstone=erasing))
     ordinary = merge(record, Record(tombstone=tombstone)).tombstone
@@ -153,7 +153,7 @@ def with_crc(document_id, body):
 
 @given(document_ids, any_records | both)
 @example(ID, FULL)
-def test_record_round_trips(document_id, record):
+def test_record_round_trips_through_its_encoding(document_id, record):
     encoded = encode(document_id, record)
     assert HEADER_BYTES <= len(encoded) <= RECORD_BYTES_MAX
     verify(document_id, encoded)
@@ -244,7 +244,7 @@ def test_rejects_records_that_are_too_long_or_not_canonical():
 
 
 @given(st.integers(VERSION + 1, 255), st.sampled_from([1, HEADER_BYTES, RECORD_BYTES_MAX + 1]))
-def test_a_record_of_a_later_version_is_not_corrupt_whatever_its_size(version, size):
+def test_newer_record_version_is_reported_as_unsupported_instead_of_corrupt(version, size):
     encoded = with_crc(ID, bytes([version]) + bytes(size))
     with pytest.raises(UnsupportedFormat, match=f"version {version}, .* up to {VERSION}: upgrade"):
         verify(ID, encoded)
@@ -269,7 +269,7 @@ def test_key_prefixes_separate_row_kinds_and_hint_targets(document_id, target, o
 
 
 @given(document_ids, st.integers(0, 12), st.data())
-def test_a_partition_is_exactly_one_range_of_keys(document_id, bits, data):
+def test_each_partition_is_one_contiguous_key_range(document_id, bits, data):
     """Whatever their number: what is in the range belongs to it, and nothing else does."""
     partitions = 1 << bits
     own = partition_of(document_id, partitions)

@@ -95,7 +95,7 @@ def test_every_command_has_json_output_and_untruncated_help(capsys):
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_printed_retry_of_a_create_keeps_its_key(key, tmp_path, capsys, monkeypatch):
+def test_failed_put_prints_a_shell_quoted_key_for_the_retry(key, tmp_path, capsys, monkeypatch):
     """A shell must make the same key of it."""
 
     def lost(*_):
@@ -239,7 +239,7 @@ def test_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsy
         assert "regions a, b have staged changes" in stele(capsys, *plan, exit_code=2)[1]
 
 
-def test_stopped_node_missing_from_the_layout_is_shown_as_outside(tmp_path):
+def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
     """The newest layout that any node knows says so; where none answers, it is just down."""
     var = ClusterDirectory(tmp_path)
     var.pid_file("a2").parent.mkdir()
@@ -359,7 +359,7 @@ def test_documented_commands_exist():
     assert unknown == set()
 
 
-def test_a_file_named_dash_is_not_a_standard_stream(capsys, tmp_path, monkeypatch):
+def test_file_named_dash_is_not_confused_with_stdin_or_stdout(capsys, tmp_path, monkeypatch):
     """Regression: ``./-`` was shortened to ``-``."""
     monkeypatch.chdir(tmp_path)
     line = Line(id="01890a5d-ac96-774b-bcce-b302099a8057", content="from the file", created_at_ms=1)

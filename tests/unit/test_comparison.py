@@ -122,7 +122,7 @@ async def test_compare_reports_differing_and_fenced_partitions():
     assert (state.purged_up_to, state.newest_deleted_ms, state.fenced) == (6, 77, True)
 
 
-async def test_returns_digests_of_requested_children_and_active_buckets():
+async def test_returns_digests_of_merkle_subtrees_and_of_unexpired_buckets():
     owner, _ = await _filled(2)
     forest = owner.replica.records.forest
     span = forest.span_of(0)
@@ -166,7 +166,7 @@ async def test_rejects_malformed_requests(op, fields):
         handlers[op](SimpleNamespace(), 1, 1.0, fields)
 
 
-async def test_only_tree_nodes_are_accepted_as_spans():
+async def test_rejects_a_leaf_range_that_is_not_a_merkle_subtree():
     widths = [1 << power for power in range(LEAVES.bit_length())]
     ends = range(LEAVES - 2, LEAVES + 2)
     parts = [*range(-2, 9), LEAVES // 2, *ends, None, "1", 2.0]

@@ -47,14 +47,14 @@ async def observe(held, fates, *, confirms_first):
 
 @pytest.mark.parametrize("held", [*product([LIVE, None, DELETED, FIRST], [LIVE, None])])
 @virtually
-async def test_confirmed_read_behaves_like_an_ordinary_read(held):
+async def test_fast_quorum_read_gives_the_same_result_as_a_normal_read(held):
     for fates in product(Fate, repeat=2):
         expected = await observe(held, fates, confirms_first=False)
         assert await observe(held, fates, confirms_first=True) == expected, fates
 
 
 @virtually
-async def test_a_response_is_not_reused_after_the_local_record_has_changed():
+async def test_peer_confirmation_is_ignored_if_the_local_record_has_changed():
     region = Region(A1)
     await region.hold(LIVE, LIVE, None)
     region.wire.fates[A2] = Fate.HANGS
@@ -69,7 +69,7 @@ async def test_a_response_is_not_reused_after_the_local_record_has_changed():
 
 
 @virtually
-async def test_a_read_with_an_earlier_deadline_does_not_wait_for_the_confirmation():
+async def test_read_keeps_its_deadline_while_a_peer_confirmation_is_pending():
     region = Region(A1)
     await region.hold(LIVE, LIVE, LIVE)
     region.wire.fates |= dict.fromkeys((A2, A3), Fate.HANGS)
@@ -88,7 +88,7 @@ async def test_a_node_without_peers_falls_back_to_an_ordinary_read():
 
 
 @virtually
-async def test_confirmation_is_not_used_for_a_moving_partition():
+async def test_fast_quorum_read_is_disabled_while_a_partition_is_rebalancing():
     """Such a read must first store its result on the future owners too."""
     region = Region(A1)
     await region.hold(LIVE, LIVE, LIVE)

@@ -465,7 +465,7 @@ async def test_session_read_never_returns_less_than_the_client_has_seen(region, 
 @pytest.mark.parametrize("down", [1, 2, 3])
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_sloppy_read_counts_fallback_copies_but_not_their_absence(here, down, quorum):
+async def test_sloppy_read_accepts_a_copy_but_not_a_miss_from_a_fallback_node(here, down, quorum):
     """But not what they lack: they are no owners."""
     region = Region(here)
     random = Random(down)
@@ -826,7 +826,7 @@ async def test_a_stale_replica_is_repaired_once():
 @pytest.mark.parametrize("held", [None, LIVE, DELETED])
 @pytest.mark.parametrize("quorum", [1, 2])
 @virtually
-async def test_quorum_read_of_a_moving_partition_writes_its_result_back(quorum, held):
+async def test_quorum_read_during_rebalancing_writes_its_result_to_the_replicas(quorum, held):
     """While a partition moves."""
     region = Region(A4)
     moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: Move(OWNERS, ())})
@@ -873,7 +873,7 @@ async def test_read_repair_rejected_by_a_low_local_disk_does_not_count():
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_key_replays_its_first_body_and_rejects_a_different_one(here, quorum):
+async def test_repeated_key_replays_the_create_and_rejects_different_content(here, quorum):
     """Repeated, it is the same document; another body is refused. Only a quorum needs votes."""
     other = Record(Create(b"z", 4, 0, b"e" * 32, b"h" * 16))
     region = Region(here)
@@ -1090,7 +1090,7 @@ async def test_items_are_batched_only_if_they_can_share_a_write(here, options, p
 
 
 @virtually
-async def test_a_slow_owner_delays_only_its_own_documents_in_a_batch():
+async def test_slow_replica_delays_only_its_own_documents_in_a_batch():
     region = Region(A3)
     region.begin(a5=Fate.HANGS)
     options, started_s = WriteOptions(2, sloppy=False), region.clock.monotonic_s()

@@ -118,7 +118,7 @@ async def test_unresponsive_target_is_retried_with_growing_backoff():
 
 @pytest.mark.parametrize("owner_is_up", [True, False])
 @virtually
-async def test_an_expired_hint_stays_until_an_owner_has_the_document(owner_is_up):
+async def test_expired_hint_is_kept_until_some_replica_has_the_document(owner_is_up):
     """It may be all that is left of an acknowledged write."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN, A3: Fate.ANSWERS if owner_is_up else Fate.DOWN}
@@ -264,7 +264,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
 @pytest.mark.parametrize("batch", [1, 2, 7])
 @pytest.mark.parametrize("seed", range(3))
 @virtually
-async def test_hints_are_dropped_only_when_safe_and_all_drain_eventually(seed, batch, monkeypatch):
+async def test_all_hints_are_eventually_removed_without_losing_a_document(seed, batch, monkeypatch):
     """Whoever is down, whatever expires, and whoever owns the documents by then."""
     monkeypatch.setattr(handoff, "BATCH_HINTS", batch)
     random = Random(seed)
@@ -375,7 +375,9 @@ DELETED = Record(CREATE, Tombstone(2, 10**9))
         (None, DELETED, False),
     ],
 )
-async def test_hint_is_redundant_only_if_a_trusted_local_record_covers_it(held, hinted, is_here):
+async def test_hint_counts_as_stored_locally_only_on_an_intact_unfenced_replica(
+    held, hinted, is_here
+):
     """Unless it is no owner, or in doubt about what it has: the hint may be the last sound one."""
     region, document_id = Region(), DocumentId(bytes(14) + SECOND)
     hint = encode(document_id, hinted)

@@ -164,7 +164,7 @@ def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
         place_of(tmp_path / "nowhere")
 
 
-def test_lock_file_is_touched_so_that_rsync_restores_replace_it(tmp_path):
+def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_path):
     """``rsync`` leaves files alone whose size and time are those of the backup."""
     create_database(tmp_path, {})
     lock = tmp_path / "LOCK"

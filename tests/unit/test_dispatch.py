@@ -507,7 +507,7 @@ async def test_shipped_batch_fails_if_any_of_its_records_fails(fates):
     assert len(waited_for) == 3
 
 
-def test_merge_trusts_records_only_from_replicas_with_the_same_purge_state():
+def test_fenced_replica_accepts_records_only_from_equally_purged_peers():
     """Later the document may have been purged. A replica that is behind takes nothing at all."""
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)

@@ -205,7 +205,7 @@ def test_advice_for_a_rejection_follows_its_code_whatever_the_text():
     assert "same cluster.secret" in describe(finding).do
 
 
-def test_fully_fenced_partition_is_the_only_finding():
+def test_partition_fenced_on_all_replicas_produces_a_single_finding():
     """It needs a decision, and nothing else helps: each node said that it would recover."""
     views = sound()
     says(views, *ALL, fenced=[7], ready=False, reasons=["1 partitions are fenced"])
@@ -482,7 +482,7 @@ def test_suspicion_of_a_node_that_is_down_is_not_reported_twice():
 @pytest.mark.parametrize(
     "changes", [{"warnings": ["cannot reach region b"]}, {"members": [MemberView("a2", "dead")]}]
 )
-def test_subset_is_degraded_by_problems_with_nodes_outside_it(changes):
+def test_status_of_selected_nodes_is_degraded_by_problems_with_other_nodes(changes):
     views = sound()
     assert diagnose_subset([views["a1"]]) == []
     says(views, "a1", **changes)

@@ -110,7 +110,7 @@ def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
 
 
 @given(texts, ttls_s, texts, ttls_s)
-def test_key_is_replayed_for_the_same_body_and_rejected_for_another(
+def test_repeated_key_replays_equal_content_and_rejects_different_content(
     content, ttl_s, other, other_ttl_s
 ):
     """The body is content and time to live; a retry may differ in neither."""
@@ -126,7 +126,7 @@ def test_key_is_replayed_for_the_same_body_and_rejected_for_another(
             world.create(other, ttl_s=other_ttl_s, key="k")
 
 
-def test_a_create_that_meets_an_earlier_one_on_another_replica_is_a_replay():
+def test_repeated_create_returns_the_earliest_stored_create_as_a_replay():
     """Two nodes took the same retry at once: the earlier create is the document, for both."""
     world = World()
     first = world.create("x", key="k")

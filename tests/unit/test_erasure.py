@@ -98,7 +98,7 @@ class Node:
         return "".join(sorted({key[:1].decode() for key, value in pairs if trace in value}))
 
 
-async def test_the_hash_trees_keep_no_digest_of_an_erased_record():
+async def test_erasure_removes_the_records_digest_from_the_merkle_trees():
     """A leaf with one record is a hash of that record's checksum."""
     node, deleted = Node(), Tombstone(NOW_MS, ERASED.purge_at_ms)
     records = Record(SECRET), Record(SECRET, deleted)
@@ -167,7 +167,7 @@ async def test_an_erasing_hint_is_accepted_when_the_hints_are_full():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_an_old_tombstone_does_not_erase_the_hint_of_the_next_document_of_its_key():
+async def test_old_tombstone_does_not_erase_the_hint_of_a_reused_key():
     node = Node()
     await node.merge(tombstone=Tombstone(NOW_MS - 2000, NOW_MS - 1000, erased=True))
     await node.hint(SECRET)
@@ -190,7 +190,7 @@ async def test_a_jump_of_the_clock_does_not_end_a_recovery_window():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_residue_marks_survive_concurrent_drops_and_crashes():
+async def test_ranges_marked_for_erasure_survive_concurrent_marks_and_crashes():
     node = Node()
     residue = node.replica.residue
     residue.mark(HINT_PREFIX)
@@ -209,7 +209,7 @@ async def test_residue_marks_survive_concurrent_drops_and_crashes():
     assert node.replica.residue.oldest_ms() == NOW_MS
 
 
-async def test_startup_after_a_rollback_marks_all_content_keys_for_erasure():
+async def test_startup_after_a_downgrade_schedules_a_rewrite_of_all_content():
     node = Node()
     await node.replica.durable()
     node.start(2)
@@ -225,7 +225,9 @@ async def test_startup_after_a_rollback_marks_all_content_keys_for_erasure():
 
 @pytest.mark.parametrize("is_owner", [True, False])
 @pytest.mark.parametrize("is_corrupt", [True, False])
-async def test_erase_reaches_every_row_even_of_a_fenced_or_moved_partition(is_owner, is_corrupt):
+async def test_erase_removes_every_local_copy_even_in_a_fenced_or_moved_partition(
+    is_owner, is_corrupt
+):
     node = Node()
     await node.vote()
     for create in (OTHER, SECRET):
@@ -244,7 +246,7 @@ async def test_erase_reaches_every_row_even_of_a_fenced_or_moved_partition(is_ow
     assert node.replica.hints.merged(ID, 0) == encode(ID, Record(tombstone=ERASED))
 
 
-async def test_erase_does_not_confirm_before_a_hint_that_arrived_meanwhile_is_gone():
+async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
     node = Node()
     expunge = node.engine.expunge
 

@@ -119,7 +119,7 @@ async def test_one_exchange_makes_both_replicas_equal(seed, page):
     assert two.wire.sent == [(THERE, Op.COMPARE)], "one request says that all is equal"
 
 
-async def test_exchange_stops_when_its_budget_is_used_up():
+async def test_exchange_stops_at_its_bandwidth_limit():
     two = Two(drawn(Random(1), 600))
     left = 1
 
@@ -139,7 +139,7 @@ async def test_exchange_stops_when_its_budget_is_used_up():
     assert rounds > 2
 
 
-async def test_records_older_than_the_last_purge_are_exchanged_too():
+async def test_records_created_before_the_last_purge_are_still_repaired():
     """Both are owners: what one of them has was not purged, and is no stale copy."""
     two = Two(drawn(Random(3), 200))
     for owner in (two.here, two.there):
@@ -149,7 +149,7 @@ async def test_records_older_than_the_last_purge_are_exchanged_too():
     assert not any(two.there.replica.quarantine.counts.values())
 
 
-async def test_missed_purge_is_adopted_without_further_requests():
+async def test_replica_learns_of_a_missed_purge_from_the_first_response():
     """If all else is equal. This side had promised it, so it need not doubt what it has."""
     two = Two({})
     two.there.replica.set_purge_state(0, PurgeState(5, 5, 99))
@@ -169,7 +169,7 @@ async def test_former_replica_pushes_records_and_pulls_none():
 
 
 @pytest.mark.parametrize("mine", [True, False])
-async def test_in_flight_requests_are_limited_and_respect_the_budget(mine, monkeypatch):
+async def test_in_flight_requests_are_limited_in_number_and_bytes(mine, monkeypatch):
     monkeypatch.setattr(exchange, "_BATCH_RECORDS", 4)
     monkeypatch.setattr(exchange, "_PAGES_AHEAD", 3)
     ids = [DocumentId(bytes(15) + bytes([number])) for number in range(10)]
@@ -202,7 +202,7 @@ async def test_received_records_are_durable_when_the_exchange_completes(deleted_
     assert two.wrong() == []
 
 
-async def test_expiring_buckets_are_compared_only_until_they_expire():
+async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     """Nothing is asked for it then, nor for a bucket in which all is the same."""
     ending = Record(Create(b"", 1, LATER_MS, b"c" * 32, b"f" * 16))
     deleted = Record(tombstone=Tombstone(2, LATER_MS))
@@ -338,7 +338,7 @@ async def test_malformed_responses_raise_only_peer_lost(op, seed):
 
 
 @pytest.mark.parametrize("fenced", [HERE, THERE])
-async def test_fenced_replica_only_receives_records(fenced):
+async def test_fenced_replica_receives_records_but_sends_none(fenced):
     """Its records may be deleted everywhere else, so nobody believes them."""
     documents = drawn(Random(2), 100)
     two = Two(documents)

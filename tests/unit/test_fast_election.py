@@ -33,7 +33,7 @@ async def vote_for_another_body(region, *owners):
 
 @pytest.mark.parametrize("here", [A1])
 @many
-async def test_body_is_stored_only_if_it_wins_the_election_under_any_fault(region, random):
+async def test_keyed_create_is_stored_only_with_a_majority_of_votes(region, random):
     await vote_for_another_body(region, *(owner for owner in OWNERS if random.random() < 0.3))
     options = WriteOptions(random.choice([2, 3]), random.random() < 0.5, keyed=True)
     (result,) = await region.coordinator.create([(region.id, LIVE)], options, region._deadline_s)
@@ -101,7 +101,7 @@ async def test_one_hanging_peer_causes_no_delay(peer):
 
 
 @virtually
-async def test_two_peers_elect_and_store_a_body_while_the_coordinators_disk_stalls():
+async def test_keyed_create_succeeds_on_two_peers_while_the_local_disk_stalls():
     region = Region(A1)
     region.nodes[A1].commit_s = 60.0
     stored, _, took_s = await region.create(2, sloppy=False, keyed=True)

@@ -118,7 +118,7 @@ def test_each_fault_has_its_code(changes, code, severity, values):
     assert seen_in(its) == ([(code, ["a1"], Severity(severity), values)] if code else [])
 
 
-def test_reports_a_purge_blocker_once_per_reason():
+def test_node_blocking_many_purges_produces_one_finding_per_reason():
     """A node that is away holds up every partition's purge: one finding, not 256."""
     its, long_ms = node(), 1000 * int(PURGE_STUCK_S)
     its.background.purge.vetoes = {
@@ -273,7 +273,7 @@ def test_start_advice_uses_kubernetes_for_pods_and_systemd_for_hosts():
         assert RemoteCommandStyle("stele", "prod", nodes).command(words) == f"`{typed}`"
 
 
-def test_each_certificate_kind_has_its_own_advice_and_findings_merge():
+def test_expiry_advice_depends_on_the_kind_of_certificate():
     """Whoever reads it on a Sunday has to do nothing but paste."""
     for of, has_ended, severity, do in (
         ("node", False, Severity.WARNING, "stele renew a1"),

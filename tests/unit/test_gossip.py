@@ -258,7 +258,7 @@ async def test_indirectly_reachable_node_is_never_suspected(size):
 
 
 @pytest.mark.parametrize("size", [3, 9, 20])
-async def test_message_loss_causes_no_false_positives_or_negatives(size):
+async def test_failure_detection_stays_accurate_under_message_loss(size):
     world = World(size, loss=1 / 3)
     await world.run(60)
     assert not world.events()

@@ -75,7 +75,7 @@ QUESTIONS = [
 
 @given(st.lists(st.tuples(ids, records), max_size=12))
 @settings(max_examples=30, deadline=None)
-def test_forest_digests_match_its_records(told):
+def test_merkle_tree_digests_match_the_stored_records(told):
     """Each record that is told twice is gone again."""
     forest = forest_of(told)
     digests = {}
@@ -139,7 +139,7 @@ def test_forest_digests_match_its_records(told):
 #: As where the native core was not built.
 test_forest_digests_match_without_the_native_core = patch.object(
     hashtree, "add_leaves", hashtree._add_leaves
-)(test_forest_digests_match_its_records)
+)(test_merkle_tree_digests_match_the_stored_records)
 
 
 def test_large_batch_is_hashed_in_chunks(monkeypatch):
@@ -153,7 +153,7 @@ def test_large_batch_is_hashed_in_chunks(monkeypatch):
     assert waiting == [1, 2, 0, 1, 2]
 
 
-def test_children_split_their_span_evenly():
+def test_child_nodes_split_their_parents_leaf_range_evenly():
     for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, LEAVES):
         span = Span(3, width)
         children = span.children()

@@ -139,7 +139,7 @@ def test_pending_repair_survives_restarts_until_completed():
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
 
-def test_pending_repair_renewed_during_its_repair_stays_on_disk():
+def test_completing_a_repair_keeps_a_repair_request_made_meanwhile():
     """Repaying the older one must not take away the row of the newer."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
@@ -191,7 +191,7 @@ def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
     kept=st.dictionaries(targets, st.tuples(st.integers(0, 2), records)), after_ms=st.integers(0, 3)
 )
 @settings(deadline=None)
-def test_only_recent_hints_are_merged(kept, after_ms):
+def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
     disk = Disk()
     for target, (at_ms, record) in kept.items():
         value = encode_hint(at_ms, encode(document(0), record))
@@ -205,7 +205,7 @@ def test_only_recent_hints_are_merged(kept, after_ms):
     assert disk.store.targets_with(document(1)) == []
 
 
-def test_failed_merge_with_an_unreadable_hint_records_a_pending_repair():
+def test_write_to_an_unreadable_hint_schedules_a_repair():
     """The write goes on; what its target missed is left to anti-entropy."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -284,7 +284,7 @@ def test_age_check_is_due_when_the_oldest_hint_may_have_expired():
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
-def test_hint_tails_cover_every_hint_in_a_key_range(target, first, last, tail):
+def test_id_suffix_range_covers_every_hint_in_a_key_range(target, first, last, tail):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]
     bounds += [hint_prefix(target), prefix_stop(hint_prefix(target)), b"h", b"i"]
     key = hint_key(target, document(tail, 5))

@@ -43,7 +43,7 @@ def test_id_suffixes_are_spread_evenly_over_partitions(partitions):
 
 
 @given(times_ms, randoms)
-def test_a_minted_id_is_a_uuid7_that_carries_its_time(wall_ms, random):
+def test_generated_id_is_a_uuid7_with_its_creation_time(wall_ms, random):
     """RFC 9562 section 5.7; other software sorts and dates these ids."""
     uuid = UUID(bytes=uuid7(wall_ms, random))
     assert (uuid.version, uuid.variant) == (7, RFC_4122)
@@ -63,7 +63,7 @@ def test_id_contains_74_random_bits(wall_ms, random):
 
 
 @given(times_ms, randoms, counts, st.data())
-def test_an_id_can_be_minted_in_any_partition(wall_ms, random, partitions, data):
+def test_id_can_be_generated_for_any_partition(wall_ms, random, partitions, data):
     """A node that mints into its own partitions writes the first copy without a network hop."""
     partition = PartitionId(data.draw(st.integers(0, partitions - 1)))
 
@@ -75,7 +75,7 @@ def test_an_id_can_be_minted_in_any_partition(wall_ms, random, partitions, data)
 
 
 @pytest.mark.parametrize("partitions", [1, 2, 256, 4096])
-def test_minting_in_a_partition_keeps_the_rest_of_the_tail_random(partitions):
+def test_ids_generated_for_a_partition_have_uniformly_random_suffixes(partitions):
     """Every tail of the partition can come out, each for as many random bytes as any other."""
     shares = Counter(
         uuid7(0, bytes(8) + tail.to_bytes(2, "big"), PartitionId(0), partitions)
@@ -85,7 +85,7 @@ def test_minting_in_a_partition_keeps_the_rest_of_the_tail_random(partitions):
     assert set(shares.values()) == {partitions}
 
 
-def test_a_keyed_id_never_changes_between_versions():
+def test_id_derived_from_a_key_is_stable_across_releases():
     """The id of a key is a promise to clients: after an upgrade retries must still meet it."""
     document_id = uuid8_of_key(bytes(range(16)), "tenant", "key-1")
     assert format_document_id(document_id) == "1aba628b-302f-886d-ab4a-32c521c3f24b"
@@ -173,7 +173,7 @@ def test_masks_change_58_bits_and_differ_with_the_secret():
     assert reduce(or_, masks).bit_count() == 58
 
 
-def test_a_mask_never_changes_between_versions():
+def test_tenant_mask_is_stable_across_releases():
     """After an upgrade, a tenant's documents must still be found."""
     stored = masked(bytes(16), mask_of_tenant(bytes(range(32)), "shop"))
     assert format_document_id(stored) == "00000000-0000-02eb-3ba1-dbf9207b0000"

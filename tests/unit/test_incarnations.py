@@ -197,7 +197,7 @@ TestLostDiskDetection = DisksThatAreLost.TestCase
 TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=30)
 
 
-def test_checkin_is_confirmed_once_it_names_the_stored_incarnation():
+def test_check_in_succeeds_only_if_the_node_knows_its_last_seen_incarnation():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
     assert incarnations.check_in(NODE, first, []) == []
@@ -218,7 +218,7 @@ def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
         decode_incarnations(b"")
 
 
-def test_reported_incarnation_is_stored_beside_the_directly_seen_one():
+def test_second_hand_incarnation_does_not_replace_the_directly_seen_one():
     """It may be of a disk that is an old copy itself, and was believed by one who was away."""
     disk = Disk({})
     incarnations = Incarnations(disk.engine)

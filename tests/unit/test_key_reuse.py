@@ -40,7 +40,7 @@ class Voter:
 
 
 @pytest.mark.parametrize("older_release", [False, True])
-async def test_a_vote_is_removed_with_its_document(older_release):
+async def test_vote_on_a_key_is_removed_when_its_expired_document_is_removed(older_release):
     voter = Voter()
     await voter.vote(FIRST)
     if older_release:
@@ -53,7 +53,7 @@ async def test_a_vote_is_removed_with_its_document(older_release):
     assert await voter.vote(SECOND) == SECOND
 
 
-async def test_a_voter_that_missed_the_write_drops_its_vote_when_the_hint_arrives():
+async def test_vote_on_a_key_is_removed_when_its_document_arrives_already_expired():
     voter = Voter()
     await voter.vote(FIRST)
     voter.clock.now_s = 2.0 * HOUR_S
@@ -62,7 +62,7 @@ async def test_a_voter_that_missed_the_write_drops_its_vote_when_the_hint_arrive
 
 
 @pytest.mark.parametrize("voted_before_the_end", [False, True])
-async def test_late_copy_of_the_old_document_keeps_the_vote_for_the_new_one(voted_before_the_end):
+async def test_late_copy_of_an_expired_document_does_not_clear_a_newer_vote(voted_before_the_end):
     """The replica could then help to elect a second body."""
     voter = Voter()
     if voted_before_the_end:
@@ -75,7 +75,7 @@ async def test_late_copy_of_the_old_document_keeps_the_vote_for_the_new_one(vote
 
 
 @pytest.mark.parametrize("order", [(EXPIRED, REUSED), (REUSED, EXPIRED)])
-async def test_an_expired_copy_does_not_displace_the_next_document_of_its_key(order):
+async def test_expired_copy_does_not_replace_a_new_document_with_the_same_key(order):
     voter = Voter()
     voter.receive(order[0])
     voter.clock.now_s = 2.0 * HOUR_S

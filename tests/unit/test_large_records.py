@@ -114,7 +114,7 @@ async def test_open_requests_are_limited_in_bytes():
 
 
 @virtually
-async def test_a_batch_of_deletes_rewrites_large_documents_over_several_commits():
+async def test_batch_delete_of_large_documents_is_split_into_several_commits():
     """The peer vouches for the deletes, so the reply would also list every document."""
     owner, commits = Owner(LoopClock(), 1), []
     for document_id in ids(12):
@@ -189,7 +189,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
 
 
 @virtually
-async def test_the_scrub_checks_a_large_bucket_in_several_units(monkeypatch):
+async def test_scrub_checks_a_bucket_of_large_records_in_several_steps(monkeypatch):
     monkeypatch.setattr(test_scrub, "COUNTS", [0] * len(test_scrub.TAILS))
     disks = test_scrub.Disks()
     records = disks.here.replica.records

@@ -34,7 +34,7 @@ def _read(ring, partition, read):
     return [frozenset(nodes) for nodes in combinations(ring.readers(partition), read)]
 
 
-def test_layout_change_ends_at_the_assignment_computed_by_claim(changes):
+def test_layout_change_ends_at_the_planned_partition_assignment(changes):
     """With the members that stay, each owner in a place of its own, and nothing left to move."""
     for before, *between, after in changes:
         assert after.is_stable
@@ -63,7 +63,7 @@ def test_read_and_write_quorums_of_adjacent_phases_overlap(changes):
                             assert written & read, (one.epoch, other.epoch, partition)
 
 
-def test_adjacent_phases_never_elect_two_bodies_for_one_key(changes):
+def test_voting_majorities_of_adjacent_phases_overlap(changes):
     """A majority of those that count in one meets a majority of those that count in the other."""
     for one, other in (pair for through in changes for pair in pairwise(through)):
         ring, following = one.ring(), other.ring()
@@ -87,7 +87,7 @@ def test_each_step_moves_at_most_one_replica_per_partition(changes):
             assert len(voters) == layout.copies + ring.extra_acks(partition)
 
 
-def test_quorum_share_and_under_replication_follow_down_nodes(changes):
+def test_available_and_under_replicated_partitions_are_counted_correctly(changes):
     """A read needs as many readers as it asks for, or all that there are; repair needs each."""
     random = Random(1)
     for ring in (layout.ring() for layout in chain(*changes)):
@@ -129,7 +129,7 @@ def test_layout_round_trips_and_has_a_unique_digest(changes):
         assert len({layout.order() for layout in through}) == len(through)
 
 
-def test_rejects_an_owner_that_is_not_a_member():
+def test_rejects_a_replica_that_is_not_a_member():
     """Owners travel as places in the list of members; this one is just behind its end."""
     first = first_layout("a", [member(f"a{n}", number=n) for n in (1, 2, 3)], 8, 3)
     assert (first.epoch, first.is_stable) == (1, True)
@@ -184,7 +184,7 @@ def test_rejects_an_inconsistent_layout():
         ([0, 1, 2, 3], "partition 5 has 4 owners, expected 1 to 3"),
     ],
 )
-def test_rejects_a_received_layout_whose_owners_cannot_form_quorums(field, owners, reason):
+def test_rejects_a_received_layout_whose_replicas_cannot_form_quorums(field, owners, reason):
     """An owner that is listed twice would count twice towards a quorum."""
     layout = changed(THREE, add=[member("a4", zone="z1", number=4)])
     plain = msgspec.msgpack.decode(layout.encoded)
@@ -193,7 +193,7 @@ def test_rejects_a_received_layout_whose_owners_cannot_form_quorums(field, owner
         decode_layout(msgspec.msgpack.encode(plain))
 
 
-def test_rejects_a_received_layout_that_replaces_two_owners_in_one_step():
+def test_rejects_a_received_layout_that_replaces_two_replicas_in_one_step():
     """W + 1 acknowledgements would then no longer include W old and W new owners."""
     members = tuple(member(f"a{number}", number=number) for number in range(1, 6))
     old, new = (("a1", "a2", "a3"),), (("a1", "a4", "a5"),)
@@ -202,7 +202,7 @@ def test_rejects_a_received_layout_that_replaces_two_owners_in_one_step():
         decode_layout(layout.encoded)
 
 
-def test_node_without_partitions_joins_at_once_and_leaves_via_retire(
+def test_node_without_partitions_joins_and_leaves_without_a_data_transfer(
     monkeypatch,
 ):
     """And one that joins and gets nothing is a member at once."""
@@ -240,7 +240,7 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
     assert len(largest.encoded) < FRAME_BYTES_MAX - 64 * 1024
 
 
-def test_votes_of_a_moving_partition_are_not_decided_by_a_tie():
+def test_tied_vote_stays_undecided_while_the_partition_is_rebalancing():
     """Regression by design: who votes since it moves was not asked when the others were."""
     bodies = [b"x" * 16, b"y" * 16]
     assert judge(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING

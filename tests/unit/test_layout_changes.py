@@ -300,7 +300,7 @@ async def test_stall_time_is_measured_from_the_last_progress():
         assert changes.changes.stalled_s == still_s
 
 
-async def test_startup_keeps_the_newer_of_stored_and_known_layouts():
+async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory():
     """The one on the disk, as a rule; but never an older one than is known."""
     changes = Changes()
     loop = asyncio.get_running_loop()

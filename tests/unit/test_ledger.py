@@ -27,7 +27,7 @@ def replica():
     return new_replica(engine, loop, hints=HintSettings(target_bytes_max=0))
 
 
-def test_region_is_in_sync_once_each_remote_replica_was_repaired_since_the_query(replica):
+def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(replica):
     """What began before it asked may have missed what it asks for."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(B1)

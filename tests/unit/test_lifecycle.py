@@ -38,7 +38,7 @@ def _met(created_ms, tombstone):
 @given(
     st.integers(-1, 1) | st.integers(-90_000, 90_000), st.integers(0, 90_000), st.integers(0, 2**14)
 )
-def test_tombstone_purge_time_is_never_before_the_promised_bucket(
+def test_late_tombstone_is_never_added_to_a_purge_already_agreed_to(
     later_ms, deleted_ms, delete_at_ms
 ):
     """It would leave this disk at once, while the document lives on with the other owners."""
@@ -55,7 +55,7 @@ def test_tombstone_purge_time_is_never_before_the_promised_bucket(
         assert merge(joined, made) == merge(made, joined) == made, "the old date comes back"
 
 
-def test_late_tombstone_gets_the_full_retention():
+def test_tombstone_arriving_after_its_purge_time_gets_a_new_retention_period():
     """So that all owners have heard of it before it is purged."""
     _, _, made = _met(5_000, Tombstone(6_000, 7_000))
     assert made.tombstone == Tombstone(6_000, int(NOW_S * 1000) + RETENTION_MS)
@@ -66,7 +66,9 @@ _states = st.builds(PurgeState, _few, _few, _few, st.booleans())
 
 
 @given(_states, _few, _few)
-def test_purge_state_is_monotonic_and_an_unpromised_purge_fences(state, bucket, newest_deleted_ms):
+def test_purge_state_only_advances_and_a_missed_purge_fences_the_replica(
+    state, bucket, newest_deleted_ms
+):
     """Rules 5 to 7, by what each number has to be afterwards."""
     assert decode_purge_state(state.encode()) == state
     promised = state.promise(bucket)
@@ -117,7 +119,7 @@ def test_new_record_is_stored_unless_expired_or_older_than_the_last_purge(
     assert lifecycle.purged_partitions() == [*enumerate(purges)]
 
 
-def test_no_record_is_too_old_before_the_first_purge():
+def test_no_record_counts_as_possibly_purged_before_the_first_purge():
     """Not even one that says that it was created in 1970."""
     assert _lifecycle().late_before_ms < 0
 

@@ -188,7 +188,7 @@ def test_stalled_restore_fails_with_the_reason():
             asyncio.run(sending.run(Item(line, 0) for line in lines_of(3)))
 
 
-def test_restore_sends_live_documents_first_with_their_completeness_time():
+def test_restore_sends_live_documents_first_with_last_complete_backup_time():
     """A layer without some node vouches for nothing, and none vouches for a doubtful partition."""
     alive, deleted = lines_of(40), lines_of(5, seed=1, deleted_at_ms=2)
     layers = [

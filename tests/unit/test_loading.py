@@ -289,7 +289,9 @@ def test_fortune_files_round_trip(texts, closed):
     st.booleans(),
     st.sampled_from([None, 1]),
 )
-def test_repeated_json_key_is_a_duplicate_or_a_rejection(written, ascii_only, indent):
+def test_repeated_idempotency_key_is_skipped_if_equal_and_rejected_otherwise(
+    written, ascii_only, indent
+):
     """First use of a key: a document. Again with the same body: a duplicate. Else: a refusal."""
     text = "\n\n".join(json.dumps(one, ensure_ascii=ascii_only, indent=indent) for one in written)
     items = _read(text, "docs.jsonl")
@@ -422,12 +424,12 @@ class TestKeyValueDumps:
         assert [item.description.split('"')[1] for item in ignored] == ["key", "content", "expires"]
         assert (first.idempotency_key, second.idempotency_key) == ("k1", "k2")
 
-    def test_the_key_column_can_be_the_content(self, name):
+    def test_column_named_key_can_be_selected_as_the_content(self, name):
         [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, column="key")
         assert (item.content, item.idempotency_key) == ("C major", derive_key(b"C major", 5))
 
     @pytest.mark.parametrize(("ttl", "why"), [(1_800_000_000, "Unix time"), (-1, "whole number")])
-    def test_a_ttl_that_is_no_duration_is_rejected(self, name, ttl, why):
+    def test_negative_ttl_or_unix_timestamp_as_ttl_is_rejected(self, name, ttl, why):
         reason = _reason(_read(_dump(name, "key value ttl", ("k", "v", ttl)), name, column="value"))
         assert ": ttl is " in reason
         assert why in reason
@@ -631,7 +633,7 @@ def test_a_file_that_cannot_be_read_does_not_hide_the_others(tmp_path):
     assert len(found) == 2
 
 
-def test_file_position_is_not_rendered_as_an_emoji(capsys):
+def test_line_number_between_colons_is_not_rendered_as_an_emoji(capsys):
     """Between colons, some numbers are names of pictures."""
     print_text(create_console(), "refused docs.csv:100: no text")
     assert capsys.readouterr().out == "refused docs.csv:100: no text\n"

@@ -190,13 +190,13 @@ def without_sector(log, sector, synced_bytes):
 
 
 @pytest.mark.parametrize("bit", range(8))
-def test_a_lost_last_sector_that_held_a_single_bit_is_a_torn_write(bit):
+def test_lost_final_sector_is_not_mistaken_for_a_flipped_bit(bit):
     synced = log_ending_at(100)
     log = synced + record(b"x" * (2 * SECTOR_BYTES - 107) + bytes([1 << bit])) + PREALLOCATED
     assert torn_at(without_sector(log, 2, len(synced))) == len(synced)
 
 
-def test_a_lost_first_sector_that_held_a_single_bit_of_the_checksum_is_a_torn_write():
+def test_lost_first_sector_is_not_mistaken_for_a_flipped_checksum_bit():
     synced = log_ending_at(SECTOR_BYTES - 1)
     records = (record(b"commit %d" % number) for number in range(10_000))
     last = next(candidate for candidate in records if candidate[0].bit_count() == 1)
@@ -212,7 +212,7 @@ def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
         assert find_broken_batch(BytesIO(torn)) == (synced_bytes, False, True)
 
 
-def test_a_lost_sector_before_a_later_commit_is_corruption_unless_commits_are_not_synced():
+def test_lost_sector_is_reported_as_torn_and_followed_by_a_later_commit():
     synced = log_ending_at(100)
     log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
     for sector in range(3):

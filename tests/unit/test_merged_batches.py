@@ -141,7 +141,7 @@ test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
 
 @needs_core
 @pytest.mark.parametrize("is_sound", [False, True])
-def test_only_certainly_new_records_skip_the_disk_lookup(is_sound):
+def test_native_merge_handles_only_new_local_records_without_a_ttl(is_sound):
     """As nearly all creates are, which would take much longer otherwise."""
     new, late, ending, damaged = MINTED
     pairs = [

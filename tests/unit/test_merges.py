@@ -101,7 +101,7 @@ def test_each_sender_gets_the_outcome_of_its_record_once(rows):
     st.lists(st.tuples(st.integers(1, 4), st.booleans()), min_size=1, max_size=5),
     st.sets(st.integers(0, 19)),
 )
-def test_group_sender_gets_only_the_exceptions_for_its_own_records(groups, others):
+def test_each_sender_in_a_shared_batch_gets_only_its_own_results(groups, others):
     """Groups and single records share a message, and no record is taken for another one."""
     sending, told, count = Sending(), [], 0
     for size, is_alone in groups:

@@ -104,7 +104,7 @@ def _peers(count):
 
 
 @given(st.lists(st.integers(0, 5), max_size=3 * PEERS_MAX))
-def test_top_peers_names_the_largest_and_preserves_the_sum(counts):
+def test_per_peer_metric_keeps_the_largest_values_and_the_total(counts):
     """Hints for example: `stele top` and the dashboard add them up."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
     shown = top_peers(values, sum)

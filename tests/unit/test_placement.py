@@ -63,7 +63,7 @@ partitions = st.integers(0, PARTITIONS - 1).map(PartitionId)
 
 
 @given(regions, partitions, st.booleans())
-def test_write_plan_covers_each_primary_directly_or_by_a_hinted_fallback(region, partition, sloppy):
+def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, partition, sloppy):
     """What is neither a target nor stood in for nor uncovered would be forgotten."""
     primaries = region.ring.primaries(partition)
     plan = region.placement.write_plan(partition, sloppy=sloppy)
@@ -95,7 +95,7 @@ def test_write_plan_covers_each_primary_directly_or_by_a_hinted_fallback(region,
 
 
 @given(regions, st.booleans())
-def test_plans_of_one_group_have_the_same_targets(region, sloppy):
+def test_write_plans_with_the_same_group_id_have_the_same_targets(region, sloppy):
     seen = {}
     for partition in range(PARTITIONS):
         plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)

@@ -102,7 +102,7 @@ def test_ignores_a_corrupt_pid_file(var, content):
     assert _pid(var) is None
 
 
-def test_finds_a_node_by_its_database_lock_but_not_by_a_copy(var, started, tmp_path):
+def test_finds_a_node_by_its_database_lock_and_ignores_hard_linked_copies(var, started, tmp_path):
     """Without ``VAR/run``. ``cp -al`` makes a copy with the same lock, which may be removed."""
     shutil.rmtree(var.root / "run")
     pid = _sleeper(started, _as_node(var), LOCKED.format(str(var.node_directory("a1") / "LOCK")))
@@ -130,7 +130,7 @@ def test_detects_a_database_restored_under_a_running_node(var, started, tmp_path
     assert processes.find(var, "a1").has_lost_database()
 
 
-def test_node_locked_from_another_container_does_not_count_as_stopped(var, monkeypatch):
+def test_node_running_in_another_container_is_not_reported_as_stopped(var, monkeypatch):
     """In another container: what would follow is a directory taken away from it."""
     (var.node_directory("a1") / "LOCK").touch()
     locked = processes._FLOCK.pack(1, 0, 0, 0, 0)
@@ -314,7 +314,7 @@ def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
     assert stopped == ["a2"]
 
 
-def test_restarts_an_exited_process_while_it_is_wanted(monkeypatch):
+def test_supervisor_restarts_a_process_unless_it_was_stopped_on_purpose(monkeypatch):
     """A crash is one thing, ``stele stop --kill`` another. With the last one it ends itself."""
     monkeypatch.setattr(supervisor, "_RESTART_DELAY_MIN_S", 0.0)
     host = Host()
@@ -359,7 +359,7 @@ def test_stop_signal_is_forwarded_and_ends_the_supervisor(code, ends_with):
     assert [one.got for *_, one in host.started] == [[signal.SIGHUP, signal.SIGTERM]] * 2
 
 
-def test_closed_terminal_stops_nodes_that_log_to_files(monkeypatch):
+def test_closing_the_supervisors_terminal_stops_its_nodes(monkeypatch):
     """For them SIGHUP means to open the log again, so it alone would end nobody."""
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -475,7 +475,7 @@ def test_waiting_message_is_short_for_many_nodes(tmp_path):
     assert told.endswith(" and 8 more")
 
 
-def test_cpu_time_before_the_first_response_is_progress(make_machine):
+def test_cpu_usage_counts_as_startup_progress_for_a_limited_time(make_machine):
     """It reads its log, or the machine gives it little time. One that only spins is given up."""
     machine = make_machine(lambda s: None if s > 200 else startup.NO_RESPONSE_YET)
     machine.cpu_s = lambda: machine.now_s / 50
@@ -486,7 +486,7 @@ def test_cpu_time_before_the_first_response_is_progress(make_machine):
 
 
 @pytest.mark.parametrize("reasons", [["no quorum"], ["a2 may yet connect", "no quorum"]])
-def test_recurring_wait_reason_does_not_count_as_startup_progress(make_machine, reasons):
+def test_repeated_status_message_does_not_count_as_startup_progress(make_machine, reasons):
     """Nor is a line that is logged again and again."""
 
     def says(now_s):

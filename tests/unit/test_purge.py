@@ -142,7 +142,7 @@ class Net:
 
 
 @virtually
-async def test_all_replicas_purge_once_all_have_promised():
+async def test_tombstones_are_purged_once_all_replicas_agree():
     net = Net()
     await net.fill()
     net.first.replica.incarnations.learn(Incarnation(1, b"the 1st."))
@@ -330,7 +330,9 @@ async def test_replica_with_different_tombstones_vetoes_the_purge(where):
     ],
 )
 @virtually
-async def test_absence_of_a_remote_node_is_decided_by_its_own_region(silent, tellers, refusal):
+async def test_purge_skips_a_remote_node_only_if_its_region_reports_it_absent(
+    silent, tellers, refusal
+):
     """All that answer must agree. From here an absent node looks like a cut network."""
     net = Net()
     await net.fill()
@@ -397,7 +399,7 @@ async def test_rejects_an_unknown_partition():
 
 @pytest.mark.parametrize("page", [1, 2, 5, 1000])
 @pytest.mark.parametrize("newest", [0, 3, 4])
-async def test_newest_delete_time_is_found_on_any_page(page, newest, monkeypatch):
+async def test_purge_proposal_finds_the_newest_delete_time_across_pages(page, newest, monkeypatch):
     """Other regions must have had all of them before any is purged."""
     monkeypatch.setattr(purge, "_PAGE", page)
     node = Net().first

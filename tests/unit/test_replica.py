@@ -302,7 +302,7 @@ def test_deferrable_write_waits_longer_for_a_batch(monkeypatch, deferrable, in_b
 
 
 @pytest.mark.parametrize("earlier_first", [True, False])
-def test_repeated_conflict_between_two_bodies_is_recorded_once(life, earlier_first):
+def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_first):
     """The loser is never dropped in silence, nor counted with each hint and comparison."""
     other = Record(Create(b"y", 2, 0, b"d" * 32, b"g" * 16))
     first, second = (LIVE, other) if earlier_first else (other, LIVE)
@@ -329,7 +329,7 @@ def test_repeated_conflict_between_two_bodies_is_recorded_once(life, earlier_fir
     assert (conflict.kept_fingerprint, conflict.lost_fingerprint) == (b"f" * 8, b"g" * 8)
 
 
-def test_overloaded_replica_rejects_writes_and_stores_only_pending_repairs(life):
+def test_overloaded_replica_rejects_writes_but_records_that_repair_is_needed(life):
     """Bounded: the queue in front of the disk has an end, and callers hear of it.
 
     That a hint was refused takes a row, once for each target and partition.
@@ -345,7 +345,9 @@ def test_overloaded_replica_rejects_writes_and_stores_only_pending_repairs(life)
 
 
 @given(st.none() | records, st.none() | records, st.none() | records, st.sampled_from(IDS))
-def test_fetch_returns_the_record_then_hints_then_absent(stored, hint, other_hint, document_id):
+def test_fetch_falls_back_to_hints_before_reporting_a_document_absent(
+    stored, hint, other_hint, document_id
+):
     """Rule 4: its own record, else the merged record of its hints, else absent if it may say so."""
     life = Life()
     if stored is not None:
@@ -463,7 +465,9 @@ def test_untrusted_replica_neither_serves_reads_nor_votes(life, doubt):
     st.sampled_from([*Family][1:]),
 )
 @settings(deadline=None)
-def test_indexed_record_is_removed_only_if_expired_or_purged(written, expiring, deleted, listed):
+def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
+    written, expiring, deleted, listed
+):
     """By what was stored last, perhaps just now: the entry may be an old one, and goes anyhow."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -532,7 +536,7 @@ def test_vote_returns_the_stored_record_once_it_is_durable(life):
     assert calls == [(BODIES[1], encode(ID, LIVE))]
 
 
-def test_handlers_pass_the_size_of_each_response(life):
+def test_rpc_handlers_report_the_size_of_each_response(life):
     """So much of it waits in memory until the peer has read it."""
     sizes, encoded = [], encode(ID, LIVE)
     answers = SimpleNamespace(reply=lambda _, __, size_bytes: sizes.append(size_bytes))

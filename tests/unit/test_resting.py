@@ -137,7 +137,7 @@ def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
     ask_all_the_time(seed, monkeypatch)
 
 
-def test_requests_are_lost_without_the_in_flight_check(monkeypatch):
+def test_closing_connections_with_requests_in_flight_would_lose_requests(monkeypatch):
     monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
     with pytest.raises(AssertionError, match="Lost"):
         ask_all_the_time(1, monkeypatch)
@@ -165,7 +165,7 @@ def test_connection_stays_open_while_in_use_or_pinned_by_either_side():
     play(scenario)
 
 
-def test_link_all_reconnects_to_idle_peers():
+def test_link_all_method_reopens_connections_closed_for_idleness():
     """Such as an operator's word."""
 
     async def scenario(one, other):
@@ -215,7 +215,7 @@ def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
     play(scenario)
 
 
-def test_idle_peer_counts_as_connected_while_other_nodes_see_it():
+def test_unconnected_peer_counts_as_reachable_if_other_nodes_reach_it():
     """It need never have been linked."""
 
     async def scenario(one, _):

@@ -151,7 +151,9 @@ async def test_fenced_or_low_disk_node_accepts_no_documents():
     [(0.0005, "could not store every"), (9.0, "is not a replica of these documents")],
 )
 @virtually
-async def test_documents_count_as_missed_if_the_replica_is_fenced_meanwhile(trusted_again_s, why):
+async def test_document_is_not_counted_as_restored_if_the_replica_becomes_fenced(
+    trusted_again_s, why
+):
     cluster = Cluster()
     cluster.owners[A1].join(DOCUMENT, ALIVE)
     fence = partial(cluster.replica.set_fenced, 0)
@@ -185,7 +187,7 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
     ],
 )
 @virtually
-async def test_document_is_restored_only_if_the_backup_covers_all_purged_deletes(
+async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
     brought, here, spare_ms, outcome
 ):
     """The deletion may have been under way while the backup was taken, on a clock that is ahead."""

@@ -44,7 +44,7 @@ def test_next_fallback_is_in_the_zone_with_the_fewest_copies(zone_of, data):
     assert fallback_nodes(Ring(1, 1, 4, (primaries,)), PartitionId(0), zones) == tuple(expected)
 
 
-def test_in_a_large_region_each_partition_has_a_sample_of_fallbacks():
+def test_fallback_nodes_in_a_large_region_are_limited_and_span_all_zones():
     """From all zones, and whoever lists the members finds the same ones."""
     names = [NodeId(f"z{zone}-{i}") for zone in range(3) for i in range(300)]
     zones = {node: node.partition("-")[0] for node in names}
@@ -127,7 +127,7 @@ def test_first_layout_matches_the_claim_algorithm():
     assert digest_of(owners) == "802a191e7b5f12be"
 
 
-def test_the_same_changes_make_the_same_ring_in_every_process_and_version():
+def test_partition_assignment_is_stable_across_processes_and_releases():
     """Two nodes that compute different owners lose each other's documents: a golden value."""
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}", 1.0 + (i == 4)) for i in range(9)]
     # It must be computed here, whatever other tests have done.

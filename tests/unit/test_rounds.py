@@ -205,7 +205,7 @@ async def test_throttled_round_resumes_where_it_stopped():
 
 
 @virtually
-async def test_repair_makes_progress_with_a_tiny_budget():
+async def test_repair_makes_progress_under_a_tiny_bandwidth_limit():
     """Regression: to ask which partitions differ took all of it, each time."""
     region = Region(rate_bytes_per_s=1024)
     await region.fill(40)
@@ -232,7 +232,7 @@ async def test_requested_partitions_are_repaired_ahead_of_schedule():
 
 
 @virtually
-async def test_requested_repairs_continue_as_soon_as_the_budget_allows():
+async def test_requested_repairs_continue_as_soon_as_the_bandwidth_limit_allows():
     region = Region(rate_bytes_per_s=40_000)
     await region.fill(200)
     for partition in range(PARTITIONS):

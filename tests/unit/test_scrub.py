@@ -85,7 +85,7 @@ async def disks():
     return made
 
 
-async def test_dangling_index_row_changes_no_digest(disks):
+async def test_stale_index_entry_does_not_affect_merkle_digests(disks):
     """Such a row stays when a damaged record was replaced. What it names is in another bucket."""
     buckets = disks.here.replica.records.forest.all_buckets()
     deleted = next(one for one in buckets if one.family is Family.DELETED and one.partition == 0)
@@ -123,7 +123,7 @@ async def test_each_corrupt_record_is_replaced(disks, family):
     assert disks.roots(disks.here) == disks.roots(disks.there)
 
 
-async def test_every_pass_begins_with_the_first_leaf(disks):
+async def test_every_scrub_pass_repairs_corruption_at_the_start_of_the_key_space(disks):
     """Damage may come at any time, and anywhere."""
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):
@@ -230,7 +230,7 @@ async def test_response_from_before_a_region_state_change_is_ignored(disks):
     assert (disks.scrub.corrupt_count, disks.scrub.healed_count) == (1, 0)
 
 
-async def test_a_unit_of_work_reads_a_bounded_number_of_records(disks, monkeypatch):
+async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypatch):
     records, read = disks.here.replica.records, [0, 0]
     in_span, in_bucket = records.in_span, records.in_bucket
 

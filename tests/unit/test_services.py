@@ -48,7 +48,7 @@ def spend_all(budget, kind, now_s, item_bytes):
     return allowed_bytes - left_bytes
 
 
-def test_overspent_budget_allows_nothing_until_it_refills():
+def test_exceeded_bandwidth_limit_allows_no_bytes_until_it_refills():
     budget = Budget({KIND: RATE})
     burst_bytes = int(RATE * BURST_S)
     assert budget.allowed_bytes(KIND, 10.0) == burst_bytes
@@ -58,7 +58,7 @@ def test_overspent_budget_allows_nothing_until_it_refills():
     assert budget.allowed_bytes(KIND, 99.0) == burst_bytes
 
 
-def test_pace_adapts_to_event_loop_lag():
+def test_background_work_rate_adapts_to_event_loop_lag():
     """Numbers of the rules: a tenth at once and none at the target; half of it for a stall."""
     budget = Budget({})
     paces = []
@@ -93,7 +93,7 @@ def test_bytes_in_any_interval_stay_within_rate_plus_burst(turns):
 
 @settings(max_examples=20)
 @given(st.integers(1, ITEM_BYTES_MAX), st.lists(lateness_s, min_size=1))
-def test_budget_never_starves_a_service(item_bytes, late_s):
+def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
     """Rule 4: at the worst pace, the floor's share of the rate is there for the taking."""
     budget = Budget({KIND: RATE})
     for_s = 100.0
@@ -104,7 +104,7 @@ def test_budget_never_starves_a_service(item_bytes, late_s):
     assert sent_bytes >= 0.99 * PACE_MIN * RATE * for_s
 
 
-def test_each_kind_of_work_has_its_own_byte_budget():
+def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
     """A backlog of hints must not stop repair, nor the other way round."""
     budget = Budget({KIND: RATE, "antientropy": 3 * RATE})
     sent = {KIND: 0, "antientropy": 0}
@@ -115,7 +115,7 @@ def test_each_kind_of_work_has_its_own_byte_budget():
     assert sent["antientropy"] == pytest.approx(3 * RATE * 100, rel=0.01)
 
 
-def test_kind_without_a_rate_raises_key_error():
+def test_unknown_kind_of_background_work_raises_key_error():
     """A kind that nobody gave a rate is a mistake in putting the node together."""
     with pytest.raises(KeyError):
         Budget({KIND: RATE}).allowed_bytes("scrub", 0.0)
@@ -159,7 +159,7 @@ def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
 
 @settings(max_examples=20)
 @given(services)
-def test_time_share_is_divided_equally_regardless_of_unit_length(held_s):
+def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
     """Fair among kinds: those with long units run less often, and get no more for it."""
     for_s = 100.0
     used = run_busily(Budget({}), held_s, for_s)
@@ -255,14 +255,14 @@ def run_for(seconds, services, budget=None, coalescing=None):
         return loop.run(main())
 
 
-def test_a_busy_service_is_called_again_at_once_an_idle_one_at_its_interval():
+def test_busy_service_runs_again_immediately_and_idle_one_after_its_interval():
     """A backlog is worked off without waiting for the clock, one unit at a time."""
     finds = [Work.BUSY, Work.BUSY, Work.IDLE, Work.IDLE]
     (service,) = run_for(8.5, lambda clock: [Scripted(clock, finds)])
     assert service.pauses_s() == pytest.approx([0.0, 0.0, INTERVAL_S, INTERVAL_S])
 
 
-def test_idle_services_wake_up_at_coalesced_times():
+def test_wakeups_of_idle_services_are_aligned_to_shared_ticks():
     def services(clock):
         running = [Scripted(clock, []) for _ in range(3)]
         for number, service in enumerate(running, 1):
@@ -285,7 +285,7 @@ def test_throttled_service_retries_sooner_than_its_interval():
     assert min(service.pauses_s()) > 0
 
 
-def test_service_pause_depends_on_loop_time_used_and_not_on_waiting():
+def test_pause_between_steps_is_proportional_to_event_loop_time_used():
     held_s = 0.04
     (service,) = run_for(9.0, lambda clock: [Scripted(clock, [Work.BUSY] * 9, held_s=held_s)])
     rest_s = held_s / TIME_SHARE - held_s
@@ -307,7 +307,7 @@ def test_event_loop_lag_slows_background_work():
     assert budget.pace < 0.2
 
 
-def test_stop_waits_for_the_running_unit_and_starts_no_other():
+def test_stop_waits_for_the_running_step_and_starts_no_new_one():
     """What a unit uses may be closed as soon as the services have returned."""
     idle, busy = run_for(
         2.5, lambda clock: [Scripted(clock, []), Scripted(clock, [Work.BUSY] * 99)]
@@ -331,7 +331,7 @@ def test_throttled_service_keeps_its_time_share():
 
 
 @in_loop
-async def test_pauses_finish_on_timeout_or_on_stop(loop):
+async def test_service_pause_ends_after_its_duration_or_on_stop(loop):
     runner, ran, began_s = Runner(VirtualTime(loop), Even()), [], loop.time()
 
     async def pause(seconds):
@@ -351,7 +351,7 @@ async def test_pauses_finish_on_timeout_or_on_stop(loop):
     assert all(timer.cancelled() for *_, timer in loop._timers)
 
 
-async def test_a_periodic_service_calls_its_function_each_time():
+async def test_periodic_service_calls_its_function_on_every_run():
     called = []
     service = Periodic("periodic", 3.0, lambda: called.append(1))
     assert [await service.run_once() for _ in range(2)] == [Work.IDLE] * 2
@@ -430,7 +430,7 @@ def test_shipping_targets_are_spread_evenly_over_the_remote_region(here, there):
     assert max(firsts.values()) - min(firsts[one] for one in region("b", there)) <= 1
 
 
-def test_budgets_follow_the_settings_and_scrub_gets_a_small_share():
+def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
     """A node reads them again and again, and at the full rate clients would feel that."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)

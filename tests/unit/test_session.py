@@ -93,7 +93,7 @@ def created(content, created_ms):
 
 
 @given(st.lists(records, min_size=1, max_size=4))
-def test_joined_session_state_is_never_newer_than_the_merged_record(seen):
+def test_merged_session_state_is_never_newer_than_the_merged_record(seen):
     """Joined in any order, records and what is known of them say the same."""
     merged = seen[0]
     for record in seen:
@@ -123,14 +123,14 @@ def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, 
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"one", b"two"]), times), min_size=3, max_size=3))
-def test_joined_state_rejects_records_older_than_either_input(bodies):
+def test_merged_session_state_rejects_records_older_than_either_input(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
     assert join(*known).is_newer_than(held) == any(each.is_newer_than(held) for each in known)
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
-def test_joined_deletes_forbid_everything_that_either_forbids(deleted, created_ms):
+def test_merged_delete_entries_reject_every_create_that_either_rejects(deleted, created_ms):
     """They may have been seen in any order; the later one counts."""
     known = [
         gone(Record(None, Tombstone(at_ms, at_ms + RETENTION_MS)), now_ms=1000 * seen_s)
@@ -141,7 +141,7 @@ def test_joined_deletes_forbid_everything_that_either_forbids(deleted, created_m
 
 
 @given(knowns, knowns)
-def test_join_is_commutative_and_idempotent(a, b):
+def test_session_merge_is_commutative_and_idempotent(a, b):
     """Two devices of one client may hand over their tokens in any order."""
     assert join(a, a) == a
     assert join(a, b) == join(b, a)
@@ -203,7 +203,7 @@ def test_entry_for_a_document_with_a_ttl_expires_with_it(create):
 
 
 @given(st.lists(st.tuples(ids, knowns)))
-def test_session_joins_all_observations_of_a_document(notes):
+def test_session_merges_all_observations_of_a_document(notes):
     session = session_of(notes)
     expected = {}
     for document_id, known in notes:
@@ -224,7 +224,7 @@ def test_session_keeps_the_most_recent_entries(numbers):
 
 
 @given(sessions, sessions)
-def test_reading_two_tokens_joins_their_sessions(one, other):
+def test_reading_two_tokens_merges_their_sessions(one, other):
     """A client that works on several connections brings all its tokens."""
     both = TOKENS.read(f"{TOKENS.write(session_of(one))}, {TOKENS.write(session_of(other))}")
     apart = session_of(one), session_of(other)
@@ -328,7 +328,7 @@ def at(seen_s):
         (Record(Create(b"", 100, 300, bytes(32))), 300),
     ],
 )
-def test_delete_entry_lasts_until_no_replica_can_serve_the_document(record, until_ms):
+def test_session_remembers_a_delete_until_no_replica_can_serve_the_document(record, until_ms):
     """As long as its tombstone is kept, and never less than clocks may differ."""
     known = gone(record, now_ms=1000, clock_skew_ms=10)
     assert (known.deleted, known.until_ms) == (True, until_ms)

@@ -10,7 +10,7 @@ from tests.unit.test_commands import stele
 NODES = ("--node=eu1=127.0.0.1,region=eu", "--node=us1=127.0.0.2,region=us")
 
 
-def test_cluster_new_like_shares_the_ca_only_on_request(tmp_path, capsys):
+def test_cluster_created_with_like_option_shares_the_ca_only_on_request(tmp_path, capsys):
     stele(capsys, "cluster", "new", str(tmp_path / "old"), *NODES)
     like = ("--like", str(tmp_path / "old"))
     stele(capsys, "cluster", "new", str(tmp_path / "drill"), *NODES, *like)

@@ -242,7 +242,7 @@ async def test_failed_batch_is_retried_on_the_next_node_without_gaps():
 
 
 @virtually
-async def test_without_writes_the_service_sleeps_until_there_is_one():
+async def test_shipping_service_sleeps_until_a_write_arrives():
     """Also if the region is gone, for which nothing is kept."""
     regions = Regions()
     for gone in (False, True):
@@ -261,7 +261,7 @@ async def test_without_writes_the_service_sleeps_until_there_is_one():
 
 
 @virtually
-async def test_nothing_is_sent_while_nobody_can_be_reached():
+async def test_nothing_is_sent_while_no_remote_node_is_reachable():
     regions = Regions()
     await regions.write(1)
     regions.up.clear()
@@ -273,7 +273,7 @@ async def test_nothing_is_sent_while_nobody_can_be_reached():
 
 
 @virtually
-async def test_unreadable_write_schedules_a_repair_but_a_removed_one_does_not():
+async def test_corrupt_queued_write_schedules_a_repair_but_a_removed_one_does_not():
     regions = Regions()
     written = await regions.write(5)
     damaged, gone = written[1][0], written[3][0]
@@ -334,7 +334,7 @@ async def test_shipping_is_logged_at_most_once_per_second():
 
 
 @virtually
-async def test_a_unit_of_work_sends_a_bounded_number_of_batches(monkeypatch):
+async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch):
     """Some are ahead of their answers, and the last may be of records that are gone."""
     monkeypatch.setattr(shipping, "_UNIT_BATCHES", 5)
     regions = Regions(batch_bytes_max=HEADER_BYTES + 1)

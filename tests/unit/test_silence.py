@@ -36,7 +36,7 @@ def new_sweep(*more):
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 5), st.booleans()), max_size=12))
-def test_each_entry_expires_once_within_a_tick_unless_removed(entries):
+def test_each_deadline_fires_once_and_on_time_unless_cancelled(entries):
     """Else an answer that comes with the deadline would make two outcomes."""
     loop, sweep = new_sweep()
     added = []
@@ -59,7 +59,7 @@ def test_each_entry_expires_once_within_a_tick_unless_removed(entries):
     assert len(sweep) == 0
 
 
-def test_one_timer_serves_all_entries_and_none_runs_while_nothing_waits():
+def test_all_deadlines_share_one_timer_that_stops_when_idle():
     """A timer per request is what this is there to avoid, and an idle node sleeps."""
     loop, sweep = new_sweep()
     assert loop.timers == []
@@ -74,7 +74,7 @@ def test_one_timer_serves_all_entries_and_none_runs_while_nothing_waits():
     assert all(len(entry.expired_s) == 1 for entry in entries)
 
 
-def test_timely_responses_cost_one_sweep_per_deadline_period(monkeypatch):
+def test_deadlines_are_scanned_once_per_timeout_if_responses_are_on_time(monkeypatch):
     """Thousands are, for each that is not; a look is at all that wait."""
     looks, sweeps = [], DeadlineSweep._sweep
     monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
@@ -85,7 +85,7 @@ def test_timely_responses_cost_one_sweep_per_deadline_period(monkeypatch):
     assert 9 <= len(looks) <= 11
 
 
-def test_long_wait_is_reported_before_the_deadline():
+def test_slow_response_is_reported_before_its_deadline_expires():
     """A peer that says nothing need not be given the whole time."""
     told = []
     loop, sweep = new_sweep(lambda gave_up: told.append((loop.now_s, gave_up)), 2.0)
@@ -97,7 +97,7 @@ def test_long_wait_is_reported_before_the_deadline():
     assert told == [(5.0, False), (7.0, False), (8.0, True)]
 
 
-def test_expiry_callback_may_add_and_remove_entries():
+def test_timeout_callback_may_add_and_cancel_deadlines():
     """What a write that has timed out asks next has a deadline as well."""
     loop, sweep = new_sweep()
     later, victim = Entry(loop, 0.0), Entry(loop, 0.0)
@@ -109,7 +109,7 @@ def test_expiry_callback_may_add_and_remove_entries():
     assert len(later.expired_s) == 1
 
 
-def test_drain_returns_all_entries_in_order_without_expiring_them():
+def test_drain_returns_pending_deadlines_in_order_without_firing_them():
     """A connection that is gone tells each request why itself."""
     loop, sweep = new_sweep()
     entries = [Entry(loop, deadline_s) for deadline_s in (3.0, 1.0, 2.0)]
@@ -258,7 +258,7 @@ def test_idle_link_sends_nothing_and_has_no_timers():
 
 
 @pytest.mark.parametrize("watching", [(True, False), (False, True), (True, True)])
-def test_watched_link_sends_one_frame_per_second_each_way(watching):
+def test_monitored_link_sends_one_frame_per_second_each_way(watching):
     """Also if both sides watch: the question of one is a sign of life for the other."""
     loop, *ends = link()
     for end, watches in zip(ends, watching, strict=True):
@@ -330,7 +330,7 @@ def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
     assert one.closed_at_s <= hangs_s + 3.7
 
 
-def test_new_probe_is_sent_soon_after_a_successful_one():
+def test_peer_can_be_probed_again_right_after_a_successful_probe():
     """Somebody else may doubt a peer a moment after it has answered, and only once."""
     loop, one, other = link()
     one.connection.doubt()
@@ -428,7 +428,7 @@ def test_peers_of_earlier_releases_get_and_send_heartbeats(one_speaks, other_spe
     assert one.closed_for == f"nothing received for {SILENCE_S:g} s"
 
 
-def test_link_is_quiet_only_if_both_sides_support_it():
+def test_heartbeats_are_skipped_only_if_both_sides_support_quiet_links():
     """A link is quiet only if both say that they can be asked."""
     kinds = ((), FEATURES, FEATURES[:1], FEATURES[1:])
     for speaks in product(kinds, repeat=2):

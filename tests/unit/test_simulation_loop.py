@@ -68,12 +68,12 @@ async def test_a_cancelled_timer_neither_fires_nor_moves_the_clock(loop):
     assert loop.time() == 0.75
 
 
-def test_uniform_order_shuffles_ready_callbacks_by_seed():
+def test_order_of_ready_callbacks_varies_with_the_seed():
     """The seed must reach the interleavings."""
     assert len({tuple(_run(_order_of(5), seed)) for seed in range(20)}) > 15
 
 
-def test_processes_take_turns_at_random_and_each_keeps_its_own_order():
+def test_processes_interleave_randomly_but_keep_their_own_callback_order():
     """What asyncio promises within one loop holds, and nothing between two of them."""
 
     def order(seed):
@@ -236,7 +236,7 @@ def test_clock_does_not_advance_to_timers_of_dead_processes(loop):
 
 
 @in_loop
-async def test_a_paused_process_stands_still_and_then_catches_up(loop):
+async def test_paused_process_runs_nothing_until_resumed(loop):
     """SIGSTOP: its timers fire late, none is lost."""
     diary = _Diary(loop)
     loop.spawn(loop.start_process("n1"), diary.keep())

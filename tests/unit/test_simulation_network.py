@@ -170,7 +170,7 @@ async def test_peers_notice_a_power_loss_only_when_the_machine_restarts(loop, cl
 
 @pytest.mark.parametrize("cut_first", [True, False])
 @two_machines
-async def test_a_reset_over_a_cut_link_is_lost_and_the_peer_finds_out_by_writing(
+async def test_reset_lost_on_a_cut_link_is_noticed_on_the_next_write(
     loop, client, server, cut_first
 ):
     """Resets are not repeated: a silent survivor keeps its half-open connection for ever."""

@@ -63,7 +63,7 @@ def test_read_cost_of_three_nodes_matches_the_measurement():
 
 
 @pytest.mark.parametrize(("name", "row"), [("read", "read, R=1"), ("create", "create, W=1")])
-def test_coefficients_are_those_of_the_measured_table(name, row):
+def test_cpu_coefficients_match_the_benchmark_table(name, row):
     """Whoever renews the table sees here when the model must follow."""
     assert COEFFICIENTS[name] == pytest.approx(_cpu_us(row), rel=LENIENCE)
 

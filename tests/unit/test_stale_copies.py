@@ -114,7 +114,7 @@ LATER = Tombstone(3000, 10_000_000)
 
 
 @pytest.mark.parametrize("unit", [1, 5, 36, 64])
-async def test_stale_copy_is_resolved_by_the_responses_of_all_other_replicas(unit, monkeypatch):
+async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit, monkeypatch):
     monkeypatch.setattr(stale_copies, "_UNIT_COPIES", unit)
     replica, _ = _replica(BEFORE)
     said = {bytes([n]) * 16: pair for n, pair in enumerate(product(SAID, repeat=2))}
@@ -188,7 +188,9 @@ _BUCKET_MS = 1000
     behind=st.floats(0, 1),
     later_ms=st.integers(0, 10_000),
 )
-def test_create_after_a_purge_is_not_stale_despite_clock_skew(skew_ms, longer_ms, behind, later_ms):
+def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
+    skew_ms, longer_ms, behind, later_ms
+):
     """Deletions are remembered for at least as long as clocks differ: so the cluster file demands.
 
     Else an acknowledged create, of a node whose clock is behind, would be set aside as a stale copy
@@ -232,7 +234,7 @@ def test_purged_tombstone_is_renewed_only_for_a_replica_that_lacks_it(vouched, k
 
 
 @given(told_first=st.booleans())
-def test_quarantine_decision_uses_the_current_record(told_first):
+def test_record_is_not_quarantined_if_it_was_deleted_after_being_listed(told_first):
     """A co-owner may have told its end since it was listed: it is not stale, and must stay."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -252,7 +254,7 @@ def test_quarantine_decision_uses_the_current_record(told_first):
 
 
 @pytest.mark.parametrize(("bucket", "is_purged"), [(4, True), (5, False)])
-def test_live_copy_renews_a_tombstone_only_if_purged_and_not_just_promised(bucket, is_purged):
+def test_live_copy_extends_a_tombstone_only_after_its_purge_was_committed(bucket, is_purged):
     """What was merely promised may yet be refused by somebody."""
     clock, life = HandCrankedLoop(), LifecycleSettings(purge_bucket_s=0.001, clock_skew_max_s=1)
     replica = new_replica(memory_engine(clock), clock, lifecycle=life)

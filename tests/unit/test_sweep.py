@@ -236,7 +236,7 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
     assert await disk.service.run_once() is Work.IDLE, "one of them is still being swept"
 
 
-async def test_a_unit_of_work_removes_a_bounded_number_of_records(monkeypatch):
+async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
     monkeypatch.setattr(sweep, "_UNIT_RECORDS", 10)
     disk = Disk(1, 300)
     await disk.purge()
@@ -325,7 +325,7 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
     ],
 )
 @virtually
-async def test_verification_flags_a_removed_document_that_a_replica_still_serves(
+async def test_reports_a_purged_or_expired_document_that_a_replica_still_serves(
     family, answer, contradicts
 ):
     """Of a deleted document as of one whose time to live had passed. What waits stays bounded."""
@@ -338,7 +338,7 @@ async def test_verification_flags_a_removed_document_that_a_replica_still_serves
     assert len(node.sweep.sampled[Family.DELETED]) == 256
 
 
-async def test_each_removal_is_verified_once_including_on_the_local_node():
+async def test_each_removal_is_verified_once_and_the_local_copy_is_checked_too():
     """A copy that this node would serve itself is found like any other."""
     node, ids = Removed(), IDS[:40]
     record = Record(Create(b"x", CREATED_MS, NEVER_MS, bytes(32)))
@@ -354,7 +354,7 @@ async def test_each_removal_is_verified_once_including_on_the_local_node():
     assert not any(node.sweep.sampled.values())
 
 
-async def test_ids_evicted_from_the_sample_during_verification_still_count():
+async def test_removal_counts_as_verified_even_if_evicted_from_the_sample_meanwhile():
     """They were found before; nothing is left to take out."""
     node = Removed(busy=True)
     node.remove(Family.DELETED, IDS)

@@ -90,7 +90,7 @@ held = st.dictionaries(document_ids, records, max_size=6)
 
 @given(before=held, since=held, shared=st.dictionaries(document_ids, st.tuples(records, records)))
 @settings(max_examples=30, deadline=None)
-def test_takeback_merges_the_records_of_both_databases(before, since, shared):
+def test_recovery_merges_the_records_of_both_databases(before, since, shared):
     before |= {document_id: pair[0] for document_id, pair in shared.items()}
     since |= {document_id: pair[1] for document_id, pair in shared.items()}
 
@@ -135,7 +135,9 @@ def test_possibly_purged_record_from_the_old_database_is_quarantined(before, sin
 
 @pytest.mark.parametrize(("deleted_at_ms", "is_deleted"), [(60_000, True), (1000, False)])
 @pytest.mark.parametrize("fenced", [False, True])
-def test_old_tombstone_is_reapplied_unless_the_key_was_reused(deleted_at_ms, *, is_deleted, fenced):
+def test_recovered_tombstone_is_reapplied_unless_the_key_was_reused(
+    deleted_at_ms, *, is_deleted, fenced
+):
     """Their copies would come back; but a later document under the same key stays."""
     deletion = {DOCUMENT: Record(None, Tombstone(deleted_at_ms, 90_000))}
 
@@ -186,9 +188,7 @@ def _change_owners(member, replica):
         (partial(_change_owners, A2), has, False),
     ],
 )
-def test_takeback_unfences_a_partition_that_was_fenced_for_being_empty(
-    before, since, *, is_trusted
-):
+def test_recovering_a_database_unfences_partitions_that_were_empty(before, since, *, is_trusted):
     """Otherwise all nodes would wait for one another."""
 
     def check(replica):
@@ -197,7 +197,7 @@ def test_takeback_unfences_a_partition_that_was_fenced_for_being_empty(
     taken_back(before, since, check)
 
 
-def test_takeback_includes_votes_hints_and_access_entries():
+def test_recovery_includes_votes_hints_and_access_entries():
     def told(vote, name, replica):
         engine = replica._engine
         engine.put(vote_key(DOCUMENT), vote)

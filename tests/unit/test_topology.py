@@ -300,7 +300,7 @@ def test_rejects_a_missing_or_non_utf_8_file(tmp_path):
 
 
 @pytest.mark.parametrize("host", ["127.8.8.8", "::1", "localhost"])
-def test_any_loopback_address_is_accepted_and_has_its_own_ports(tmp_path, host):
+def test_nodes_on_different_loopback_addresses_may_use_the_same_port(tmp_path, host):
     text = render_cluster_file(plan())
     before, mark, second = text.partition('id = "a2"')
     second = second.replace("127.0.0.1", host, 1).replace("8102", "8101", 1)

@@ -97,7 +97,7 @@ def test_sampling_matches_the_configured_ratio(ratio, requests):
     assert requests * ratio * 0.6 - 1 <= taken <= requests * ratio * 1.5 + 1
 
 
-def test_sampling_rate_and_incoming_contexts_are_limited():
+def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
     never, _, draws = new_tracer(sample_ratio=0)
     assert (any(never.should_sample() for _ in range(3000)), draws.count) == (False, 0)
     tracer, clocks, _ = new_tracer(per_s_max=3)

@@ -111,7 +111,7 @@ elections = st.lists(st.sampled_from(BODIES), min_size=1, max_size=7)
 
 
 @given(elections, st.data())
-def test_no_two_bodies_win_for_any_subsets_of_votes(votes, data):
+def test_conflicting_creates_never_both_win_with_any_subset_of_votes(votes, data):
     """Rule 3 and the majority must never name different winners, for no two subsets of votes."""
     winners = set()
     for body in BODIES:
@@ -122,7 +122,7 @@ def test_no_two_bodies_win_for_any_subsets_of_votes(votes, data):
 
 
 @given(elections, st.randoms(use_true_random=False))
-def test_complete_votes_give_one_winner_in_any_order(votes, rng):
+def test_full_set_of_votes_gives_one_winner_regardless_of_order(votes, rng):
     """In whatever order the votes came; a body that nobody voted for has lost."""
     arrived = votes[:]
     rng.shuffle(arrived)
@@ -242,7 +242,7 @@ async def test_split_vote_with_an_unresponsive_third_replica_is_undecided():
     voters.waiting[2]([BODIES[0], None])  # too late: the answer stands
 
 
-async def test_local_error_does_not_finish_the_election_before_votes_are_requested():
+async def test_peers_are_asked_to_vote_even_if_the_local_replica_fails():
     """A refusal of the own replica must not overtake the requests that are yet to be sent."""
     answer, voters = await election(own_error=Overloaded("the disk does not keep up"))
     assert not answer.done()
@@ -253,7 +253,7 @@ async def test_local_error_does_not_finish_the_election_before_votes_are_request
         await answer
 
 
-async def test_each_active_region_elects_the_body_in_turn():
+async def test_cross_region_vote_visits_regions_in_order_and_skips_gone_ones():
     """A region that was given up has no vote, and those behind it have theirs."""
     voters = Voters()
     voters.node = NodeId("b1")

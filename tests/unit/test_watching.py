@@ -74,7 +74,7 @@ def test_updates_reach_nearly_all_nodes_before_failures_are_detected():
 
 
 @pytest.mark.parametrize(("own", "other"), [(1, 1), (1, 5), (5, 1), (3, 9), (9, 3), (27, 27)])
-def test_cross_region_counterparts_are_spread_evenly(own, other):
+def test_remote_contact_nodes_are_spread_evenly(own, other):
     here, there = names(own), names(other, "b")
     chosen = Counter(counterparts(node, here, there)[0] for node in here)
     assert len(chosen) == min(own, other)
@@ -93,7 +93,7 @@ def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     assert [*lookouts("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
 
 
-def test_counterparts_are_listed_in_failover_order():
+def test_remote_contact_nodes_are_listed_in_failover_order():
     here, there = names(3), names(3, "b")
     assert counterparts(here[1], here, there) == [there[1], there[2], there[0]]
     assert counterparts(there[1], here, there) == counterparts(here[1], here, []) == ()
@@ -172,7 +172,7 @@ def test_only_a_few_nodes_watch_another_region():
 
 
 @virtually
-async def test_followers_receive_the_connected_nodes_of_the_region():
+async def test_node_reports_its_regions_live_nodes_to_remote_subscribers():
     """And so of a death at once, of several together."""
     node = Node(HERE[0])
     node.lose(HERE[7])
@@ -188,7 +188,7 @@ async def test_followers_receive_the_connected_nodes_of_the_region():
     ]
 
 
-def test_remote_liveness_comes_from_the_followed_node():
+def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
     node = Node(HERE[0])
     node.neighbours.refresh()
     ((followed, _, _),) = node.sent
@@ -213,7 +213,7 @@ def test_remote_liveness_comes_from_the_followed_node():
     assert not node.seen
 
 
-def test_only_connections_to_unneeded_peers_may_go_idle(monkeypatch):
+def test_only_connections_to_unneeded_peers_may_be_closed_when_idle(monkeypatch):
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
@@ -230,7 +230,7 @@ def test_only_connections_to_unneeded_peers_may_go_idle(monkeypatch):
     assert not any(map(may_rest, THERE)), "there are few"
 
 
-def test_failed_follow_request_is_retried():
+def test_failed_subscription_to_remote_liveness_is_retried():
     node = Node(HERE[0])
     for _ in range(2):
         node.neighbours.refresh()
@@ -238,7 +238,7 @@ def test_failed_follow_request_is_retried():
     assert [op for _, op, _ in node.sent] == [Op.FOLLOW] * 2
 
 
-def test_suspicion_of_a_region_spreads_to_all_nodes():
+def test_suspicion_that_a_region_is_down_spreads_to_all_nodes():
     nodes = {name: Node(name) for name in HERE}
     for node in nodes.values():
         node.neighbours.refresh()

@@ -234,14 +234,14 @@ async def test_unresponsive_member_holds_back_the_region_watermark(why):
     assert cluster.seen("a", "b") == {200}
 
 
-async def test_report_of_a_non_member_covers_no_members():
+async def test_watermark_report_from_a_non_member_counts_for_no_member():
     cluster = Cluster(a=20, b=4)
     outside = cluster.watermark_tree[NodeId("a019")]
     outside._node = NodeId("a999")
     assert outside._combine_reports((MinWatermark("b", 5, outside._node),)).members == bytes(3)
 
 
-async def test_unconfirmed_node_reports_no_watermark():
+async def test_node_with_an_unverified_disk_reports_no_watermark():
     """Though there is nobody from whom it awaits that. Its disk may have lost writes."""
     cluster = Cluster(a=20, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
@@ -352,7 +352,7 @@ STRANGERS = [NodeId("a1")]
 
 
 @given(st.lists(st.tuples(st.sampled_from([*B, *STRANGERS]), st.booleans()), max_size=30))
-def test_region_is_cut_off_from_when_its_last_connection_closed(changes):
+def test_region_counts_as_cut_off_since_its_last_connection_closed(changes):
     reachability = Reachability(RINGS, NodeId("a1"), 0)
     connected = set()
     since_ms = 0

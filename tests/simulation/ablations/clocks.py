@@ -20,12 +20,14 @@ from tests.simulation.histories import random_clocks
 _HISTORIES = played(random_clocks, 0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
 _INSTANT = partial(test_clocks.test_write_during_a_backward_clock_jump_is_not_lost, 0)
-_FUTURE_MARK = partial(test_clocks.test_purge_marks_in_the_future_are_repaired, 0, 60.0)
-_DEADLINE = partial(test_clocks.test_future_purge_mark_does_not_remove_a_tombstone_early, 0)
-_WATERMARKS = partial(test_clocks.test_future_watermarks_are_rewound_after_clock_correction, 0)
-_NEW_DISK = partial(
-    test_clocks.test_a_new_disk_learns_from_its_peers_that_the_time_is_unconfirmed, 0
+_FUTURE_MARK = partial(
+    test_clocks.test_purge_progress_recorded_with_a_future_time_is_corrected, 0, 60.0
 )
+_DEADLINE = partial(
+    test_clocks.test_purge_progress_with_a_future_time_removes_no_tombstone_early, 0
+)
+_WATERMARKS = partial(test_clocks.test_future_watermarks_are_rewound_after_clock_correction, 0)
+_NEW_DISK = partial(test_clocks.test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump, 0)
 _WRONG_START = partial(
     test_clocks.test_a_node_that_starts_with_a_wrong_clock_is_never_ready, 0, 5 * HOUR_S, wiped=True
 )

@@ -28,10 +28,12 @@ _PAUSED = partial(test_leases.test_long_absent_node_serves_no_purged_document, a
 _ALONE = test_lifecycle.test_delete_known_only_to_a_returning_node_is_not_lost
 _OLD_COPY = test_lifecycle.test_node_on_an_old_disk_snapshot_resurrects_nothing
 _STARTED_OFTEN = test_lifecycle.test_stale_disk_is_fenced_even_after_many_isolated_restarts
-_BACKUP = test_lifecycle.test_a_copy_from_a_backup_is_quarantined_and_never_served
+_BACKUP = test_lifecycle.test_restored_hint_of_a_purged_document_is_quarantined_and_not_served
 _CUT_OFF = test_lifecycle.test_isolated_replica_purges_nothing
-_KNOWS_MORE = test_leases.test_check_in_waits_for_all_connected_replicas
-_MISSED_AN_INCARNATION = test_leases.test_replica_learns_a_missed_incarnation_from_a_peer
+_KNOWS_MORE = test_leases.test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk
+_MISSED_AN_INCARNATION = (
+    test_leases.test_replica_learns_of_another_nodes_restart_through_a_third_node
+)
 _PUSHED = test_lifecycle.test_copy_pushed_during_a_purge_is_not_resurrected
 _DAMAGED = test_antientropy.test_document_deleted_while_corrupt_is_eventually_purged
 
@@ -52,7 +54,7 @@ def promises_reported_as_purges(self):
 
 @ablation(
     "16 partitions are being rebuilt",
-    partial(test_lifecycle.test_two_wiped_owners_are_rebuilt_from_the_third, 0),
+    partial(test_lifecycle.test_two_wiped_replicas_are_rebuilt_from_the_third, 0),
 )
 def rebuild_waits_for_fenced_replicas(patch):
     """A rebuild finishes only after a repair with every replica, including fenced ones."""

@@ -30,13 +30,13 @@ from tests.simulation.histories import random_returns
 _DIES = test_regions.test_crashed_coordinator_ships_acknowledged_writes_after_restart
 _HOLE = test_regions.test_batch_is_resent_if_its_receiver_crashes
 _OVERFLOWS = test_regions.test_outbox_overflow_schedules_and_completes_repairs
-_FALLBACK = test_regions.test_hint_only_write_stays_in_the_outbox_until_a_replica_has_it
+_FALLBACK = test_regions.test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows
 _LOST = test_regions.test_lost_outbox_schedules_a_full_cross_region_repair
 _PURGE = test_regions.test_a_purge_waits_for_a_region_that_is_cut_off
 _POWER = test_regions.test_region_power_loss_during_a_batch_loses_no_write
 _FOUND = test_regions.test_new_document_is_readable_from_another_region
 _EACH_REGION = test_regions.test_each_quorum_write_is_immediately_readable_in_every_region
-_ASLEEP = test_regions.test_coordinator_paused_after_its_election_causes_no_second_winner
+_ASLEEP = test_regions.test_pausing_a_coordinator_does_not_let_two_creates_win_the_same_key
 _UNTRUSTED = test_regions.test_fenced_remote_replicas_do_not_count_towards_a_quorum
 _THREE = test_regions.test_shipped_writes_are_not_forwarded_to_a_third_region
 
@@ -170,7 +170,7 @@ def fenced_replicas_acknowledge_remote_writes(self, original, *what, vouched=Fal
     return original(self, *what, vouched=True)
 
 
-_CALM = test_partings.test_region_wrongly_declared_gone_is_fenced_and_all_nodes_learn_it
+_CALM = test_partings.test_healthy_region_declared_gone_stops_serving_until_readmitted
 _WRONG = test_partings.test_wrongly_declaring_a_region_gone_resurrects_nothing
 _BACK = test_partings.test_lost_region_is_fully_rebuilt_when_it_returns
 

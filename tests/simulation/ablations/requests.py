@@ -205,7 +205,7 @@ def fast_election_ignores_other_votes(self, original, pairs):
     FastElection,
     "start",
     "no durable vote",
-    first_failing(test_keys.test_a_record_is_sent_only_after_its_coordinators_vote_is_durable),
+    first_failing(test_keys.test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create),
 )
 def record_sent_before_the_vote_is_durable(self, original):
     """A power loss can erase the coordinator's vote, so a conflicting create may also win."""
@@ -217,7 +217,7 @@ def record_sent_before_the_vote_is_durable(self, original):
     KeyedCreates,
     "_create_after_fast_election",
     "unavailable|I12: ",
-    first_failing(test_keys.test_a_fast_election_whose_responses_are_lost_has_an_unknown_outcome),
+    first_failing(test_keys.test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost),
 )
 async def failed_fast_election_reported_as_not_applied(self, *arguments):
     """Peers may have stored the record, but the client is told that nothing was written."""

@@ -95,7 +95,9 @@ def region_of_the_token_ignored(region):
     OtherRegions,
     "_read_regions",
     "not found, though it can be reached",
-    partial(test_sessions.test_session_read_tries_other_regions_if_token_region_lacks_document, 0),
+    partial(
+        test_sessions.test_session_read_tries_all_regions_if_the_last_seen_one_lacks_the_data, 0
+    ),
 )
 async def only_the_region_of_the_token_asked(self, original, regions, document_id, seen, *rest):
     """Only the region that the token names is asked."""

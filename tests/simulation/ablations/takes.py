@@ -14,7 +14,7 @@ from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_history
 
 _TWO_WINNERS = "I34: |'won'"
-_RESTORED = test_takes.test_a_replica_restored_from_an_owner_that_missed_a_take_has_no_vote
+_RESTORED = test_takes.test_replica_rebuilt_from_a_stale_peer_cannot_allow_a_second_take
 _REBUILT = partial(_RESTORED, 0, loss="disk")
 
 
@@ -30,7 +30,8 @@ def reservations_not_exclusive(patch):
 
 
 @ablation(
-    "'unknown'|I34: ", _played(test_takes.test_an_owner_that_has_lost_its_reservation_does_not_vote)
+    "'unknown'|I34: ",
+    _played(test_takes.test_take_does_not_succeed_if_replicas_restart_after_its_reservation),
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
@@ -41,7 +42,7 @@ def votes_without_a_reservation(patch):
     Reservations,
     "consume",
     "'unknown' == 'won'",
-    _played(test_takes.test_take_still_wins_if_a_tombstone_overtakes_it),
+    _played(test_takes.test_take_returns_the_document_even_if_a_tombstone_arrives_mid_take),
 )
 def vote_requires_the_first_tombstone(self, original, document_id, token, tombstone, done):
     """An owner votes only if CONSUME itself brings its first tombstone."""
@@ -49,7 +50,10 @@ def vote_requires_the_first_tombstone(self, original, document_id, token, tombst
     original(self, document_id, token, tombstone, lambda vote: done(vote and is_first))
 
 
-@ablation(_TWO_WINNERS, _played(test_takes.test_an_owner_that_missed_a_take_gives_no_second_winner))
+@ablation(
+    _TWO_WINNERS,
+    _played(test_takes.test_replica_that_missed_a_take_does_not_return_the_document_again),
+)
 def one_vote_wins(patch):
     """A take wins with the first replica's vote instead of a majority."""
     patch.setattr(_Attempt, "_is_majority", lambda self, nodes: bool(nodes))
@@ -59,7 +63,7 @@ def one_vote_wins(patch):
     take,
     "electorates_of",
     _TWO_WINNERS,
-    _played(test_takes.test_regions_that_are_cut_off_take_nothing_until_one_is_given_up),
+    _played(test_takes.test_take_fails_while_a_region_is_cut_off_until_it_is_declared_gone),
 )
 def takes_in_one_region(original, context, document_id):
     """A take needs a majority in its own region only."""
@@ -71,7 +75,7 @@ def takes_in_one_region(original, context, document_id):
     take,
     "electorates_of",
     _TWO_WINNERS,
-    _played(test_takes.test_split_between_old_and_new_replicas_gives_neither_a_majority),
+    _played(test_takes.test_take_fails_on_both_sides_of_an_even_split_during_rebalancing),
 )
 def no_extra_vote_while_owners_change(original, context, document_id):
     """Two of the four holders of a moving partition are a majority."""
@@ -82,7 +86,7 @@ def no_extra_vote_while_owners_change(original, context, document_id):
     Reservations,
     "reserve",
     _TWO_WINNERS,
-    _played(test_takes.test_owners_reserve_nothing_for_a_coordinator_with_an_outdated_layout),
+    _played(test_takes.test_replicas_reject_a_take_from_a_coordinator_with_an_outdated_layout),
 )
 def outdated_layouts_accepted(self, original, document_id, token, _, *rest):
     """A coordinator in another region may count votes by any earlier layout."""
@@ -107,7 +111,7 @@ def probation_ends_without_repairs(self, partition, after):
 
 @ablation(
     _TWO_WINNERS,
-    _played(test_takes.test_a_disk_that_is_lost_and_rebuilt_during_a_take_gives_no_second_winner),
+    _played(test_takes.test_disk_loss_during_a_take_does_not_let_a_second_take_succeed),
 )
 def probation_shorter_than_a_take(patch):
     """Repairs count towards ending probation even if a take may still be in flight."""
@@ -128,7 +132,7 @@ def reservations_not_released(self):
     client,
     "request_in_turn",
     "'deleted' == 'unknown'",
-    _played(test_takes.test_a_service_that_lost_the_winning_response_does_not_report_deleted),
+    _played(test_takes.test_take_whose_response_is_lost_reports_unknown_instead_of_deleted),
 )
 async def lost_responses_forgotten(original, *arguments):
     """A document service reports the last attempt's result, ignoring earlier lost responses."""

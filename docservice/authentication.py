@@ -12,9 +12,9 @@ from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Grant, Reason, Rejected, Scope, Unverifiable, Verifier
 
-_LINES_PER_S: Final = 5
+_LOG_LINES_PER_S: Final = 5
 #: Reasons to reject a request, in addition to the reasons to reject a token.
-_MISSING, _SCOPE, _TOO_MANY = "missing", "scope", "too-many"
+_REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY = "missing", "scope", "too-many"
 
 
 class Unauthorized(StoreError):
@@ -51,13 +51,15 @@ class Authenticator:
         self, verifier: Verifier, access: AccessRegistry, *, clock: Clock, log: Log
     ) -> None:
         self.verifier, self.access = verifier, access
-        self._checks = TokenCache(verifier, clock)
+        self._token_cache = TokenCache(verifier, clock)
         self._clock = clock
         self._log = log
-        self._log_sampler = Sampler(_LINES_PER_S)
+        self._log_sampler = Sampler(_LOG_LINES_PER_S)
         #: The number of rejected requests by reason, for the metrics.
-        self.refused = dict.fromkeys([*map(str, Reason), _MISSING, _SCOPE, _TOO_MANY], 0)
-        verifier.changed.append(self._checks.forget)
+        self.rejection_counts = dict.fromkeys(
+            [*map(str, Reason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
+        )
+        verifier.changed.append(self._token_cache.forget)
 
     def grant(self, token: str, address: str) -> Grant:
         """Verify a token and return its permissions. ``address`` is the client's IP address.
@@ -65,14 +67,14 @@ class Authenticator:
         Raises Unauthorized, TooManyTokens, or Unavailable if the token can't be checked now.
         """
         if not token:
-            self._count_rejection(_MISSING, address=address)
+            self._count_rejection(_REASON_MISSING, address=address)
             raise TokenMissing
         try:
-            grant = self._checks.grant(token, address)
+            grant = self._token_cache.grant(token, address)
         except Unverifiable as error:
             raise Unavailable(str(error)) from error
         except TooManyInvalidTokens:
-            self._count_rejection(_TOO_MANY, address=address)
+            self._count_rejection(_REASON_TOO_MANY, address=address)
             raise TooManyTokens from None
         except Rejected as error:
             self._count_rejection(error.reason, error.name, address)
@@ -85,12 +87,12 @@ class Authenticator:
     def require(self, grant: Grant, scope: Scope) -> None:
         """Raise ScopeMissing unless ``grant``, the permissions of a token, includes ``scope``."""
         if scope not in grant.scopes:
-            self._count_rejection(_SCOPE, grant.name)
+            self._count_rejection(_REASON_SCOPE, grant.name)
             raise ScopeMissing(scope)
 
     def _count_rejection(self, reason: str, name: str = "", address: str = "") -> None:
         """Count a rejected request in the metrics, and log it unless the log rate limit is hit."""
-        self.refused[reason] += 1
+        self.rejection_counts[reason] += 1
         unlogged = self._log_sampler.admit(self._clock.monotonic_s())
         if unlogged is not None:
             fields = {"name": name, "client": address, "unlogged": unlogged}

@@ -23,7 +23,7 @@ from kvnode.topology.ids import (
 
 #: A flat list of alternating stored ids and encoded records, and a list of the documents with their
 #: client-visible ids.
-Built = tuple[list[bytes], list[tuple[DocumentId, Create]]]
+BuiltRecords = tuple[list[bytes], list[tuple[DocumentId, Create]]]
 #: The size limit of a batch of creates, unless it has only one document.
 BATCH_BYTES_MAX: Final = TOGETHER_MAX * V1_CONTENT_BYTES_MAX
 
@@ -42,7 +42,7 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     exclusive: bool = False
 
 
-def is_plain(new: NewDocument) -> bool:
+def is_short_text(new: NewDocument) -> bool:
     """Whether a document is short text with no attributes, and is not an exclusive create.
 
     Such a document fits version 1 of the record format, the only one that the native core builds.
@@ -77,7 +77,7 @@ def bytes_of(content: str | bytes) -> bytes:
     return content.encode() if isinstance(content, str) else content
 
 
-def batches_of(wanted: Sequence[NewDocument]) -> list[list[int]]:
+def split_into_batches(wanted: Sequence[NewDocument]) -> list[list[int]]:
     """Group documents into write batches, and return each batch as a list of indexes.
 
     The documents must have passed through ``normalised``. Those that fit record version 1 get their
@@ -106,7 +106,7 @@ def new_documents(
     cluster_id: bytes,
     tenant: str,
     mask: bytes,
-) -> Built:
+) -> BuiltRecords:
     """Build the ids and the encoded records of new documents.
 
     Args:
@@ -126,7 +126,9 @@ def new_documents(
             document_id = uuid7(now_ms, random_part, PartitionId(partition), partitions)
         else:
             document_id = uuid8_of_key(cluster_id, tenant, new.key)
-        attributes = b"" if is_plain(new) else _attributes(new, content, random_part)
+        attributes = (
+            b"" if is_short_text(new) else _encode_new_attributes(new, content, random_part)
+        )
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:
             fingerprint = _fingerprint(checksum, ttl_s, attributes)
@@ -138,7 +140,7 @@ def new_documents(
     return flat, built
 
 
-def _attributes(new: NewDocument, content: bytes, random_part: bytes) -> bytes:
+def _encode_new_attributes(new: NewDocument, content: bytes, random_part: bytes) -> bytes:
     """Encode the attributes field of a version 2 record for a new document."""
     nonce = random_part if new.exclusive else b""
     binary = not _is_utf8(content)
@@ -161,7 +163,7 @@ def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
     ).digest()
 
 
-def builder() -> Callable[..., Built]:
+def builder() -> Callable[..., BuiltRecords]:
     """Return the native implementation of ``new_documents`` if available, else the Python one.
 
     The native implementation supports only record version 1.

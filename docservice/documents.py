@@ -38,13 +38,13 @@ import msgspec
 
 from docservice.consistency import Quorums, quorums_of
 from docservice.creation import (
-    Built,
+    BuiltRecords,
     NewDocument,
-    batches_of,
     builder,
-    is_plain,
+    is_short_text,
     new_documents,
     normalised,
+    split_into_batches,
 )
 from docservice.events import DocumentEvents, Origin
 from docservice.session import Session, SessionEntry, deleted_entry, live_entry
@@ -91,12 +91,12 @@ from kvnode.tracing import CURRENT
 from kvnode.work import all_of
 
 #: A document to create, with the session and the origin of its request.
-_Creation = tuple[NewDocument, Session, Origin]
+_CreateItem = tuple[NewDocument, Session, Origin]
 
 #: The tenant of clients without a token, and of documents that predate tenants.
 DEFAULT_TENANT: Final = ""
 #: The maximum number of cached per-tenant services.
-_TENANTS_MAX: Final = 1024
+_CACHED_TENANTS_MAX: Final = 1024
 #: The UUID version of ids that are derived from a key (``uuid8_of_key``).
 _KEYED_UUID_VERSION: Final = 8
 
@@ -214,7 +214,7 @@ class DocumentService:
         self._retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: The minimum time before a record can be purged, unless the document has a TTL.
-        self.kept_ms = max(self._retention_ms, self._clock_skew_ms)
+        self.retention_min_ms = max(self._retention_ms, self._clock_skew_ms)
         #: The tag of this region.
         self.region = region_tag(region)
         self._secret = secret
@@ -226,15 +226,15 @@ class DocumentService:
         self._events = events
         self._wall_ms = clock.wall_ms
         self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
-        self._build = builder()
-        self._own = own if native.core is not None else None
-        self._local_reads = counts.own_region["read"][1] if counts is not None else None
-        self._read_live: Any = None
-        self._note_natively: Any = None
+        self._build_records = builder()
+        self._local_replica = own if native.core is not None else None
+        self._local_read_histogram = counts.own_region["read"][1] if counts is not None else None
+        self._native_read_live: Any = None
+        self._native_record_in_session: Any = None
         if native.core is not None:
-            terms = self.region, self.kept_ms
-            self._read_live = partial(native.core.read_live, Create, *terms, self.partitions)
-            self._note_natively = partial(native.core.note_shown, *terms)
+            terms = self.region, self.retention_min_ms
+            self._native_read_live = partial(native.core.read_live, Create, *terms, self.partitions)
+            self._native_record_in_session = partial(native.core.note_shown, *terms)
 
     def of(self, tenant: str) -> "DocumentService":
         """Return the document service for ``tenant``, creating and caching it if necessary.
@@ -245,14 +245,14 @@ class DocumentService:
             return self
         service = self._tenant_services.get(tenant)
         if service is None:
-            assert self.tenant == DEFAULT_TENANT, "only the default tenant can switch tenants"
-            assert self._secret, "without the secret, clients could compute the masks"
+            assert self.tenant == DEFAULT_TENANT, "call of() on the default tenant's service"
+            assert self._secret, "tenants need the cluster secret, or their ids would be guessable"
             service = copy(self)
             service.tenant, service._tenant_services = tenant, {}  # noqa: SLF001 (a copy of this one)
             mask = mask_of_tenant(self._secret, tenant)
             service.mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
             service._store = self._store.of(tenant, mask)  # noqa: SLF001
-            if len(self._tenant_services) >= _TENANTS_MAX:
+            if len(self._tenant_services) >= _CACHED_TENANTS_MAX:
                 del self._tenant_services[next(iter(self._tenant_services))]
             self._tenant_services[tenant] = service
         return service
@@ -280,8 +280,11 @@ class DocumentService:
         """
         stored_id = None
         if new.key is not None:
-            options, stored_id = _keyed(options), self._store.stored_id(self.id_of_key(new.key))
-        if not is_plain(new):
+            options, stored_id = (
+                _with_keyed_flag(options),
+                self._store.stored_id(self.id_of_key(new.key)),
+            )
+        if not is_short_text(new):
             new = normalised(new)
         creation = new, session, origin
         if isinstance(new.content, str):
@@ -308,9 +311,9 @@ class DocumentService:
             wanted: At most TOGETHER_MAX documents, either all with distinct keys or all without.
         """
         if wanted and wanted[0].key is not None:
-            options = _keyed(options)
-        wanted = [new if is_plain(new) else normalised(new) for new in wanted]
-        batches = batches_of(wanted)
+            options = _with_keyed_flag(options)
+        wanted = [new if is_short_text(new) else normalised(new) for new in wanted]
+        batches = split_into_batches(wanted)
         writes = (
             self._create_batch(
                 [(wanted[index], session, origin) for index in batch], options, deadline_s
@@ -324,7 +327,7 @@ class DocumentService:
         return [by_index[index] for index in range(len(wanted))]
 
     async def _create_version_2(
-        self, creations: list[_Creation], options: WriteOptions, deadline_s: float
+        self, creations: list[_CreateItem], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
         """Create a batch of documents that need version 2 of the record format.
 
@@ -334,7 +337,7 @@ class DocumentService:
         return await self._create_batch(creations, options, deadline_s)
 
     async def _create_batch(
-        self, creations: list[_Creation], options: WriteOptions, deadline_s: float
+        self, creations: list[_CreateItem], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
         """Validate and store a batch of documents, and return a result or an error for each.
 
@@ -342,7 +345,7 @@ class DocumentService:
         """
         wanted, accepted, rejections = [], [], []
         for index, creation in enumerate(creations):
-            rejection = self._validate(creation[0], creation[1])
+            rejection = self._early_rejection(creation[0], creation[1])
             if rejection is None:
                 wanted.append(creation[0])
                 accepted.append(creation)
@@ -363,7 +366,7 @@ class DocumentService:
             results.insert(index, rejection)
         return results
 
-    def _validate(self, new: NewDocument, session: Session) -> StoreError | None:
+    def _early_rejection(self, new: NewDocument, session: Session) -> StoreError | None:
         """Return an error if the content is too large or the session knows the key is deleted."""
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
@@ -373,7 +376,7 @@ class DocumentService:
                 return KeyDeleted(describe_gone(known.until_ms, self._clock.wall_ms()))
         return None
 
-    def _new_documents(self, wanted: list[NewDocument]) -> Built:
+    def _new_documents(self, wanted: list[NewDocument]) -> BuiltRecords:
         partition, random, is_text = 0, b"", isinstance(wanted[0].content, str)
         if wanted[0].key is None or not is_text:
             random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(wanted))
@@ -382,7 +385,7 @@ class DocumentService:
             if owned is None:
                 owned = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
             partition = owned
-        build = self._build if is_text else new_documents
+        build = self._build_records if is_text else new_documents
         return build(
             wanted,
             self._wall_ms(),
@@ -398,7 +401,7 @@ class DocumentService:
         self,
         events: DocumentEvents | None,
         now_ms: int,
-        creation: _Creation,
+        creation: _CreateItem,
         built: tuple[DocumentId, Create],
         result: Result,
     ) -> Created | StoreError:
@@ -417,7 +420,7 @@ class DocumentService:
             events.created(self.tenant, document_id, result, origin)
         return Created(document_id, create, result, replayed)
 
-    async def store_again(
+    async def rewrite_to_quorum(
         self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
     ) -> None:
         """Rewrite an existing document that has an idempotency key, to reach a write quorum.
@@ -426,7 +429,7 @@ class DocumentService:
         replica. Raises StoreError.
         """
         records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
-        stored_in(await self._store.create(records, _keyed(options), deadline_s))
+        stored_in(await self._store.create(records, _with_keyed_flag(options), deadline_s))
 
     def read_local(
         self, document_id: DocumentId, options: ReadOptions, session: Session
@@ -437,7 +440,7 @@ class DocumentService:
         it returns None, nothing has changed, and the caller falls back to ``read``. A traced
         request always falls back, so that it gets its spans.
         """
-        own = self._own
+        own = self._local_replica
         if own is None or options.quorum != 1 or options.each_region or CURRENT.get() is not None:
             return None
         database = own.database()
@@ -445,12 +448,12 @@ class DocumentService:
             return None
         started_s = self._clock.monotonic_s()
         wanted = document_id, session.noted, session.received
-        live = self._read_live(database, self.mask, self._wall_ms(), wanted)
+        live = self._native_read_live(database, self.mask, self._wall_ms(), wanted)
         if live is None or not own.can_read_locally(live[0]):
             return None
         _, create, session.noted = live
-        if self._local_reads is not None:
-            self._local_reads.add(self._clock.monotonic_s() - started_s)
+        if self._local_read_histogram is not None:
+            self._local_read_histogram.add(self._clock.monotonic_s() - started_s)
         return Found(create, Fetched(Record(create), 1, 1, self.copies))
 
     async def read(
@@ -476,7 +479,9 @@ class DocumentService:
         if known is not None and known.is_newer_than(record) and not self._may_be_purged(known):
             # No replica has the document, and it cannot have been purged yet, so it must still be
             # in transit to them.
-            raise SessionUnreachable("no replica has it yet", acked=acked, required=acked)
+            raise SessionUnreachable(
+                "no replica has received the document yet", acked=acked, required=acked
+            )
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
@@ -544,7 +549,9 @@ class DocumentService:
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
             if known is not None:
-                raise SessionUnreachable("no replica has it yet", acked=acked, required=required)
+                raise SessionUnreachable(
+                    "no replica has received the document yet", acked=acked, required=required
+                )
             raise DocumentNotFound(acked=acked, required=required)
         seen = self._deleted_entry(record)
         session.note(document_id, seen)
@@ -598,7 +605,9 @@ class DocumentService:
         except DocumentDeleted as gone:
             # Nothing is left of an erased document to compare, and nothing to protect.
             if not gone.erased and not condition(None) and not condition(gone.create):
-                raise ConditionFailed("the document is deleted, and did not match") from None
+                raise ConditionFailed(
+                    "the document is deleted, and did not match the condition"
+                ) from None
         else:
             if not condition(found.create):
                 raise ConditionFailed("the document does not match the condition")
@@ -606,8 +615,8 @@ class DocumentService:
     def _record_in_session(
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
     ) -> None:
-        if self._note_natively is not None:
-            noted = self._note_natively(
+        if self._native_record_in_session is not None:
+            noted = self._native_record_in_session(
                 document_id, create, session.noted, session.received, now_ms
             )
             if noted is not None:
@@ -631,5 +640,5 @@ class DocumentService:
         return self._clock.wall_ms() > known.until_ms + self._clock_skew_ms
 
 
-def _keyed(options: WriteOptions) -> WriteOptions:
+def _with_keyed_flag(options: WriteOptions) -> WriteOptions:
     return WriteOptions(options.quorum, options.sloppy, options.each_region, keyed=True)

@@ -28,21 +28,26 @@ class DocumentEvents:
     def __init__(self, log: Log, clock: Clock, lines_per_s: int) -> None:
         self._log = log
         self._now_s = clock.monotonic_s
-        self._creates, self._deletes = Sampler(lines_per_s), Sampler(lines_per_s)
+        self._create_log_sampler, self._delete_log_sampler = (
+            Sampler(lines_per_s),
+            Sampler(lines_per_s),
+        )
 
     def skip_creates(self, count: int) -> bool:
         """Skip logging ``count`` creates if the log rate limit is reached.
 
         Returns True if they were skipped. The next log line then reports them as ``unlogged``.
         """
-        return self._creates.leave_out(self._now_s(), count)
+        return self._create_log_sampler.leave_out(self._now_s(), count)
 
     def created(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
         """Log an acknowledged create."""
-        unlogged = self._creates.admit(self._now_s())
+        unlogged = self._create_log_sampler.admit(self._now_s())
         if unlogged is not None:
-            fields = _fields(tenant, document_id, stored, origin, unlogged)
-            self._log.info("document.created", **fields, **_sizes(stored.record.create))
+            fields = _common_log_fields(tenant, document_id, stored, origin, unlogged)
+            self._log.info(
+                "document.created", **fields, **_size_and_expiry_fields(stored.record.create)
+            )
 
     def deleted(
         self,
@@ -55,14 +60,14 @@ class DocumentEvents:
         taken: bool = False,
     ) -> None:
         """Log an acknowledged delete or take. Deletes of unknown documents are logged too."""
-        unlogged = self._deletes.admit(self._now_s())
+        unlogged = self._delete_log_sampler.admit(self._now_s())
         if unlogged is not None:
-            fields = _fields(tenant, document_id, stored, origin, unlogged)
+            fields = _common_log_fields(tenant, document_id, stored, origin, unlogged)
             fields |= {name: True for name, on in (("erased", erased), ("taken", taken)) if on}
             self._log.info("document.deleted", **fields)
 
 
-def _fields(
+def _common_log_fields(
     tenant: str, document_id: bytes, stored: Stored, origin: Origin, unlogged: int
 ) -> dict[str, object]:
     optional = {**origin(), "tenant": tenant, "unlogged": unlogged}
@@ -74,7 +79,7 @@ def _fields(
     }
 
 
-def _sizes(create: Create | None) -> dict[str, int]:
+def _size_and_expiry_fields(create: Create | None) -> dict[str, int]:
     assert create is not None
     if create.expires_at_ms == NEVER_MS:
         return {"size_bytes": len(create.content)}

@@ -28,7 +28,7 @@ class Unchanged(msgspec.Struct, frozen=True, gc=False):
     create: Create
 
 
-def with_majority(quorums: Quorums, copies: int) -> Quorums:
+def with_majority_writes(quorums: Quorums, copies: int) -> Quorums:
     """Raise the write quorum to at least a majority, so that only one of two racing puts wins.
 
     This also gives read-your-writes within the region without a session, because a read reports
@@ -60,7 +60,7 @@ def put(
         elif isinstance(result, Created) and result.replayed:
             done(Unchanged(result.document_id, result.create))
         elif isinstance(result, KeyReused):
-            comparing = _compare(documents, new, quorums, deadline_s, session, result)
+            comparing = _compare_with_stored(documents, new, quorums, deadline_s, session, result)
             start(comparing, lambda compared: done(compared or result))
         else:
             done(result)
@@ -68,7 +68,7 @@ def put(
     documents.create(new, quorums.write, deadline_s, session, origin, on_created)
 
 
-async def _compare(
+async def _compare_with_stored(
     documents: DocumentService,
     new: NewDocument,
     quorums: Quorums,
@@ -87,7 +87,7 @@ async def _compare(
         create = (await documents.read(document_id, options, deadline_s, session)).create
         if create.checksum != hashlib.sha256(bytes_of(new.content)).digest():
             return conflict
-        await documents.store_again(document_id, create, write, deadline_s)
+        await documents.rewrite_to_quorum(document_id, create, write, deadline_s)
     except DocumentNotFound:
         # Another put has won the vote, and is not stored yet.
         return conflict

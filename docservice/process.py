@@ -88,7 +88,7 @@ class Process:
 
     def traffic(self) -> Traffic:
         """Return the counts of document requests, summed over all protocols."""
-        return self._redis_metrics.added_to(self.metrics.traffic())
+        return self._redis_metrics.add_to_traffic(self.metrics.traffic())
 
     @asynccontextmanager
     async def serving(
@@ -218,7 +218,7 @@ def access_metrics(service: Service) -> Iterator[Metric]:
     yield counter(
         "stele_unauthorized_requests",
         "Requests without a valid token, or without the required scope.",
-        service.authenticator.refused,
+        service.authenticator.rejection_counts,
         by="reason",
     )
     usage = service.quotas.usage.items()

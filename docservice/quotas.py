@@ -6,7 +6,7 @@ Rules
    a tenant may use each second. Each operation of a bulk request counts as a request.
 2. A request can be rejected only before it starts. Its actual cost is charged afterwards, so a
    tenant can overdraw its quota, and must then wait longer.
-3. The first TENANTS_NAMED tenants get their own metric label. All others are counted together.
+3. The first TENANT_LABELS_MAX tenants get their own metric label. All others are counted together.
 """
 
 import math
@@ -20,11 +20,11 @@ from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.views.nodes import Quota
 
-TENANTS_NAMED: Final = 50
+TENANT_LABELS_MAX: Final = 50
 #: Labels for the default tenant, and for all tenants without a label of their own. No tenant can
 #: have these names.
-DEFAULT: Final = "_default"
-OTHER: Final = "_other"
+DEFAULT_TENANT_LABEL: Final = "_default"
+OTHER_TENANTS_LABEL: Final = "_other"
 
 
 class QuotaExceeded(StoreError):
@@ -41,7 +41,7 @@ class QuotaExceeded(StoreError):
 class Usage(msgspec.Struct):
     """Counts of a tenant's requests, bytes and rejections since the process started.
 
-    Tenants beyond the first TENANTS_NAMED share one instance.
+    Tenants beyond the first TENANT_LABELS_MAX share one instance.
     """
 
     request_count: int = 0
@@ -49,61 +49,70 @@ class Usage(msgspec.Struct):
     refused_count: int = 0
 
 
-class _Bucket:
+class _TokenBucket:
     """A token bucket that limits either requests per second or bytes per second."""
 
-    __slots__ = ("_filled_s", "_per_s", "_size", "_unit", "left")
+    __slots__ = ("_capacity", "_last_refill_s", "_rate_per_s", "_unit_name", "available")
 
     def __init__(self, per_s: float, unit: str, now_s: float) -> None:
-        self._per_s, self._unit = per_s, unit
-        self._size = self.left = max(1.0, per_s)
-        self._filled_s = now_s
+        self._rate_per_s, self._unit_name = per_s, unit
+        self._capacity = self.available = max(1.0, per_s)
+        self._last_refill_s = now_s
 
     def wait_s(self, now_s: float) -> float:
         """Refill the bucket, and return the seconds until a token is available (<= 0: now)."""
-        if not self._per_s:
+        if not self._rate_per_s:
             return -math.inf
-        self.left = min(self._size, self.left + (now_s - self._filled_s) * self._per_s)
-        self._filled_s = now_s
-        return (1.0 - self.left) / self._per_s
+        self.available = min(
+            self._capacity, self.available + (now_s - self._last_refill_s) * self._rate_per_s
+        )
+        self._last_refill_s = now_s
+        return (1.0 - self.available) / self._rate_per_s
 
     def __str__(self) -> str:
-        return f"{self._per_s:,g} {self._unit}"
+        return f"{self._rate_per_s:,g} {self._unit_name}"
 
 
 class Account:
     """One tenant's remaining quota on this node."""
 
-    __slots__ = ("__weakref__", "_bytes", "_clock", "_is_limited", "_requests", "_usage")
+    __slots__ = (
+        "__weakref__",
+        "_byte_bucket",
+        "_clock",
+        "_is_limited",
+        "_request_bucket",
+        "_usage",
+    )
 
     def __init__(self, quota: Quota, usage: Usage, clock: Clock) -> None:
         now_s = clock.monotonic_s()
         self._usage, self._clock = usage, clock
-        self._requests = _Bucket(quota.requests_per_s, "requests", now_s)
-        self._bytes = _Bucket(quota.bytes_per_s, "bytes", now_s)
+        self._request_bucket = _TokenBucket(quota.requests_per_s, "requests", now_s)
+        self._byte_bucket = _TokenBucket(quota.bytes_per_s, "bytes", now_s)
         self._is_limited = bool(quota.requests_per_s or quota.bytes_per_s)
 
     def admit(self) -> None:
         """Count one request against the quota, or raise QuotaExceeded if the quota is used up."""
         if self._is_limited:
             now_s = self._clock.monotonic_s()
-            if self._requests.wait_s(now_s) > 0 or self._bytes.wait_s(now_s) > 0:
+            if self._request_bucket.wait_s(now_s) > 0 or self._byte_bucket.wait_s(now_s) > 0:
                 raise self._reject(now_s)
         self._usage.request_count += 1
-        self._requests.left -= 1
+        self._request_bucket.available -= 1
 
     def charge(self, size: int, requests: int = 0) -> None:
         """Count ``size`` bytes and ``requests`` extra requests against the tenant's quota."""
         usage = self._usage
         usage.byte_count += size
-        self._bytes.left -= size
+        self._byte_bucket.available -= size
         if requests:
             usage.request_count += requests
-            self._requests.left -= requests
+            self._request_bucket.available -= requests
 
     def _reject(self, now_s: float) -> QuotaExceeded:
         self._usage.refused_count += 1
-        bucket = max(self._requests, self._bytes, key=lambda limit: limit.wait_s(now_s))
+        bucket = max(self._request_bucket, self._byte_bucket, key=lambda limit: limit.wait_s(now_s))
         wait_s = math.ceil(bucket.wait_s(now_s))
         return QuotaExceeded(
             f"The tenant's quota on this node is {bucket} per second; retry in {wait_s} s.",
@@ -119,15 +128,15 @@ class Quotas:
         #: An account lives as long as a token of its tenant is cached.
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
         #: The usage of tenants, by metric label.
-        self.usage = {DEFAULT: Usage(), OTHER: Usage()}
+        self.usage = {DEFAULT_TENANT_LABEL: Usage(), OTHER_TENANTS_LABEL: Usage()}
 
     def account(self, tenant: str) -> Account:
         """Return the tracker of a tenant's remaining quota, and create it if necessary."""
         account = self._accounts.get(tenant)
         if account is None:
-            label = tenant or DEFAULT
-            if label not in self.usage and len(self.usage) >= TENANTS_NAMED + 2:
-                label = OTHER
+            label = tenant or DEFAULT_TENANT_LABEL
+            if label not in self.usage and len(self.usage) >= TENANT_LABELS_MAX + 2:
+                label = OTHER_TENANTS_LABEL
             usage = self.usage.setdefault(label, Usage())
             account = self._accounts[tenant] = Account(
                 self._access.quota(tenant), usage, self._clock

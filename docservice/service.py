@@ -28,9 +28,9 @@ from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, OwnDisk
 from kvnode.topology.settings import ClusterSettings
 
-_CALLERS_BYTES_MAX: Final = 32 * 1024 * 1024
+_CALLER_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The memory that a cached caller needs at most, not counting its token.
-_CALLER_BYTES: Final = 2048
+_CACHED_CALLER_BYTES: Final = 2048
 
 
 class Caller(msgspec.Struct, frozen=True):
@@ -93,7 +93,9 @@ class Service:
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
         self.anonymous = Caller(self.documents) if authenticator is None else None
-        self._callers: RecentCache[tuple[Caller, Grant, Account]] = RecentCache(_CALLERS_BYTES_MAX)
+        self._callers_by_token: RecentCache[tuple[Caller, Grant, Account]] = RecentCache(
+            _CALLER_CACHE_BYTES_MAX
+        )
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
             authenticator.access.changed.append(self._evict_callers)
@@ -111,7 +113,7 @@ class Service:
         """
         if self.anonymous is not None:
             return self.anonymous
-        cached = self._callers.get(token)
+        cached = self._callers_by_token.get(token)
         if cached is None or cached[1].expires_s * 1000 <= self._wall_ms():
             cached = self._authenticate(token, address())
         caller, grant, account = cached
@@ -131,10 +133,10 @@ class Service:
         grant = self.authenticator.grant(token, address)
         account = self.quotas.account(grant.tenant)
         cached = Caller(self.documents.of(grant.tenant), grant, account), grant, account
-        self._callers.keep(token, cached, len(token) + _CALLER_BYTES)
+        self._callers_by_token.keep(token, cached, len(token) + _CACHED_CALLER_BYTES)
         return cached
 
     def _evict_callers(self) -> None:
         assert self.quotas is not None
-        self._callers = RecentCache(_CALLERS_BYTES_MAX)
+        self._callers_by_token = RecentCache(_CALLER_CACHE_BYTES_MAX)
         self.quotas.reset()

@@ -43,13 +43,13 @@ ENTRIES_MAX: Final = 32
 TOKENS_MAX: Final = 32
 MAGIC: Final = b"\x5e\x01"
 TAG_BYTES: Final = 16
-_PURPOSE: Final = b"stele session token"
+_KEY_DERIVATION_LABEL: Final = b"stele session token"
 _SHA256_BLOCK_BYTES: Final = 64
-_SECONDS_MAX: Final = 2**32 - 1
+_UINT32_SECONDS_MAX: Final = 2**32 - 1
 #: The id, deleted, region, seen_s, until_ms, created_at_ms and the first bytes of the checksum.
-_ROW: Final = Struct(">16s?2sIQQ3s")
-_ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ROW.size
-_OLDER_ROWS_BYTES_MAX: Final = _ROWS_BYTES_MAX - _ROW.size
+_ENTRY_ROW: Final = Struct(">16s?2sIQQ3s")
+_ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_ROW.size
+_OLDER_ROWS_BYTES_MAX: Final = _ROWS_BYTES_MAX - _ENTRY_ROW.size
 
 
 class InvalidToken(Exception):
@@ -99,7 +99,9 @@ def live_entry(
     if create.expires_at_ms != NEVER_MS:
         until_ms = min(until_ms, create.expires_at_ms)
     head = create.checksum[: SeenCreate.HEAD_BYTES]
-    return SessionEntry(False, region, _seconds(now_ms), until_ms, create.created_at_ms, head)
+    return SessionEntry(
+        False, region, _clamped_seconds(now_ms), until_ms, create.created_at_ms, head
+    )
 
 
 def deleted_entry(
@@ -117,7 +119,7 @@ def deleted_entry(
     else:
         assert record.create is not None
         until_ms = max(record.create.expires_at_ms, record.create.created_at_ms)
-    return SessionEntry(True, region, _seconds(now_ms), until_ms)
+    return SessionEntry(True, region, _clamped_seconds(now_ms), until_ms)
 
 
 def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
@@ -150,7 +152,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
         """Return the state in which the client last saw a document, or None if it never did."""
         for rows in (self.noted, self.received):
             if rows and (at := _find_row(rows, document_id)) >= 0:
-                return _unpack(rows, at)
+                return _unpack_entry(rows, at)
         return None
 
     def note(self, document_id: bytes, known: SessionEntry) -> None:
@@ -158,25 +160,25 @@ class Session(msgspec.Struct, gc=False, eq=False):
         before = self.known(document_id)
         if before is not None:
             known = join(before, known)
-        row, rest = _pack(document_id, known), self.noted
+        row, rest = _pack_entry(document_id, known), self.noted
         self.noted = row + _without_row(rest, document_id)[:_OLDER_ROWS_BYTES_MAX] if rest else row
 
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
         entries: dict[bytes, SessionEntry] = {}
         for rows in (self.received, other.received):
-            for at in range(0, len(rows), _ROW.size):
-                document_id, known = rows[at : at + DOCUMENT_ID_BYTES], _unpack(rows, at)
+            for at in range(0, len(rows), _ENTRY_ROW.size):
+                document_id, known = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
                 before = entries.get(document_id)
                 entries[document_id] = known if before is None else join(before, known)
         newest = sorted(entries.items(), key=lambda item: (-item[1].seen_s, item[0]))
-        self.received = b"".join(_pack(*item) for item in newest)
+        self.received = b"".join(_pack_entry(*item) for item in newest)
 
     @property
     def rows(self) -> bytes:
         """The encoded entries for the response's session token, newest first, up to ENTRIES_MAX."""
         rows, noted = self.received, self.noted
-        for at in range(0, len(noted), _ROW.size):
+        for at in range(0, len(noted), _ENTRY_ROW.size):
             rows = _without_row(rows, noted[at : at + DOCUMENT_ID_BYTES])
         return (noted + rows)[:_ROWS_BYTES_MAX]
 
@@ -185,51 +187,55 @@ class Tokens:
     """Encodes and decodes session tokens, with a key derived from the cluster's secret."""
 
     def __init__(self, secret: bytes) -> None:
-        self.key = key = hmac.digest(secret, _PURPOSE, "sha256")
+        self.key = key = hmac.digest(secret, _KEY_DERIVATION_LABEL, "sha256")
         # This is HMAC with the key hashed in advance. Copying an hmac object takes a third longer.
         block = key.ljust(_SHA256_BLOCK_BYTES, b"\0")
-        self._inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
-        self._outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
-        self._native = native.core.Tokens(key) if native.core is not None else None
+        self._hmac_inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
+        self._hmac_outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
+        self._native_codec = native.core.Tokens(key) if native.core is not None else None
 
     def write(self, session: Session) -> str:
         """Encode a session as a token."""
-        if self._native is not None:
-            token: str = self._native.write(session.noted, session.received)
+        if self._native_codec is not None:
+            token: str = self._native_codec.write(session.noted, session.received)
             return token
         body = MAGIC + session.rows
-        return b2a_base64(body + self._tag(body), newline=False).decode()
+        return b2a_base64(body + self._hmac_tag(body), newline=False).decode()
 
     def read(self, tokens: str) -> Session:
         """Decode one token, or merge several separated by commas. Raises InvalidToken."""
         if "," not in tokens:
-            return self._read(tokens)
+            return self._decode_token(tokens)
         parts = tokens.split(",")
         if len(parts) > TOKENS_MAX:
             raise InvalidToken
         session = Session()
         for part in parts:
-            session.merge(self._read(part.strip()))
+            session.merge(self._decode_token(part.strip()))
         return session
 
-    def _read(self, token: str) -> Session:
-        if self._native and token.isascii() and (rows := self._native.read(token)) is not None:
+    def _decode_token(self, token: str) -> Session:
+        if (
+            self._native_codec
+            and token.isascii()
+            and (rows := self._native_codec.read(token)) is not None
+        ):
             return Session(rows)
         try:
             raw = a2b_base64(token, strict_mode=True)
         except ValueError as error:
             raise InvalidToken from error
         body, tag = raw[:-TAG_BYTES], raw[-TAG_BYTES:]
-        if not hmac.compare_digest(tag, self._tag(body)):
+        if not hmac.compare_digest(tag, self._hmac_tag(body)):
             raise InvalidToken
-        if not body.startswith(MAGIC) or (len(body) - len(MAGIC)) % _ROW.size:
+        if not body.startswith(MAGIC) or (len(body) - len(MAGIC)) % _ENTRY_ROW.size:
             raise InvalidToken
         return Session(body[len(MAGIC) :])
 
-    def _tag(self, body: bytes) -> bytes:
-        inner = self._inner.copy()
+    def _hmac_tag(self, body: bytes) -> bytes:
+        inner = self._hmac_inner.copy()
         inner.update(body)
-        outer = self._outer.copy()
+        outer = self._hmac_outer.copy()
         outer.update(inner.digest())
         return outer.digest()[:TAG_BYTES]
 
@@ -241,18 +247,18 @@ def _recency_key(known: SessionEntry) -> tuple[int, int, bytes]:
 def _find_row(rows: bytes, document_id: bytes) -> int:
     """Return the byte offset of a document's entry in the encoded ``rows``, or -1 if absent."""
     at = rows.find(document_id)
-    while at > 0 and at % _ROW.size:
+    while at > 0 and at % _ENTRY_ROW.size:
         at = rows.find(document_id, at + 1)
     return at
 
 
 def _without_row(rows: bytes, document_id: bytes) -> bytes:
     at = _find_row(rows, document_id)
-    return rows[:at] + rows[at + _ROW.size :] if at >= 0 else rows
+    return rows[:at] + rows[at + _ENTRY_ROW.size :] if at >= 0 else rows
 
 
-def _pack(document_id: bytes, known: SessionEntry) -> bytes:
-    return _ROW.pack(
+def _pack_entry(document_id: bytes, known: SessionEntry) -> bytes:
+    return _ENTRY_ROW.pack(
         document_id,
         known.deleted,
         known.region,
@@ -263,9 +269,9 @@ def _pack(document_id: bytes, known: SessionEntry) -> bytes:
     )
 
 
-def _unpack(rows: bytes, at: int) -> SessionEntry:
-    return SessionEntry(*_ROW.unpack_from(rows, at)[1:])
+def _unpack_entry(rows: bytes, at: int) -> SessionEntry:
+    return SessionEntry(*_ENTRY_ROW.unpack_from(rows, at)[1:])
 
 
-def _seconds(now_ms: int) -> int:
-    return min(max(now_ms // 1000, 0), _SECONDS_MAX)
+def _clamped_seconds(now_ms: int) -> int:
+    return min(max(now_ms // 1000, 0), _UINT32_SECONDS_MAX)

@@ -52,16 +52,16 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _REGION: Final = "test"
-_GRACE_S: Final = 1.0
+_SHUTDOWN_GRACE_S: Final = 1.0
 
 
 class _AdvancingClock(SystemClock):
     """The system's clock, with a wall time that a test can move forward."""
 
-    skipped_ms = 0
+    advanced_ms = 0
 
     def wall_ms(self) -> int:
-        return super().wall_ms() + self.skipped_ms
+        return super().wall_ms() + self.advanced_ms
 
 
 class Url(str):
@@ -75,10 +75,12 @@ class Url(str):
 
     def advance(self, seconds: float) -> None:
         """Advance the server's clock, for example to expire documents. The token stays valid."""
-        skipped_s = self._clock.skipped_ms / 1000 + arguments.number(seconds, "seconds", zero=True)
-        if skipped_s > arguments.TTL_SECONDS_MAX:
+        advanced_s = self._clock.advanced_ms / 1000 + arguments.number(
+            seconds, "seconds", zero=True
+        )
+        if advanced_s > arguments.TTL_SECONDS_MAX:
             raise ValueError(f"seconds is {seconds}; the clock can advance by 100 years in total")
-        self._clock.skipped_ms += math.ceil(1000 * seconds)
+        self._clock.advanced_ms += math.ceil(1000 * seconds)
 
 
 class MemoryStore:
@@ -168,7 +170,7 @@ class _PurgingStore(MemoryStore):
 
     def __init__(self, settings: ClusterSettings, clock: _AdvancingClock) -> None:
         super().__init__(copies=settings.replication.copies)
-        self._bucket_ms = 1000 * settings.lifecycle.purge_bucket_s
+        self._purge_bucket_ms = 1000 * settings.lifecycle.purge_bucket_s
         self._clock = clock
 
     def _stored_record(self, document_id: bytes) -> Record | None:
@@ -176,7 +178,7 @@ class _PurgingStore(MemoryStore):
         if record is None:
             return None
         ends_at_ms = lifetime_of(encode(document_id, record)).ends_at_ms
-        if ends_at_ms and ends_at_ms + self._bucket_ms <= self._clock.wall_ms():
+        if ends_at_ms and ends_at_ms + self._purge_bucket_ms <= self._clock.wall_ms():
             del self.records[document_id]
             return None
         return record
@@ -265,7 +267,7 @@ async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[U
     try:
         yield url
     finally:
-        await listener.stop(_GRACE_S)
+        await listener.stop(_SHUTDOWN_GRACE_S)
 
 
 def _new_logger() -> Log:

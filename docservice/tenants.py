@@ -53,18 +53,18 @@ class TenantStore:
         self._store = store
         self._clock = clock
         self._now_s = clock.monotonic_s
-        self._counts = counts
+        self._metrics = counts
         self._tenant = tenant
-        self._mask = mask
+        self._id_mask = mask
         self.mint_partition, self.batch = store.mint_partition, store.batch
 
     def of(self, tenant: str, mask: int) -> "TenantStore":
         """Return the view of the same store for another tenant."""
-        return TenantStore(self._store, self._clock, self._counts, tenant, mask)
+        return TenantStore(self._store, self._clock, self._metrics, tenant, mask)
 
     def stored_id(self, document_id: bytes) -> bytes:
         """Return the id under which one of this tenant's documents is stored."""
-        return masked(document_id, self._mask) if self._mask else document_id
+        return masked(document_id, self._id_mask) if self._id_mask else document_id
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
@@ -73,10 +73,10 @@ class TenantStore:
         started_s = self._now_s()
         creating: Awaitable[Sequence[Result]] = self._store.create(records, options, deadline_s)
         if CURRENT.get() is not None:
-            ids = [masked(stored_id, self._mask) for stored_id in records.ids]
-            creating = self._trace("create", ids, options, creating)
+            ids = [masked(stored_id, self._id_mask) for stored_id in records.ids]
+            creating = self._await_with_spans("create", ids, options, creating)
         results = await creating
-        if self._counts is not None:
+        if self._metrics is not None:
             count, seconds = self._histogram("create", options), self._now_s() - started_s
             if isinstance(results, UniformResults):
                 count.add_all([seconds] * len(results))
@@ -91,14 +91,14 @@ class TenantStore:
         """Read a record, as ``DocumentStore.read`` does."""
         stored_id = self.stored_id(document_id)
         reading = self._store.read(stored_id, options, deadline_s)
-        return self._measure("read", document_id, options, reading)
+        return self._await_with_metrics("read", document_id, options, reading)
 
     def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Coroutine[Any, Any, Stored]:
         stored_id = self.stored_id(document_id)
         deleting = self._store.delete(stored_id, record, options, deadline_s)
-        return self._measure("delete", document_id, options, deleting)
+        return self._await_with_metrics("delete", document_id, options, deleting)
 
     def take(
         self, document_id: bytes, record: Record, deadline_s: float
@@ -106,34 +106,36 @@ class TenantStore:
         """Return a document once and erase it, as ``DocumentStore.take`` does."""
         stored_id = self.stored_id(document_id)
         taking = self._store.take(stored_id, record, deadline_s)
-        return self._measure("take", document_id, None, taking)
+        return self._await_with_metrics("take", document_id, None, taking)
 
-    async def _measure(
+    async def _await_with_metrics(
         self, name: str, document_id: bytes, options: _Options, call: Awaitable[T]
     ) -> T:
         started_s = self._now_s()
         if CURRENT.get() is not None:
-            call = self._trace(name, [document_id], options, call)
+            call = self._await_with_spans(name, [document_id], options, call)
         try:
             result = await call
         except StoreError as error:
-            self._count(name, options, started_s, error)
+            self._record_metrics(name, options, started_s, error)
             raise
-        self._count(name, options, started_s, None)
+        self._record_metrics(name, options, started_s, None)
         return result
 
-    def _count(self, name: str, options: _Options, started_s: float, result: object) -> None:
-        if self._counts is not None:
+    def _record_metrics(
+        self, name: str, options: _Options, started_s: float, result: object
+    ) -> None:
+        if self._metrics is not None:
             _record_call(self._histogram(name, options), self._now_s() - started_s, result)
 
     def _histogram(self, name: str, options: _Options) -> DurationHistogram:
-        counts = self._counts
+        counts = self._metrics
         assert counts is not None
         if options is None or options.each_region:
             return counts.each_region[name]
         return counts.own_region[name][options.quorum]
 
-    async def _trace(
+    async def _await_with_spans(
         self, name: str, ids: Sequence[bytes], options: _Options, call: Awaitable[T]
     ) -> T:
         """Await a store call, and record a trace span for each document in ``ids``.
@@ -156,7 +158,7 @@ class TenantStore:
 
     def _start_span(self, name: str, document_id: bytes, options: _Options) -> OpenSpan:
         request = CURRENT.get()
-        assert request is not None, "the request is traced"
+        assert request is not None, "a span can only be started within a traced request"
         span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
         if self._tenant:
             span.note(tenant=self._tenant)

@@ -110,7 +110,7 @@ def _poll_events(poller: Poller, unreachable: dict[str, None]) -> dict[str, list
     ``unreachable`` has the ids of the unresponsive nodes, and is updated in place.
     """
     lines, errors = poll_events(poller)
-    if not any(polled.responded_s for polled in poller.nodes.values()):
+    if not any(polled.last_response_at_s for polled in poller.nodes.values()):
         raise unreachable_error([polled.node for polled in poller.nodes.values()])
     for name in poller.nodes:
         if name in errors and name not in unreachable:

@@ -43,18 +43,18 @@ class AsyncClient(ClientCore):
         # aiohttp is slow to import, and programs that use the blocking client do not need it.
         from docservice.client.transport import HttpTransport  # noqa: PLC0415
 
-        self._connect: Callable[[], HttpTransport] = partial(
-            HttpTransport, self._connections_max, self._trust
+        self._create_transport: Callable[[], HttpTransport] = partial(
+            HttpTransport, self._connections_max, self._tls_context
         )
-        #: The event loop on which this client is open. The ``_keeper`` generator owns the
+        #: The event loop on which this client is open. The ``_transport_holder`` generator owns the
         #: transport.
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._keeper: AsyncGenerator[HttpTransport, None] | None = None
+        self._transport_holder: AsyncGenerator[HttpTransport, None] | None = None
         self._transport: HttpTransport
-        self._closed = False
+        self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        self._closed = False
+        self._is_closed = False
         await self._open()
         return self
 
@@ -63,34 +63,34 @@ class AsyncClient(ClientCore):
 
     async def close(self) -> None:
         """Close all connections. Leaving an ``async with`` block does the same."""
-        keeper, self._keeper, self._loop = self._keeper, None, None
-        self._closed = True
+        keeper, self._transport_holder, self._loop = self._transport_holder, None, None
+        self._is_closed = True
         if keeper is not None:
             await keeper.aclose()
 
     def unopened(self) -> Self:
         """Return a copy of this client without connections, for use in a forked child."""
         other = copy(self)
-        other._loop = other._keeper = None  # noqa: SLF001 (an object of the same class)
+        other._loop = other._transport_holder = None  # noqa: SLF001 (an object of the same class)
         return other
 
     async def _open(self) -> "HttpTransport":
         loop = asyncio.get_running_loop()
         if self._loop is loop:
             return self._transport
-        if self._closed:
+        if self._is_closed:
             raise RuntimeError("this client is closed; create a new one")
         if self._loop is not None and not self._loop.is_closed():
             raise RuntimeError(
                 "this client is open on another event loop; close it there first, or create a "
                 "client for each loop (docservice.client.Client may be used from any thread)"
             )
-        self._keeper = _kept_open(self._connect)
-        self._transport = await anext(self._keeper)
+        self._transport_holder = _hold_transport_open(self._create_transport)
+        self._transport = await anext(self._transport_holder)
         self._loop = loop
         return self._transport
 
-    def _new_tokens(self, given: object) -> Tokens:
+    def _new_token_source(self, given: object) -> Tokens:
         return Tokens(given)
 
     async def _sleep(self, seconds: float) -> None:
@@ -114,7 +114,7 @@ class AsyncClient(ClientCore):
             raise errors.exceptions[0] from None
 
 
-async def _kept_open(
+async def _hold_transport_open(
     connect: "Callable[[], HttpTransport]",
 ) -> "AsyncGenerator[HttpTransport, None]":
     """Yield a new transport, and close it at the latest when the event loop shuts down.

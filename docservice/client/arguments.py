@@ -31,26 +31,26 @@ KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 #: The highest content limit that a cluster can set with documents.content_bytes_max.
 CONTENT_BYTES_MAX: Final = 1_000_000
-_EXAMPLE: Final = "http://127.0.0.1:8101"
+_EXAMPLE_URL: Final = "http://127.0.0.1:8101"
 #: The syntax of a bearer token (RFC 6750, section 2.1).
-_TOKEN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
+_TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
 _DEFAULT_REGION: Final = "default"
-_CONVERSIONS: Final = (
+_TO_TEXT_HINTS: Final = (
     ((bytes, bytearray), "{}.decode()"),
     ((memoryview,), "bytes({}).decode()"),
     ((date, time), "{}.isoformat()"),
     ((Mapping, list, tuple), "json.dumps({})"),
 )
 #: For each argument that takes many values, the corresponding field of a single document.
-_FIELD_OF: Final = {"documents": "content", "document_ids": "id", "keys": "key"}
+_DOCUMENT_FIELD_BY_ARGUMENT: Final = {"documents": "content", "document_ids": "id", "keys": "key"}
 
 
 def text(value: object, name: str) -> str:
     """Validate that the argument ``name`` is a string that UTF-8 can encode, and return it."""
     if type(value) is not str:
         if not isinstance(value, str):
-            raise wrong(value, name, "str", _text_conversion(value, name))
+            raise wrong(value, name, "str", _suggest_text_conversion(value, name))
         # A subclass, such as an escaped string, may convert itself to other characters.
         value = str.__str__(value)
     if not value.isascii():
@@ -63,7 +63,7 @@ def content(value: object) -> str | bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
-        raise wrong(value, "content", "str or bytes", _text_conversion(value, "content"))
+        raise wrong(value, "content", "str or bytes", _suggest_text_conversion(value, "content"))
     return text(value, "content")
 
 
@@ -74,7 +74,7 @@ def attributes(given: object, media_type: object) -> dict[str, Any]:
     """
     if given is not None and not isinstance(given, Mapping):
         raise wrong(given, "attributes", "a mapping")
-    combined: dict[str, Any] = _json_value(given or {}, "attributes")
+    combined: dict[str, Any] = _copy_json_value(given or {}, "attributes")
     if media_type is not None:
         checked = text(media_type, "media_type")
         if combined.setdefault("media_type", checked) != checked:
@@ -82,15 +82,15 @@ def attributes(given: object, media_type: object) -> dict[str, Any]:
     return combined
 
 
-def _json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON value)
+def _copy_json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON value)
     """Return a deep copy of a value. Raises TypeError unless it consists of JSON types."""
     if isinstance(value, str):
         return text(value, name)
     if isinstance(value, Mapping):
         fields = ((text(field, f"a key of {name}"), item) for field, item in value.items())
-        return {field: _json_value(item, f"{name}[{field!r}]") for field, item in fields}
+        return {field: _copy_json_value(item, f"{name}[{field!r}]") for field, item in fields}
     if isinstance(value, list | tuple):
-        return [_json_value(item, f"an item of {name}") for item in value]
+        return [_copy_json_value(item, f"an item of {name}") for item in value]
     if value is None or type(value) in (bool, int) or (type(value) is float and isfinite(value)):
         return value
     raise wrong(value, name, "a JSON value")
@@ -121,7 +121,7 @@ def token(value: object, name: str) -> str:
     found = text(value, name).strip()
     if found.startswith(("/", "./", "../", "~/")):
         raise ValueError(f"{name} looks like a file path; to read a file, pass a pathlib.Path")
-    if not _TOKEN.fullmatch(found):
+    if not _TOKEN_PATTERN.fullmatch(found):
         fault = "contains an invalid character" if found else "is empty"
         raise ValueError(f"{name} {fault}; pass it exactly as `stele token new` printed it")
     return found
@@ -183,7 +183,7 @@ def many(values: object, name: str, single: str) -> None:
     accepted.
     """
     is_single = isinstance(values, str | bytes | bytearray | memoryview) or (
-        isinstance(values, Mapping) and _FIELD_OF[name] in values
+        isinstance(values, Mapping) and _DOCUMENT_FIELD_BY_ARGUMENT[name] in values
     )
     if is_single or not isinstance(values, Iterable):
         raise wrong(values, name, f"a list or another iterable (use {single}() for one value)")
@@ -192,21 +192,23 @@ def many(values: object, name: str, single: str) -> None:
 def endpoints(given: object) -> dict[str, list[str]]:
     """Validate the ``endpoints`` argument, and return the URLs of each region."""
     regions = given if isinstance(given, Mapping) else {_DEFAULT_REGION: given}
-    by_region = {text(name, "a region's name"): _urls(urls) for name, urls in regions.items()}
+    by_region = {
+        text(name, "a region's name"): _validate_urls(urls) for name, urls in regions.items()
+    }
     if not any(by_region.values()):
-        raise ValueError(f"no endpoint is given; pass at least one, such as [{_EXAMPLE!r}]")
+        raise ValueError(f"no endpoint is given; pass at least one, such as [{_EXAMPLE_URL!r}]")
     return by_region
 
 
-def _urls(given: object) -> list[str]:
+def _validate_urls(given: object) -> list[str]:
     if isinstance(given, str):
-        return [_url(given)]
+        return [_validate_url(given)]
     if isinstance(given, bytes | bytearray) or not isinstance(given, Iterable):
-        raise wrong(given, "endpoints", f"URLs, as in [{_EXAMPLE!r}]")
-    return [_url(url) for url in given]
+        raise wrong(given, "endpoints", f"URLs, as in [{_EXAMPLE_URL!r}]")
+    return [_validate_url(url) for url in given]
 
 
-def _url(given: object) -> str:
+def _validate_url(given: object) -> str:
     """Validate and normalize a server's URL. Surrounding whitespace is ignored."""
     url = text(given, "an endpoint").strip()
     try:
@@ -217,7 +219,7 @@ def _url(given: object) -> str:
     if not is_valid or not url.isprintable() or set(url) & set(" ?#"):
         # A URL with an @ may contain a password.
         shown = "" if "@" in url else f" {url!r}"
-        raise ValueError(f"the endpoint{shown} is not a valid URL such as {_EXAMPLE}")
+        raise ValueError(f"the endpoint{shown} is not a valid URL such as {_EXAMPLE_URL}")
     return url.rstrip("/").removesuffix("/documents")
 
 
@@ -235,7 +237,7 @@ def wrong(value: object, name: str, wanted: str, conversion: str = "") -> TypeEr
     return TypeError(f"{name} must be {wanted}, not {found}{advice}")
 
 
-def _text_conversion(value: object, name: str) -> str:
+def _suggest_text_conversion(value: object, name: str) -> str:
     """Suggest code that converts the argument to a string, such as ``content.decode()``.
 
     The suggestion goes into a TypeError's message. It is empty if there is no sensible conversion.
@@ -248,5 +250,5 @@ def _text_conversion(value: object, name: str) -> str:
             return f"{name}.{field}"
     if isinstance(value, Enum):
         return f"{name}.value" if isinstance(value.value, str) else f"{name}.name"
-    form = next((form for kinds, form in _CONVERSIONS if isinstance(value, kinds)), "str({})")
+    form = next((form for kinds, form in _TO_TEXT_HINTS if isinstance(value, kinds)), "str({})")
     return form.format(name)

@@ -52,82 +52,82 @@ class TokenSource(ABC):
 
     def __init__(self, given: object, now: Callable[[], float]) -> None:
         self._now = now
-        self._path = given if isinstance(given, Path) else None
-        self._function = given if callable(given) else None
+        self._token_path = given if isinstance(given, Path) else None
+        self._token_function = given if callable(given) else None
         self._header: Bearer | None = None
         #: The earliest time at which the file is reread or the function is called again.
-        self._next_s = -inf
-        if self._path is not None:
+        self._next_refresh_s = -inf
+        if self._token_path is not None:
             try:
-                self._header = _read(self._path)
+                self._header = _read_token_file(self._token_path)
             except OSError as error:
-                msg = f"cannot read the token file {self._path}: {error.strerror}"
+                msg = f"cannot read the token file {self._token_path}: {error.strerror}"
                 raise ValueError(msg) from error
-        elif self._function is None:
-            self._header = _bearer(given, "token")
+        elif self._token_function is None:
+            self._header = _to_bearer_header(given, "token")
 
     async def header(self, within_s: float) -> Bearer:
         """Return the current Authorization header."""
-        if self._path is not None and self._now() >= self._next_s:
-            self._reload(self._path)
+        if self._token_path is not None and self._now() >= self._next_refresh_s:
+            self._reload_token_file(self._token_path)
         if self._header is not None:
             return self._header
         with STATE_LOCK:
-            if self._header is None and not self._is_calling():
-                self._start_call()
-        return await self._result(within_s)
+            if self._header is None and not self._is_token_call_running():
+                self._start_token_call()
+        return await self._await_new_header(within_s)
 
     async def replace(self, refused: str, within_s: float) -> Bearer | None:
         """Renew the token after a server rejected the Authorization header ``refused``.
 
         Returns the new header, or None if no different token is available.
         """
-        if self._path is not None:
-            self._reload(self._path)
-        elif self._function is not None:
+        if self._token_path is not None:
+            self._reload_token_file(self._token_path)
+        elif self._token_function is not None:
             with STATE_LOCK:
-                if self._header == refused and not self._is_calling():
-                    if self._now() < self._next_s:
+                if self._header == refused and not self._is_token_call_running():
+                    if self._now() < self._next_refresh_s:
                         return None
-                    self._next_s = self._now() + RENEW_S
-                    self._start_call()
+                    self._next_refresh_s = self._now() + RENEW_S
+                    self._start_token_call()
                 is_pending = self._header == refused
             if is_pending:
-                await self._result(within_s)
+                await self._await_new_header(within_s)
         return self._header if self._header != refused else None
 
-    def _reload(self, path: Path) -> None:
-        self._next_s = self._now() + LOOK_S
+    def _reload_token_file(self, path: Path) -> None:
+        self._next_refresh_s = self._now() + LOOK_S
         with suppress(OSError, ValueError):
-            self._header = _read(path)
+            self._header = _read_token_file(path)
 
-    async def _result(self, within_s: float) -> Bearer:
-        header = await self._wait_for_call(within_s)
+    async def _await_new_header(self, within_s: float) -> Bearer:
+        header = await self._wait_for_token_call(within_s)
         if header is None:
             raise NoAnswer(f"the token function took longer than {within_s:.3g} s", "not_applied")
         return header
 
-    def _accept(self, token: object) -> Bearer:
+    def _use_token(self, token: object) -> Bearer:
         """Validate a token that the user's token function returned, and cache its header."""
-        self._header = _bearer(token, "the token that the function returned")
+        self._header = _to_bearer_header(token, "the token that the function returned")
         return self._header
 
     @abstractmethod
-    def _is_calling(self) -> bool:
+    def _is_token_call_running(self) -> bool:
         """Whether the user's token function is currently running."""
 
     @abstractmethod
-    def _start_call(self) -> None:
-        """Run the user's token function in the background, and pass its token to ``_accept``."""
+    def _start_token_call(self) -> None:
+        """Run the user's token function in the background, and pass its token to ``_use_token``."""
 
     @abstractmethod
-    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+    async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
         """Wait for the user's token function. Return the new header, or None on a timeout."""
 
 
-def _read(path: Path) -> Bearer:
-    return _bearer(path.read_text("ascii", "replace"), f"the token in {path}")
+def _read_token_file(path: Path) -> Bearer:
+    return _to_bearer_header(path.read_text("ascii", "replace"), f"the token in {path}")
 
 
-def _bearer(given: object, name: str) -> Bearer:
+def _to_bearer_header(given: object, name: str) -> Bearer:
     return Bearer(f"Bearer {arguments.token(given, name)}")

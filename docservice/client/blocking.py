@@ -139,10 +139,10 @@ class BlockingTransport:
         #: The id of the process that owns the connections.
         self.process = getpid()
         self._connections_max = connections_max or float("inf")
-        self._trust = trust
+        self._tls_context = trust
         self._lock = threading.RLock()
         self._servers: dict[str, _Server] = {}
-        self._busy: set[_Connection] = set()
+        self._busy_connections: set[_Connection] = set()
         self._closed = threading.Event()
 
     def __del__(self) -> None:
@@ -161,7 +161,7 @@ class BlockingTransport:
         """Close all connections. Calls in other threads raise TransportClosed."""
         with self._lock:
             self._closed.set()
-            for connection in self._busy:
+            for connection in self._busy_connections:
                 connection.interrupt()
             for server in tuple(self._servers.values()):
                 server.slot_freed.notify_all()
@@ -221,7 +221,7 @@ class BlockingTransport:
             while server.idle:
                 connection = server.idle.pop()
                 if connection.is_reusable(started_s):
-                    self._busy.add(connection)
+                    self._busy_connections.add(connection)
                     return connection
                 connection.socket.close()
         return None
@@ -250,7 +250,7 @@ class BlockingTransport:
                 server.slot_freed.notify_all()
             if connection is None:
                 return
-            self._busy.discard(connection)
+            self._busy_connections.discard(connection)
             if not keeps_alive or self._closed.is_set():
                 connection.socket.close()
                 return
@@ -275,7 +275,7 @@ class BlockingTransport:
             if self._closed.is_set():
                 connected.close()
                 raise TransportClosed
-            self._busy.add(connection)
+            self._busy_connections.add(connection)
         return connection
 
     def _handshake(
@@ -285,11 +285,13 @@ class BlockingTransport:
 
         # A successful wrap_socket takes the descriptor over, so this closes it only on failure.
         with tcp_socket:
-            if self._trust is None:
-                self._trust = ssl.create_default_context()
+            if self._tls_context is None:
+                self._tls_context = ssl.create_default_context()
             tcp_socket.settimeout(_remaining_s(deadline_s))
             try:
-                return self._trust.wrap_socket(tcp_socket, server_hostname=server.host.rstrip("."))
+                return self._tls_context.wrap_socket(
+                    tcp_socket, server_hostname=server.host.rstrip(".")
+                )
             except ssl.SSLCertVerificationError as error:
                 raise sockets.untrusted(server.url, error) from error
             except ssl.SSLError as error:

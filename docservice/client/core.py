@@ -55,9 +55,9 @@ else:
 
 #: The server gets this share of an attempt's timeout, so that its own timeout response arrives
 #: before the client gives up.
-_SERVER_SHARE: Final = 0.9
+_SERVER_TIMEOUT_SHARE: Final = 0.9
 #: Keeps the timeout of an attempt finite when the deadline is infinite.
-_TRY_S_MAX: Final = 86_400.0
+_ATTEMPT_TIMEOUT_S_MAX: Final = 86_400.0
 _log = logging.getLogger("stele.client")
 
 R = TypeVar("R")
@@ -124,18 +124,18 @@ class ClientCore(ABC):
         self._retrying = arguments.instance(
             options.get("retrying", Retrying()), "retrying", Retrying
         )
-        self._budget = Budget(self._retrying)
+        self._retry_budget = Budget(self._retrying)
         #: The size of the smallest bulk request that was rejected as too large.
-        self._rejected_bytes = inf
+        self._smallest_rejected_body_bytes = inf
         self._connections_max = arguments.whole(
             options.get("connections_max", 32), "connections_max", low=0
         )
-        self._traceparent = arguments.callback(options.get("traceparent"), "traceparent")
+        self._get_traceparent = arguments.callback(options.get("traceparent"), "traceparent")
         token = options.get("token")
-        self._tokens = self._new_tokens(token) if token is not None else None
-        self._trust = trust = sockets.trust_from(options.get("ca"))
+        self._token_source = self._new_token_source(token) if token is not None else None
+        self._tls_context = trust = sockets.trust_from(options.get("ca"))
         urls = [*chain(*by_region.values())]
-        if self._tokens is not None and any("@" in url for url in urls):
+        if self._token_source is not None and any("@" in url for url in urls):
             raise ValueError("an endpoint URL has a user name, and token= is set; use only one")
         if trust is not None and not any(url.lower().startswith("https:") for url in urls):
             raise ValueError("ca has no effect without TLS; use https:// endpoints")
@@ -147,7 +147,7 @@ class ClientCore(ABC):
         )
 
     @abstractmethod
-    def _new_tokens(self, given: object) -> TokenSource:
+    def _new_token_source(self, given: object) -> TokenSource:
         """Create the source of bearer tokens from ``given``, the client's ``token`` option."""
 
     @abstractmethod
@@ -167,7 +167,7 @@ class ClientCore(ABC):
     @property
     def retry_count(self) -> int:
         """The number of retries since the client was created."""
-        return self._budget.spent_count
+        return self._retry_budget.spent_count
 
     @contextmanager
     def session(self, token: str = "") -> Iterator[Session]:
@@ -375,13 +375,15 @@ class ClientCore(ABC):
         """Run a batch, and split it in half if a proxy rejects its body as too large."""
         if (
             len(batch) == 1
-            or self._rejected_bytes == inf
-            or _encoded_size(batch) < self._rejected_bytes
+            or self._smallest_rejected_body_bytes == inf
+            or _encoded_size(batch) < self._smallest_rejected_body_bytes
         ):
             results = await self._run_batch(batch, how, deadline_s)
             if len(batch) == 1 or not any(isinstance(result, BodyTooLarge) for result in results):
                 return results
-            self._rejected_bytes = min(self._rejected_bytes, _encoded_size(batch))
+            self._smallest_rejected_body_bytes = min(
+                self._smallest_rejected_body_bytes, _encoded_size(batch)
+            )
         half = len(batch) // 2
         first = await self._run_batch_with_splitting(batch[:half], how, deadline_s)
         return first + await self._run_batch_with_splitting(batch[half:], how, deadline_s)
@@ -444,21 +446,23 @@ class ClientCore(ABC):
         if deadline_s is None:
             deadline_s = self._now() + self._deadline_s
         transport = await self._open()
-        headers = self._headers(request)
-        if self._tokens is not None:
-            headers["Authorization"] = await self._tokens.header(deadline_s - self._now())
-        self._budget.earn()
+        headers = self._build_headers(request)
+        if self._token_source is not None:
+            headers["Authorization"] = await self._token_source.header(deadline_s - self._now())
+        self._retry_budget.earn()
         tried: list[Endpoint] = []
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
-        tail = self._id_tail(request)
+        tail = self._document_id_low_bits(request)
         for retry in count():
             endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, tail)
             if ready_in_s and self._now() + ready_in_s < deadline_s:
                 await self._sleep(ready_in_s)
             try:
-                response = await self._attempt(transport, endpoint, request, headers, deadline_s)
+                response = await self._send_with_token_renewal(
+                    transport, endpoint, request, headers, deadline_s
+                )
                 return replace(response, maybe_applied=True) if maybe_applied else response
             except SteleError as failure:
                 if not request.is_idempotent and failure.outcome != "not_applied":
@@ -485,7 +489,7 @@ class ClientCore(ABC):
                     raise error from failure.__cause__
         raise AssertionError("unreachable: the retry loop returns or raises")
 
-    def _id_tail(self, request: Request) -> int | None:
+    def _document_id_low_bits(self, request: Request) -> int | None:
         """Return the last 16 bits of the id of the request's document, which select its partition.
 
         Returns None for a bulk request, or if no server has sent routing information yet.
@@ -493,7 +497,7 @@ class ClientCore(ABC):
         if self._routing is None:
             return None
         if request.key is not None:
-            return self._routing.tail_of_key(request.key)
+            return self._routing.id_low_bits_of_key(request.key)
         return None if request.document_id is None else int(request.document_id[-4:], 16)
 
     async def _back_off(
@@ -501,13 +505,13 @@ class ClientCore(ABC):
     ) -> bool:
         """Sleep before a retry. Returns False if the deadline or the retry budget forbids one."""
         wait_s = max(self._retrying.backoff_s(retry, self._random.random()), ready_in_s)
-        if self._now() + wait_s >= deadline_s or not self._budget.spend():
+        if self._now() + wait_s >= deadline_s or not self._retry_budget.spend():
             return False
         _log.debug("retrying a request in %.3f s: %s", wait_s, reason)
         await self._sleep(wait_s)
         return True
 
-    async def _attempt(
+    async def _send_with_token_renewal(
         self,
         transport: Transport,
         endpoint: Endpoint,
@@ -521,13 +525,13 @@ class ClientCore(ABC):
         once, with a renewed bearer token or without the session token.
         """
         try:
-            return await self._send(transport, endpoint, request, headers, deadline_s)
+            return await self._send_once(transport, endpoint, request, headers, deadline_s)
         except Unauthorized as rejection:
-            if self._tokens is None:
+            if self._token_source is None:
                 raise
             within_s = deadline_s - self._now()
             try:
-                renewed = await self._tokens.replace(headers["Authorization"], within_s)
+                renewed = await self._token_source.replace(headers["Authorization"], within_s)
             except Exception as error:
                 raise rejection from error
             if renewed is None:
@@ -544,9 +548,9 @@ class ClientCore(ABC):
             ):
                 raise
             self._default_session.forget(rejected)
-        return await self._send(transport, endpoint, request, headers, deadline_s)
+        return await self._send_once(transport, endpoint, request, headers, deadline_s)
 
-    async def _send(
+    async def _send_once(
         self,
         transport: Transport,
         endpoint: Endpoint,
@@ -556,7 +560,7 @@ class ClientCore(ABC):
     ) -> Answer:
         """Send a request to one server once. Raises SteleError."""
         started_s = self._now()
-        left_s = min(deadline_s - started_s, _TRY_S_MAX)
+        left_s = min(deadline_s - started_s, _ATTEMPT_TIMEOUT_S_MAX)
         connect_s = max(min(self._retrying.try_timeout_s, left_s), 0.001)
         # Giving up on a take that was sent loses the document, so it gets all the remaining time.
         timeout_s = connect_s if request.is_idempotent else max(left_s, 0.001)
@@ -564,7 +568,7 @@ class ClientCore(ABC):
             request = replace(request, connect_timeout_s=connect_s)
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region
-        headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_SHARE * 1000), 1))
+        headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_TIMEOUT_SHARE * 1000), 1))
         try:
             response = await transport.send(endpoint.url, request, headers, timeout_s)
         except NoAnswer as failure:
@@ -588,9 +592,9 @@ class ClientCore(ABC):
         self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
         raise error
 
-    def _headers(self, request: Request) -> dict[str, str]:
+    def _build_headers(self, request: Request) -> dict[str, str]:
         headers = {"Accept": "application/json", **request.headers}
-        traceparent = self._traceparent() if self._traceparent is not None else None
+        traceparent = self._get_traceparent() if self._get_traceparent is not None else None
         # A program may forward a header from its own clients, so an invalid value is ignored.
         if traceparent is not None and arguments.is_header(traceparent):
             headers["traceparent"] = traceparent

@@ -94,7 +94,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 #: Each entry has the status, the code, flags and the title of a problem. "retryable" means that the
 #: unchanged request may succeed later, and "unknown" that it may have taken effect. The indented
 #: description is served at ``/problems/CODE``.
-_TABLE: Final = """
+_PROBLEM_TABLE: Final = """
 400 malformed-request: The request is not valid HTTP
     The bytes are not valid HTTP/1.1 (RFC 9112), or are ambiguous, for example because they have two
     different lengths. The connection was closed and nothing was done.
@@ -231,7 +231,7 @@ _TABLE: Final = """
     Try another node. An operator must remove other files from the disk, or enlarge it; deleting
     documents frees no space at first. Reads still work, and so do deletes until the disk is full.
 """
-_ROW: Final = re.compile(r"(\d+) ([a-z-]+)(?: \((.+)\))?: (.+)\n((?:    .+\n)+)")
+_PROBLEM_ROW_PATTERN: Final = re.compile(r"(\d+) ([a-z-]+)(?: \((.+)\))?: (.+)\n((?:    .+\n)+)")
 CATALOGUE: Final[Mapping[str, Problem]] = {
     code: Problem(
         code=code,
@@ -241,7 +241,7 @@ CATALOGUE: Final[Mapping[str, Problem]] = {
         retryable="retryable" in marks,
         outcome="unknown" if "unknown" in marks else "not_applied",
     )
-    for status, code, marks, title, text in _ROW.findall(_TABLE)
+    for status, code, marks, title, text in _PROBLEM_ROW_PATTERN.findall(_PROBLEM_TABLE)
 }
 
 
@@ -267,10 +267,10 @@ class SteleError(Exception):
         By default, unpickling calls ``__init__`` with the message. That would fail, and a process
         pool would then wait for the result forever.
         """
-        return _without_init, (type(self), self.args), self.__dict__
+        return _new_without_init, (type(self), self.args), self.__dict__
 
 
-def _without_init(kind: type[SteleError], args: tuple[object, ...]) -> SteleError:
+def _new_without_init(kind: type[SteleError], args: tuple[object, ...]) -> SteleError:
     return kind.__new__(kind, *args)
 
 

@@ -10,7 +10,7 @@ HEAD_BYTES_MAX: Final = 64 * 1024
 #: Far above the largest bulk response.
 BODY_BYTES_MAX: Final = 256 * 1024 * 1024
 _STATUS_LINE: Final = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])(?:\s|$)")
-_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_CONTENT_LENGTH_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 _CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;|$)")
 
 #: Returns the next bytes of a connection, or b"" at EOF.
@@ -106,7 +106,7 @@ def read_response(receive: Receive) -> tuple[Answer, bool]:
             raise MalformedResponse("the response has an unsupported Transfer-Encoding")
         body = reader.read_chunked()
     elif "content-length" in headers:
-        if not _LENGTH.fullmatch(headers["content-length"]):
+        if not _CONTENT_LENGTH_PATTERN.fullmatch(headers["content-length"]):
             raise MalformedResponse("the response has an invalid Content-Length")
         body = reader.read_exactly(int(headers["content-length"]))
     else:

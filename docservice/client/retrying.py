@@ -34,12 +34,12 @@ from docservice.client.threads import STATE_LOCK
 SUSPECT_S_MIN: Final = 0.5
 SUSPECT_S_MAX: Final = 30.0
 #: Every delay has reached its maximum by then, and much larger powers of two would overflow.
-_DOUBLINGS_MAX: Final = 64
+_BACKOFF_DOUBLINGS_MAX: Final = 64
 #: The weight of the latest response time in the average.
 _LATENCY_WEIGHT: Final = 0.2
 #: How long a server's partitions are cached. The cache must expire, because a node that gains
 #: partitions does not announce them.
-ROUTING_S: Final = 60.0
+ROUTING_CACHE_TTL_S: Final = 60.0
 
 
 class Retrying(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +64,7 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
 
         ``drawn`` is a random number in [0, 1) that provides the jitter.
         """
-        longest_s = self.backoff_s_min * 2.0 ** min(retry, _DOUBLINGS_MAX)
+        longest_s = self.backoff_s_min * 2.0 ** min(retry, _BACKOFF_DOUBLINGS_MAX)
         return min(longest_s, self.backoff_s_max) * drawn
 
 
@@ -76,23 +76,23 @@ class Budget:
 
     def __init__(self, retrying: Retrying) -> None:
         self._retrying = retrying
-        self._left = retrying.budget_max
+        self._retries_left = retrying.budget_max
         #: The number of retries so far.
         self.spent_count = 0
 
     def earn(self) -> None:
         """Credit the retry budget for one request, by the fraction ``budget_share`` of a retry."""
-        if self._left < self._retrying.budget_max:
+        if self._retries_left < self._retrying.budget_max:
             with STATE_LOCK:
-                earned = self._left + self._retrying.budget_share
-                self._left = min(earned, self._retrying.budget_max)
+                earned = self._retries_left + self._retrying.budget_share
+                self._retries_left = min(earned, self._retrying.budget_max)
 
     def spend(self) -> bool:
         """Deduct one retry from the retry budget. Returns False if the budget is exhausted."""
         with STATE_LOCK:
-            if self._left < 1.0:
+            if self._retries_left < 1.0:
                 return False
-            self._left -= 1.0
+            self._retries_left -= 1.0
             self.spent_count += 1
             return True
 
@@ -113,7 +113,7 @@ class Endpoint(msgspec.Struct, eq=False):
 
     def learn(self, routing: Routing, now_s: float) -> None:
         """Cache the partitions that this server has reported."""
-        self.routing, self.routing_until_s = routing, now_s + ROUTING_S
+        self.routing, self.routing_until_s = routing, now_s + ROUTING_CACHE_TTL_S
 
     def may_own(self, tail: int, now_s: float) -> bool:
         """Whether the server may be a replica for a document id whose last 16 bits are ``tail``.
@@ -133,20 +133,22 @@ class Endpoints:
         self, by_region: Mapping[str, Sequence[str]], region: str | None, random: Random
     ) -> None:
         if region is not None and region not in by_region:
-            raise ValueError(f"there is no region {region!r}: {', '.join(by_region)}")
+            raise ValueError(f"there is no region {region!r}; use one of: {', '.join(by_region)}")
         regions = sorted(by_region, key=lambda name: name != region)
-        self._all = [
+        self._all_endpoints = [
             Endpoint(url, name, distance)
             for distance, name in enumerate(regions)
             for url in by_region[name]
         ]
         self._random = random
-        self._nearest = [e for e in self._all if e.distance == self._all[0].distance]
+        self._nearest_endpoints = [
+            e for e in self._all_endpoints if e.distance == self._all_endpoints[0].distance
+        ]
         #: The time after which no server is suspect and no Retry-After is in effect.
-        self._healthy_from_s = 0.0
+        self._all_healthy_at_s = 0.0
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._all_endpoints)
 
     def choose(
         self, now_s: float, tried: Sequence[Endpoint] = (), tail: int | None = None
@@ -157,9 +159,9 @@ class Endpoints:
             tried: The servers that have failed this request. They are reused once all have failed.
             tail: The last 16 bits of the document's id, if they are known.
         """
-        best = self._nearest
-        if tried or now_s < self._healthy_from_s:
-            best = self._best_ranked(now_s, tried)
+        best = self._nearest_endpoints
+        if tried or now_s < self._all_healthy_at_s:
+            best = self._best_ranked_endpoints(now_s, tried)
             first_ready = min(best, key=lambda endpoint: endpoint.rests_until_s)
             if first_ready.rests_until_s > now_s:
                 return first_ready, first_ready.rests_until_s - now_s
@@ -173,16 +175,20 @@ class Endpoints:
         second = best[index - 1 - int(self._random.random() * (len(best) - 1))]
         return (first if first.latency_s <= second.latency_s else second), 0.0
 
-    def _best_ranked(self, now_s: float, tried: Sequence[Endpoint]) -> list[Endpoint]:
+    def _best_ranked_endpoints(self, now_s: float, tried: Sequence[Endpoint]) -> list[Endpoint]:
         ranks = [
             (e.suspect_until_s > now_s, e.rests_until_s > now_s, tried.count(e), e.distance)
-            for e in self._all
+            for e in self._all_endpoints
         ]
         best = min(ranks)
-        return [endpoint for endpoint, rank in zip(self._all, ranks, strict=True) if rank == best]
+        return [
+            endpoint
+            for endpoint, rank in zip(self._all_endpoints, ranks, strict=True)
+            if rank == best
+        ]
 
     def in_region(self, region: str) -> list[Endpoint]:
-        return [endpoint for endpoint in self._all if endpoint.region == region]
+        return [endpoint for endpoint in self._all_endpoints if endpoint.region == region]
 
     def answered(self, endpoint: Endpoint, latency_s: float) -> None:
         """Record that a server responded, and update its average latency."""
@@ -193,13 +199,13 @@ class Endpoints:
 
     def failed(self, endpoint: Endpoint, now_s: float) -> bool:
         """Record that a server did not respond. Returns whether this is its first failure."""
-        suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _DOUBLINGS_MAX)
+        suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _BACKOFF_DOUBLINGS_MAX)
         endpoint.failures += 1
         endpoint.suspect_until_s = now_s + min(suspect_s, SUSPECT_S_MAX)
-        self._healthy_from_s = max(self._healthy_from_s, endpoint.suspect_until_s)
+        self._all_healthy_at_s = max(self._all_healthy_at_s, endpoint.suspect_until_s)
         return endpoint.failures == 1
 
     def rests(self, endpoint: Endpoint, until_s: float) -> None:
         """Avoid a server until ``until_s``, because it sent Retry-After."""
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
-        self._healthy_from_s = max(self._healthy_from_s, until_s)
+        self._all_healthy_at_s = max(self._all_healthy_at_s, until_s)

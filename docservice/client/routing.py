@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-_HEADER: Final = re.compile(
+_HEADER_PATTERN: Final = re.compile(
     r"partitions=([0-9a-f]+); salt=((?:[0-9a-f]{2}){1,64}); prefix=((?:[0-9a-f]{2})*)(?:;|$)"
 )
 
@@ -36,7 +36,7 @@ class Routing(msgspec.Struct, frozen=True):
         """Whether the node is a replica for a document id whose last 16 bits are ``tail``."""
         return self.owned[tail * len(self.owned) >> 16] == "1"
 
-    def tail_of_key(self, key: str) -> int:
+    def id_low_bits_of_key(self, key: str) -> int:
         """Derive a document's id from its idempotency key, and return the id's last 16 bits."""
         data = self.prefix + key.encode()
         digest = blake2b(data, digest_size=16, key=self.salt, person=b"stele-id").digest()
@@ -45,7 +45,7 @@ class Routing(msgspec.Struct, frozen=True):
 
 def parse_routing(header: str) -> Routing | None:
     """Parse a Stele-Routing header. Returns None if it is invalid."""
-    found = _HEADER.match(header)
+    found = _HEADER_PATTERN.match(header)
     if found is None:
         return None
     bitmap, salt, prefix = found.groups()

@@ -77,18 +77,18 @@ class Session:
     """
 
     def __init__(self, token: str = "") -> None:
-        self._inherited = [part.strip() for part in token.split(",") if part.strip()]
+        self._inherited_tokens = [part.strip() for part in token.split(",") if part.strip()]
         #: The tokens by document. Concurrent requests for a document leave more than one.
         self._tokens: dict[str, tuple[str, ...]] = {}
         #: The ids of documents that were created or requested by key.
-        self._ids: dict[str, str] = {}
+        self._ids_by_key: dict[str, str] = {}
         #: By document, when the entry expires and whether the document exists (rule 4).
-        self._recent: dict[str, tuple[float, bool]] = {}
+        self._recent_existence: dict[str, tuple[float, bool]] = {}
 
     @property
     def token(self) -> str:
         """A string that resumes this session in another client, for the latest documents used."""
-        header = Header(self._inherited, HEADER_CHARS_MAX // 2)
+        header = Header(self._inherited_tokens, HEADER_CHARS_MAX // 2)
         with STATE_LOCK:
             known = list(self._tokens.values())
         for tokens in reversed(known):
@@ -103,12 +103,12 @@ class Session:
 
         Every request of the session includes those tokens.
         """
-        return Header(self._inherited)
+        return Header(self._inherited_tokens)
 
     def header(self, document_ids: Iterable[str]) -> str:
         """Return the tokens to send with a request for these documents, as many as fit."""
         document_ids = tuple(document_ids)
-        if len(document_ids) == 1 and not self._inherited:
+        if len(document_ids) == 1 and not self._inherited_tokens:
             tokens = self.known(document_ids[0])
             if len(tokens) < 2:
                 # Fast path for nearly every request.
@@ -132,19 +132,19 @@ class Session:
             stacklevel=2,
         )
         known = [token for document_id in document_ids for token in self.known(document_id)]
-        return Header(()).add([*self._inherited, *known])
+        return Header(()).add([*self._inherited_tokens, *known])
 
     def known(self, document_id: str) -> tuple[str, ...]:
         """Return the session tokens that are stored for a document."""
         with STATE_LOCK:
-            return self._tokens.get(self._ids.get(document_id, document_id), ())
+            return self._tokens.get(self._ids_by_key.get(document_id, document_id), ())
 
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
         """Store the session token of a response for each of these documents.
 
         ``brought`` is the Stele-Session header of the request. The new token replaces its tokens.
         """
-        entries, ids = self._tokens, self._ids
+        entries, ids = self._tokens, self._ids_by_key
         only_new, known = (token,), brought.split(",")
         with STATE_LOCK:
             for name in document_ids:
@@ -162,10 +162,10 @@ class Session:
         """
         existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
         with STATE_LOCK:
-            self._recent |= {
+            self._recent_existence |= {
                 name: existing if exists else deleted for name, exists in states.items()
             }
-            _evict_oldest(self._recent, RECENT_MAX)
+            _evict_oldest(self._recent_existence, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
         """Whether a response is stale, judged by the session's recent bulk results.
@@ -173,7 +173,7 @@ class Session:
         ``exists`` is whether the response found the document ``name``. The response is stale if
         ``note_recent`` recorded the opposite.
         """
-        known = self._recent.get(self._ids.get(name, name))
+        known = self._recent_existence.get(self._ids_by_key.get(name, name))
         return known is not None and known[0] > now_s and known[1] != exists
 
     def note_ids(self, ids: Mapping[str, str]) -> None:
@@ -186,8 +186,8 @@ class Session:
             for name in named.keys() & self._tokens.keys():
                 by_id, by_key = self._tokens.pop(named[name], ()), self._tokens.pop(name)
                 self._tokens[named[name]] = (*by_id, *by_key)[-AT_ONCE_MAX:]
-            self._ids |= named
-            _evict_oldest(self._ids, RECENT_MAX)
+            self._ids_by_key |= named
+            _evict_oldest(self._ids_by_key, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
         """Drop every document entry that has one of these comma-separated session tokens."""

@@ -71,7 +71,7 @@ class BlockingCore(ClientCore):
         if transport is not None and transport.process == os.getpid():
             transport.close()
 
-    def _new_tokens(self, given: object) -> TokenSource:
+    def _new_token_source(self, given: object) -> TokenSource:
         return _BlockingTokens(given, time.monotonic)
 
     async def _open(self) -> BlockingTransport:
@@ -83,7 +83,7 @@ class BlockingCore(ClientCore):
             if self.is_closed:
                 raise TransportClosed
             if self._transport is None or self._transport.process != os.getpid():
-                self._transport = BlockingTransport(self._connections_max, self._trust)
+                self._transport = BlockingTransport(self._connections_max, self._tls_context)
             return self._transport
 
     async def _sleep(self, seconds: float) -> None:
@@ -137,24 +137,24 @@ class _BlockingTokens(TokenSource):
         if self._loop is not None and not self._loop[1].is_running():
             self._loop[1].close()
 
-    def _is_calling(self) -> bool:
+    def _is_token_call_running(self) -> bool:
         return self._call is not None and self._call.is_running
 
-    def _start_call(self) -> None:
+    def _start_token_call(self) -> None:
         self._call = BackgroundCall(self._run)
         self._call.start()
 
-    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+    async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
         call = self._call
         assert call is not None
         return call.result() if call.wait(within_s) else None
 
     def _run(self) -> Bearer:
-        assert self._function is not None
-        token = self._function()
+        assert self._token_function is not None
+        token = self._token_function()
         if isinstance(token, Awaitable):
             token = self._event_loop().run_until_complete(token)
-        return self._accept(token)
+        return self._use_token(token)
 
     def _event_loop(self) -> "AbstractEventLoop":
         import asyncio  # noqa: PLC0415 (slow to import, and only an async function needs it)

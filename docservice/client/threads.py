@@ -31,7 +31,7 @@ class BackgroundCall(Generic[T]):
         self._function = function
         self._context = copy_context()
         self._done = threading.Event()
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._error: BaseException | None = None
         self._result: T
 
@@ -50,7 +50,7 @@ class BackgroundCall(Generic[T]):
     @property
     def is_running(self) -> bool:
         """Whether the call is still running. False in a child that was forked after it started."""
-        return not self._done.is_set() and self._process == os.getpid()
+        return not self._done.is_set() and self._pid == os.getpid()
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for the call, and return whether it has finished."""

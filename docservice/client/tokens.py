@@ -17,26 +17,26 @@ class Tokens(TokenSource):
     def __init__(self, given: object) -> None:
         super().__init__(given, lambda: asyncio.get_running_loop().time())
 
-    def _is_calling(self) -> bool:
+    def _is_token_call_running(self) -> bool:
         call = self._call
         return not (
             call is None or call.done() or call.get_loop() is not asyncio.get_running_loop()
         )
 
-    def _start_call(self) -> None:
+    def _start_token_call(self) -> None:
         self._call = asyncio.create_task(self._run())
         # If every waiter has timed out, asyncio must not log the exception as never retrieved.
         self._call.add_done_callback(lambda call: call.cancelled() or call.exception())
 
-    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+    async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
         call = self._call
         assert call is not None
         await asyncio.wait([call], timeout=within_s)
         return call.result() if call.done() else None
 
     async def _run(self) -> Bearer:
-        function = self._function
+        function = self._token_function
         assert function is not None
         # A synchronous function may block, and must not stall other requests.
         token = function() if iscoroutinefunction(function) else await asyncio.to_thread(function)
-        return self._accept(await token if isawaitable(token) else token)
+        return self._use_token(await token if isawaitable(token) else token)

@@ -62,12 +62,12 @@ CONTENT_BYTES_MAX: Final = 2048
 BULK_OPERATIONS: Final = 200
 BULK_BYTES: Final = 1_000_000
 #: JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
-_ESCAPED_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
-_KEY_BYTES: Final = 16
+_JSON_TEXT_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
+_RANDOM_KEY_BYTES: Final = 16
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_PROBLEM: Final = "application/problem+json"
-_CHECKSUM = re.compile(r"[0-9a-f]{64}")
-_JSON: Final = {"Content-Type": "application/json"}
+_PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
+_CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
+_JSON_HEADERS: Final = {"Content-Type": "application/json"}
 _REJECTED_BY_PROXY: Final = "a proxy in front of the server rejected the request"
 #: The errors for statuses from a proxy, which come without a problem body.
 _PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
@@ -75,7 +75,7 @@ _PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
     403: (ScopeMissing, _REJECTED_BY_PROXY),
     413: (
         BodyTooLarge,
-        "a proxy rejected it; raise its limit, which is client_max_body_size in nginx",
+        "a proxy rejected the body; raise its limit, which is client_max_body_size in nginx",
     ),
 }
 
@@ -177,7 +177,7 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     """
     ttl_seconds = document.ttl_seconds
     content = _content_fields(document.content)
-    key = document.key or token_hex(_KEY_BYTES)
+    key = document.key or token_hex(_RANDOM_KEY_BYTES)
     _check_key(key, refused)
     operation: Operation = {"op": "create", **content, "idempotency_key": key}
     if document.attributes:
@@ -202,7 +202,7 @@ def _content_fields(content: str | bytes) -> dict[str, str]:
         limit = f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}"
         raise refusal(ContentTooLarge, f"content is {len(data):,} bytes; {limit}")
     if isinstance(content, str):
-        if len(msgspec.json.encode(content)) <= _ESCAPED_BYTES_MAX:
+        if len(msgspec.json.encode(content)) <= _JSON_TEXT_BYTES_MAX:
             return {"content": content}
     elif len(data) <= CONTENT_BYTES_MAX:
         # Older nodes accept only text.
@@ -330,7 +330,7 @@ def token_in(given: object) -> str:
     """
     token = ",".join(part.strip() for part in arguments.text(given, "token").split(","))
     if not arguments.is_header(token):
-        raise refusal(InvalidSession, "it contains invalid characters")
+        raise refusal(InvalidSession, "the token contains invalid characters; pass it unchanged")
     return token
 
 
@@ -341,7 +341,7 @@ def etag_in(if_match: object) -> str | None:
     if if_match == "*":
         return "*"
     checksum = arguments.text(if_match, "if_match").strip('"').lower()
-    if not _CHECKSUM.fullmatch(checksum):
+    if not _CHECKSUM_PATTERN.fullmatch(checksum):
         raise ValueError("if_match is neither '*' nor a checksum; pass '*' or document.checksum")
     return f'"{checksum}"'
 
@@ -350,16 +350,20 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     """Encode one operation as a non-bulk request."""
     name, document_id, key = operation["op"], operation.get("id"), key_of(operation)
     if name == "create":
-        fields, headers = operation.copy(), _JSON
+        fields, headers = operation.copy(), _JSON_HEADERS
         del fields["op"]
         # Load balancers retry a create only if it has the header, and older nodes accept the key
         # only there.
         if arguments.is_header(fields["idempotency_key"]):
             escaped = fields.pop("idempotency_key").replace("\\", "\\\\").replace('"', '\\"')
-            headers = {**_JSON, "Idempotency-Key": f'"{escaped}"'}
+            headers = {**_JSON_HEADERS, "Idempotency-Key": f'"{escaped}"'}
         body = msgspec.json.encode(fields)
         return Request(
-            method="POST", target=f"/documents{_query(how)}", body=body, headers=headers, key=key
+            method="POST",
+            target=f"/documents{_query_string(how)}",
+            body=body,
+            headers=headers,
+            key=key,
         )
     path = "/documents" if key else f"/documents/{document_id}"
     parameters = ["key=" + quote(key, safe="")] if key else []
@@ -368,11 +372,11 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     headers = {"If-Match": if_match} if if_match is not None else {}
     if name == "take":
         # A take has no consistency level: it always needs a majority.
-        path, how, headers = f"{path}/take", How(), _JSON
+        path, how, headers = f"{path}/take", How(), _JSON_HEADERS
     return Request(
         method="POST" if name == "take" else name.upper(),
-        target=path + _query(how, *parameters),
-        document_ids=(_document_name(operation),),
+        target=path + _query_string(how, *parameters),
+        document_ids=(_id_or_key_placeholder(operation),),
         headers=headers,
         document_id=document_id,
         key=key,
@@ -384,10 +388,10 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
     """Encode operations as one bulk request."""
     return Request(
         method="POST",
-        target=f"/documents/_bulk{_query(how)}",
+        target=f"/documents/_bulk{_query_string(how)}",
         body=msgspec.json.encode({"operations": operations}),
         document_ids=ids_of(operations),
-        headers=_JSON,
+        headers=_JSON_HEADERS,
     )
 
 
@@ -399,7 +403,7 @@ def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
     return tuple(
         name
         for item in operations
-        if not isinstance(item, SteleError) and (name := _document_name(item))
+        if not isinstance(item, SteleError) and (name := _id_or_key_placeholder(item))
     )
 
 
@@ -408,7 +412,7 @@ def key_of(operation: Operation) -> str | None:
     return operation.get("key") or operation.get("idempotency_key")
 
 
-def _document_name(operation: Operation) -> str:
+def _id_or_key_placeholder(operation: Operation) -> str:
     return operation.get("id") or (name_of(operation["key"]) if "key" in operation else "")
 
 
@@ -416,10 +420,10 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
     """Decode the response to a single request. Returns the result and the document's id."""
     if operation["op"] == "delete":
         if answer.status != 204 and "stele-acks" not in answer.headers:
-            raise _not_stele(answer, f"a delete returned status {answer.status} and not 204")
+            raise _not_stele_error(answer, f"a delete returned status {answer.status} and not 204")
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
-        return None, located or _document_name(operation)
+        return None, located or _id_or_key_placeholder(operation)
     if operation["op"] != "create":
         try:
             found = _decode_body(answer, _DocumentBody).document()
@@ -443,9 +447,11 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
     """
     results = _decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
-        raise _not_stele(answer, f"it has {len(results)} results for {len(operations)} operations")
+        raise _not_stele_error(
+            answer, f"it has {len(results)} results for {len(operations)} operations"
+        )
     return [
-        (_decode_result(result), (result.document or result).id or _document_name(item))
+        (_decode_result(result), (result.document or result).id or _id_or_key_placeholder(item))
         for result, item in zip(results, operations, strict=True)
     ]
 
@@ -492,8 +498,8 @@ def newer_than(result: Document | NotFound) -> SteleError:
     A stale document becomes Deleted, and a stale NotFound becomes SessionUnreachable.
     """
     if isinstance(result, Document):
-        return refusal(Deleted, "this client has already seen its deletion")
-    return refusal(SessionUnreachable, "no replica has it yet")
+        return refusal(Deleted, "this session has already seen that the document is deleted")
+    return refusal(SessionUnreachable, "no replica has received the document yet")
 
 
 def _decode_result(result: _BulkResult) -> Result:
@@ -510,7 +516,7 @@ def _decode_result(result: _BulkResult) -> Result:
     )
 
 
-def _query(how: How, *parameters: str) -> str:
+def _query_string(how: How, *parameters: str) -> str:
     """Return the query string with its question mark, or an empty string."""
     parts = [*parameters]
     if how.consistency is not None:
@@ -533,12 +539,12 @@ def _decode_body(answer: Answer, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(answer.body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise _not_stele(answer, str(error)) from error
+        raise _not_stele_error(answer, str(error)) from error
 
 
 def _decode_problem(answer: Answer) -> Problem | None:
     """Decode a response's problem body (RFC 9457), or return None if it has no valid one."""
-    if not answer.headers.get("content-type", "").startswith(_PROBLEM):
+    if not answer.headers.get("content-type", "").startswith(_PROBLEM_MEDIA_TYPE):
         return None
     try:
         return _decode_body(answer, Problem)
@@ -546,7 +552,7 @@ def _decode_problem(answer: Answer) -> Problem | None:
         return None
 
 
-def _not_stele(answer: Answer, detail: str) -> NotStele:
+def _not_stele_error(answer: Answer, detail: str) -> NotStele:
     error = NotStele(f"the response is not from a document API: {detail}")
     if answer.maybe_applied:
         error.outcome = "unknown"

@@ -48,7 +48,7 @@ class Worker(Generic[Opened]):
         self._pid = os.getpid()
         #: The thread's event loop, the event that stops the thread, and the context's value.
         self._started: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Opened]] = Future()
-        self._answers: set[Future[Any]] = set()
+        self._pending_futures: set[Future[Any]] = set()
         self._thread = Thread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
         self._loop, self._stopping, self.opened = self._started.result()
@@ -64,13 +64,13 @@ class Worker(Generic[Opened]):
         The coroutine sees the caller's context variables. Raises NoAnswer if the worker stops.
         """
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        self._answers.add(future)
+        self._pending_futures.add(future)
         try:
             return future.result()
         except CancelledError:
             raise NoAnswer("the client was closed before the response arrived", "unknown") from None
         finally:
-            self._answers.discard(future)
+            self._pending_futures.discard(future)
             # This has an effect only if the caller was interrupted.
             future.cancel()
 
@@ -97,7 +97,7 @@ class Worker(Generic[Opened]):
         finally:
             loop.close()
             # These calls were submitted too late to start.
-            for future in tuple(self._answers):
+            for future in tuple(self._pending_futures):
                 future.cancel()
 
     async def _serve(self, loop: asyncio.AbstractEventLoop) -> None:

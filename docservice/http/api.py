@@ -1,4 +1,4 @@
-"""Serves an admitted request: reads its fields, calls the service, and formats the response.
+"""Serves an authenticated request: parses it, calls the service, and formats the response.
 
 Rules
 -----
@@ -28,8 +28,13 @@ from docservice.http.bodies import (
     create_bytes_max,
     new_document,
 )
-from docservice.http.bulk import BulkRequest, BulkRunner, bulk_memory_bytes, require_document_id
-from docservice.http.conditions import CONDITIONS, delete_condition, is_not_modified
+from docservice.http.bulk import (
+    BulkRequest,
+    BulkRunner,
+    estimate_bulk_memory_bytes,
+    require_document_id,
+)
+from docservice.http.conditions import CONDITIONAL_HEADERS, delete_condition, is_not_modified
 from docservice.http.headers import (
     ACCEPT,
     IDEMPOTENCY_KEY,
@@ -48,7 +53,7 @@ from docservice.http.headers import (
     timeout_ms,
     wants_representation,
 )
-from docservice.http.objects import CONTENT_COPIES, ObjectApi
+from docservice.http.objects import CONTENT_COPIES_IN_MEMORY, ObjectApi
 from docservice.http.pages import Pages
 from docservice.http.problems import method_not_allowed, rejection
 from docservice.http.replies import (
@@ -72,10 +77,10 @@ from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
 from kvnode.work import await_callback
 
-_ID_OFFSET: Final = len("/documents/")
+_ID_OFFSET_IN_PATH: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
 #: How many parsed query strings are cached. Clients use only a few different ones.
-_QUERIES_MAX: Final = 256
+_QUERY_CACHE_SIZE: Final = 256
 
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
@@ -84,15 +89,18 @@ Admission = Caller | Exception | None
 _OnReply = Callable[[Reply | None], None]
 
 
-class LocalAttempt(msgspec.Struct):
-    """How to continue a read that ``docservice.http.localreads`` has tried without success."""
+class MissedLocalRead(msgspec.Struct):
+    """The read options and deadline of a GET that the local fast path could not serve.
+
+    They are passed on to the normal read path, so that it need not parse the request again.
+    """
 
     options: ReadOptions
     deadline_s: float
 
 
 class _CreateCall(msgspec.Struct):
-    """A create whose head has been checked."""
+    """The state of a create request whose headers are valid, kept between its callbacks."""
 
     request: Request
     caller: Caller
@@ -104,7 +112,7 @@ class _CreateCall(msgspec.Struct):
 
 
 class DocumentApi:
-    """The HTTP adapter of a ``Service``."""
+    """Translates HTTP requests into calls to the document service, and builds the responses."""
 
     def __init__(
         self, service: Service, replies: ReplyWriter, http: HttpSettings, clock: Clock
@@ -113,16 +121,16 @@ class DocumentApi:
         self._service = service
         self._now_s = clock.monotonic_s
         self.timeout_ms_max = http.request_timeout_ms
-        self._bodies = BodyReader()
-        self._routing = RoutingHints(service.own, service.settings, clock.monotonic_s)
-        self._bulks = BulkRunner(service, replies)
+        self._body_reader = BodyReader()
+        self._routing_hints = RoutingHints(service.own, service.settings, clock.monotonic_s)
+        self._bulk_runner = BulkRunner(service, replies)
         content_bytes_max = service.documents.content_bytes_max
         self._pages = Pages(
             replies, secure=service.anonymous is None, content_bytes_max=content_bytes_max
         )
         #: Parses a query string.
-        self.quorums = lru_cache(_QUERIES_MAX)(self._parse_query)
-        self._objects = ObjectApi(service, replies, self.quorums, clock)
+        self.quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
+        self._object_api = ObjectApi(service, replies, self.quorums, clock)
         self._create_bytes_max = create_bytes_max(content_bytes_max)
 
     async def respond(
@@ -132,7 +140,7 @@ class DocumentApi:
         path: str,
         query: str,
         caller: Admission,
-        attempt: LocalAttempt | None = None,
+        attempt: MissedLocalRead | None = None,
     ) -> Reply | None:
         """Serve any request. Returns None if the client has disconnected."""
         request, replies = exchange.request, self.replies
@@ -145,13 +153,13 @@ class DocumentApi:
                 sessions = self._service.sessions
                 session = parse_session(headers, sessions) if SESSION in headers else Session()
                 if route is DOCUMENT or route is DOCUMENTS:
-                    reply = await self._document(
+                    reply = await self._read_or_delete(
                         request, caller.documents, session, path, query, attempt
                     )
                 elif route is BULK:
                     reply = await self._bulk(exchange, caller, session, query)
                 elif route is OBJECT:
-                    reply = await self._objects.respond(exchange, caller, session, path, query)
+                    reply = await self._object_api.respond(exchange, caller, session, path, query)
                 else:
                     reply = await self._take(request, caller, session, path, query)
             elif caller is not None:
@@ -167,7 +175,7 @@ class DocumentApi:
         return self.complete(reply, route, request, caller)
 
     def complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
-        """Set a response's route, add its CORS headers, and charge its body to the caller."""
+        """Finish a response: set its metrics route, add CORS headers, and count it in the quota."""
         reply.route, cors = route, self.replies.cors
         if cors is not None and not reply.code:
             reply.head += cors.lines(request.headers).encode()
@@ -175,14 +183,14 @@ class DocumentApi:
             caller.account.charge(len(reply.body))
         return reply
 
-    async def _document(
+    async def _read_or_delete(
         self,
         request: Request,
         documents: DocumentService,
         session: Session,
         path: str,
         query: str,
-        attempt: LocalAttempt | None,
+        attempt: MissedLocalRead | None,
     ) -> Reply:
         """Read or delete a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
@@ -194,10 +202,10 @@ class DocumentApi:
             key, query = pop_key(query)
             document_id = documents.id_of_key(key)
         else:
-            document_id = require_document_id(path[_ID_OFFSET:])
+            document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
         if method == "DELETE":
             reply = await self._delete(documents, document_id, query, session, headers)
-            reply.head += self._routing.line(document_id, documents.tenant)
+            reply.head += self._routing_hints.line(document_id, documents.tenant)
             return replies.add_content_location(reply, document_id) if by_key else reply
         if attempt is None:
             options = self.quorums(query).read
@@ -209,12 +217,12 @@ class DocumentApi:
         is_local = found is not None
         if found is None:
             found = await documents.read(document_id, options, deadline_s, session)
-        if not CONDITIONS.isdisjoint(headers) and is_not_modified(headers, found.create):
+        if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(headers, found.create):
             reply = replies.not_modified(found, session, by_key=by_key)
         else:
             reply = replies.document(document_id, found, session, by_key=by_key)
         reply.native = is_local
-        reply.head += self._routing.line(document_id, documents.tenant)
+        reply.head += self._routing_hints.line(document_id, documents.tenant)
         return replies.add_content_location(reply, document_id) if by_key else reply
 
     async def _delete(
@@ -240,7 +248,7 @@ class DocumentApi:
     async def _take(
         self, request: Request, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
-        """Return a document and erase it. All checks come first, as a take can't be undone."""
+        """Read a document and erase it. The request is fully validated first, as this is final."""
         headers, documents, replies = request.headers, caller.documents, self.replies
         if request.method != "POST":
             raise method_not_allowed(request.method, "POST")
@@ -250,10 +258,10 @@ class DocumentApi:
             key, query = pop_key(query)
             document_id = documents.id_of_key(key)
         else:
-            document_id = require_document_id(path[_ID_OFFSET : -len(TAKE_SUFFIX)])
+            document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_SUFFIX)])
         if query:
             raise rejection("invalid-query", "A take has no parameters except key")
-        if IDEMPOTENCY_KEY in headers or not CONDITIONS.isdisjoint(headers):
+        if IDEMPOTENCY_KEY in headers or not CONDITIONAL_HEADERS.isdisjoint(headers):
             # Load balancers would retry a request that has an idempotency key.
             detail = "A take can't be repeated or conditional; remove Idempotency-Key and If-*"
             raise RequestRefused("invalid-header", detail)
@@ -269,7 +277,10 @@ class DocumentApi:
         return replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY else reply
 
     def create(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
-        """Serve a create. Its steps are callbacks, which cost less CPU than a coroutine."""
+        """Serve POST /documents, and pass the response to ``done``.
+
+        This is written with callbacks, which cost less CPU than a coroutine.
+        """
         request, session = exchange.request, None
         headers, body, within_ms = request.headers, request.body, self.timeout_ms_max
         try:
@@ -302,7 +313,10 @@ class DocumentApi:
         if caller.account is not None:
             caller.account.charge(len(body))
         try:
-            fields, request_id = self._bodies.create(body), self.replies.new_create_id()
+            fields, request_id = (
+                self._body_reader.create(body),
+                self.replies.new_create_request_id(),
+            )
             if fields.idempotency_key:
                 key = _reconcile_keys(key, fields.idempotency_key)
             new = new_document(fields, key)
@@ -326,7 +340,7 @@ class DocumentApi:
                 reply = replies.created(result, call.session, request_id, representation)
                 if call.key is not None:
                     tenant = call.caller.documents.tenant
-                    reply.head += self._routing.line(result.document_id, tenant)
+                    reply.head += self._routing_hints.line(result.document_id, tenant)
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 reply = replies.error(error, headers, call.session)
         elif isinstance(result, ClientGone):
@@ -352,17 +366,17 @@ class DocumentApi:
         quorums = self.quorums(query)
         within_ms = timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback(
-            partial(exchange.read_body, BULK_BYTES_MAX, cost=bulk_memory_bytes)
+            partial(exchange.read_body, BULK_BYTES_MAX, cost=estimate_bulk_memory_bytes)
         )
-        operations = self._bodies.bulk(body)
+        operations = self._body_reader.bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
         deadline_s, origin = self._now_s() + within_ms / 1000, partial(log_fields, headers, None)
         bulk = BulkRequest(
             caller, session, quorums, deadline_s, headers, origin, exchange.reserve_memory
         )
-        reply = self.replies.bulk(await self._bulks.run(operations, bulk), session)
-        reply.native = self.replies.bodies.is_native and not bulk.needed_python
+        reply = self.replies.bulk(await self._bulk_runner.run(operations, bulk), session)
+        reply.native = self.replies.bodies.is_native and not bulk.used_python_path
         return reply
 
     def _parse_query(self, query: str) -> Quorums:
@@ -379,5 +393,8 @@ def _reconcile_keys(in_header: str | None, in_body: str) -> str:
 
 
 def _create_memory_bytes(length: int) -> int:
-    """Estimate the memory of a create: the body, its content, the record and the messages."""
-    return CONTENT_COPIES * length if length > CREATE_BYTES_MAX else 0
+    """Estimate the memory to reserve for a create whose body has ``length`` bytes.
+
+    This covers the body, its content, the record and the RPC messages. Small creates reserve none.
+    """
+    return CONTENT_COPIES_IN_MEMORY * length if length > CREATE_BYTES_MAX else 0

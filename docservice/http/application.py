@@ -1,8 +1,8 @@
 """``DocumentApplication`` receives all requests from the HTTP server, and runs their common steps.
 
-A request is routed, admitted by the service, and possibly traced. A read is then tried on this
-node's own database (``LocalReads``). Everything else goes to ``DocumentApi``. Finally the request
-is counted in the metrics.
+Each request is routed, authenticated, checked against its quota, and possibly traced. A read is
+first tried on this node's own database (``LocalReads``). Everything else goes to ``DocumentApi``.
+Finally the request is counted in the metrics.
 """
 
 from collections.abc import Mapping
@@ -36,7 +36,7 @@ from kvnode.security.tokens import Scope
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
 
-_SCOPES: Final[Mapping[str, Scope]] = {
+_SCOPE_BY_METHOD: Final[Mapping[str, Scope]] = {
     "GET": Scope.READ,
     "HEAD": Scope.READ,
     "POST": Scope.CREATE,
@@ -50,7 +50,7 @@ _MULTI_SCOPE_ROUTES: Final = (BULK, TAKE, TAKE_BY_KEY)
 
 
 class DocumentApplication:
-    """The document API, as a ``docservice.http.server.messages.Application``."""
+    """Connects the HTTP server to the document API: routes, authenticates and counts requests."""
 
     header_names: tuple[str, ...] = HEADER_NAMES
 
@@ -63,26 +63,26 @@ class DocumentApplication:
         metrics: HttpMetrics,
     ) -> None:
         self._service = service
-        self._anonymous: Admission = service.anonymous
+        self._anonymous_caller: Admission = service.anonymous
         self._replies = replies
         self._proxies = Proxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
         self._tracer, self._traces = tracer, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
-        self._local = None
+        self._local_reads = None
         if native.core is not None and service.own is not None:
-            self._local = LocalReads(service, service.own, self._api, self._traces, metrics)
+            self._local_reads = LocalReads(service, service.own, self._api, self._traces, metrics)
 
     def respond(self, exchange: Exchange, end: bytes) -> Outcome[Reply]:
-        """Route, admit and serve a request, on the fastest path that applies to it."""
+        """Route, authenticate and serve a request, using a fast path where possible."""
         request = exchange.request
         path, _, query = request.target.partition("?")
         route = route_of(path)
         if route is UNMATCHED and not path.startswith("/"):
             path = _path_of_absolute_form(path)
             route = route_of(path)
-        method, caller = request.method, self._anonymous
+        method, caller = request.method, self._anonymous_caller
         if route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
         elif caller is None:
@@ -93,8 +93,8 @@ class DocumentApplication:
             serve = partial(self._api.respond, exchange, route, path, query, caller)
             return self._traces.trace(span, request, serve)
         if (route is DOCUMENT or route is DOCUMENTS) and type(caller) is Caller:
-            if method == "GET" and end and self._local is not None:
-                outcome = self._local.respond(exchange, caller, route, path, query, end)
+            if method == "GET" and end and self._local_reads is not None:
+                outcome = self._local_reads.respond(exchange, caller, route, path, query, end)
                 if outcome is not None:
                     return outcome
             elif method == "POST" and route is DOCUMENTS:
@@ -107,7 +107,7 @@ class DocumentApplication:
 
     def _admit(self, exchange: Exchange, route: str) -> Admission:
         request = exchange.request
-        scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPES.get(request.method)
+        scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPE_BY_METHOD.get(request.method)
         address = partial(self._proxies.client_address, exchange)
         try:
             return self._service.admit(bearer_token(request.headers), scope, address)
@@ -129,9 +129,9 @@ class DocumentApplication:
             self._traces.record_untraced(request, response, started_s, seconds)
 
     def tick(self) -> None:
-        """Add recent local reads to the metrics."""
-        if self._local is not None:
-            self._local.flush_metrics()
+        """Add the fast-path reads since the last tick to the metrics."""
+        if self._local_reads is not None:
+            self._local_reads.flush_metrics()
 
 
 def _path_of_absolute_form(target: str) -> str:

@@ -46,15 +46,15 @@ _Encode = Callable[[bytes, Create], bytes]
 #: The size limit of a create with the default ``documents.content_bytes_max``.
 CREATE_BYTES_MAX: Final = 16 * 1024
 #: The longest that one byte of content can be in JSON, as in ``\u0000``.
-_ESCAPE_BYTES: Final = 6
+_JSON_ESCAPE_BYTES: Final = 6
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 OPERATIONS_MAX: Final = 1000
 #: The maximum nesting depth of objects and arrays.
 DEPTH_MAX: Final = 100
-_REPEATED: Final = "An object has the same field twice"
+_DUPLICATE_FIELD_MESSAGE: Final = "An object has the same field twice"
 _DECODER_MESSAGE_LENGTH_MAX: Final = 160
 #: The number of JSON strings in an operation's tag, such as ``"op": "get"``.
-_TAG_STRINGS: Final = 2
+_OP_TAG_STRING_COUNT: Final = 2
 
 _LIMIT: Final = f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
 _Content = Annotated[
@@ -74,12 +74,12 @@ _TtlSeconds = Annotated[
     Meta(ge=1, le=TTL_SECONDS_MAX, description="TTL: seconds until the document expires."),
 ]
 # The schema is for clients. The limit is in bytes, which ``is_key`` checks.
-_KEY: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
+_KEY_SCHEMA: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
 _Key = Annotated[
     str,
     Meta(
         description=f"{KEY_RULE}. A create repeated with its key gets the first response again.",
-        extra_json_schema=_KEY,
+        extra_json_schema=_KEY_SCHEMA,
     ),
 ]
 _Erase = Annotated[bool, Meta(description="Drop the content at once, so it cannot be recovered.")]
@@ -88,7 +88,7 @@ _KeyOfCreate = Annotated[
     str,
     Meta(
         description="The idempotency key that the document was created with, instead of its id.",
-        extra_json_schema=_KEY,
+        extra_json_schema=_KEY_SCHEMA,
     ),
 ]
 
@@ -107,7 +107,7 @@ class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
     """Create a document."""
 
     def __post_init__(self) -> None:
-        _require_key(self.idempotency_key)
+        _require_valid_key(self.idempotency_key)
 
 
 class _RawAttributes(msgspec.Struct):
@@ -119,7 +119,7 @@ class _OperationOnExisting(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     key: _KeyOfCreate | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
-        _require_key(self.key)
+        _require_valid_key(self.key)
         if isinstance(self.id, str) == isinstance(self.key, str):
             raise ValueError("Expected exactly one of id and key")
 
@@ -150,7 +150,7 @@ class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 #: How many formatted timestamps (whole seconds) are cached. Formatting one takes a microsecond.
-_SECONDS_CACHE_SIZE: Final = 4096
+_TIMESTAMP_CACHE_SIZE: Final = 4096
 
 _Time = Annotated[
     str, Meta(description="UTC, with milliseconds.", extra_json_schema={"format": "date-time"})
@@ -243,7 +243,7 @@ def created_json(document_id: bytes, create: Create) -> bytes:
 
 
 def create_result_json(document_id: bytes, create: Create) -> bytes:
-    """Encode the ``BulkResult`` of a create that was not a replay."""
+    """Encode the result of a bulk create that stored a new document, as JSON."""
     return encode_json(BulkResult(status=201, **metadata_fields(document_id, create)))
 
 
@@ -253,17 +253,19 @@ class BodyWriter:
     def __init__(self) -> None:
         core = native.core
         self.is_native = core is not None
-        self._text_document: _Encode = core.document_json if core else document_json
+        self._encode_text_document: _Encode = core.document_json if core else document_json
         self.create_result: _Encode = core.create_result_json if core else create_result_json
 
     def document(self, document_id: bytes, create: Create) -> bytes:
-        """Encode a ``Document``. The core never interprets attributes."""
-        return (document_json if create.attributes else self._text_document)(document_id, create)
+        """Encode a document as JSON. One with attributes is always encoded in Python."""
+        return (document_json if create.attributes else self._encode_text_document)(
+            document_id, create
+        )
 
 
 def create_bytes_max(content_bytes_max: int) -> int:
-    """Return the size limit of a create's body. Any valid content fits, however it is escaped."""
-    return CREATE_BYTES_MAX + _ESCAPE_BYTES * (content_bytes_max - V1_CONTENT_BYTES_MAX)
+    """Return the size limit of a create's body, large enough for fully escaped content."""
+    return CREATE_BYTES_MAX + _JSON_ESCAPE_BYTES * (content_bytes_max - V1_CONTENT_BYTES_MAX)
 
 
 def new_document(create: CreateRequest, key: str | None) -> NewDocument:
@@ -302,7 +304,7 @@ def _format_time(wall_ms: int) -> str:
     return f"{_format_second(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
 
 
-@lru_cache(_SECONDS_CACHE_SIZE)
+@lru_cache(_TIMESTAMP_CACHE_SIZE)
 def _format_second(second: int) -> str:
     return datetime.fromtimestamp(second, UTC).replace(tzinfo=None).isoformat()
 
@@ -311,17 +313,17 @@ class BodyReader:
     """Decodes and validates the JSON bodies of creates and bulk requests."""
 
     def __init__(self) -> None:
-        self._create = msgspec.json.Decoder(CreateRequest)
+        self._create_decoder = msgspec.json.Decoder(CreateRequest)
         self._bulk = msgspec.json.Decoder(_BulkEnvelope)
-        self._operation: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
-        self._strings_in: Callable[[bytes], int] = (
+        self._operation_decoder: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
+        self._count_json_strings: Callable[[bytes], int] = (
             strings_in if native.core is None else native.core.strings_in
         )
 
     def create(self, body: bytes) -> CreateRequest:
         """Decode the body of POST /documents. Raises RequestRefused."""
-        request = _decode(self._create, body, len(body), diagnostics.explain_create)
-        strings = self._strings_in(body)
+        request = _decode(self._create_decoder, body, len(body), diagnostics.explain_create)
+        strings = self._count_json_strings(body)
         if strings != (2 if request.ttl_seconds is UNSET else 3):
             _check_create(request, body, strings)
         return request
@@ -340,25 +342,32 @@ class BodyReader:
         strings = 1
         for raw in given:
             try:
-                operation = _decode(self._operation, raw, len(body), diagnostics.explain_operation)
+                operation = _decode(
+                    self._operation_decoder, raw, len(body), diagnostics.explain_operation
+                )
             except RequestRefused as error:
                 if error.code == "malformed-json":
                     raise
                 operations.append(error)
-                strings += self._strings_in(bytes(raw))
+                strings += self._count_json_strings(bytes(raw))
             else:
                 operations.append(operation)
-                strings += _expected_strings(operation, raw)
-        if strings != self._strings_in(body):
-            named = (diagnostics.explain_repetition(bytes(raw)) for raw in given)
-            raise rejection("malformed-json", next(filter(None, named), _REPEATED))
+                strings += _expected_string_count(operation, raw)
+        if strings != self._count_json_strings(body):
+            named = (diagnostics.explain_duplicate_field(bytes(raw)) for raw in given)
+            raise rejection("malformed-json", next(filter(None, named), _DUPLICATE_FIELD_MESSAGE))
         return operations
 
 
 def _check_create(request: CreateRequest, body: bytes, strings: int) -> None:
-    """Check a create that has fields besides content and TTL. Raises RequestRefused."""
-    if strings != _expected_strings(request, body) - _TAG_STRINGS:
-        raise rejection("malformed-json", diagnostics.explain_repetition(body) or _REPEATED)
+    """Reject a create that has a duplicate field or an invalid key. Raises RequestRefused.
+
+    ``strings`` is the number of JSON strings in the body.
+    """
+    if strings != _expected_string_count(request, body) - _OP_TAG_STRING_COUNT:
+        raise rejection(
+            "malformed-json", diagnostics.explain_duplicate_field(body) or _DUPLICATE_FIELD_MESSAGE
+        )
     if isinstance(request.idempotency_key, str) and not is_key(request.idempotency_key):
         detail = diagnostics.explain_create(body) or f"idempotency_key must be {KEY_RULE}."
         raise RequestRefused("invalid-document", detail)
@@ -370,7 +379,10 @@ def _decode(
     length: int,
     explain: Callable[[bytes], str],
 ) -> T:
-    """Decode JSON that is all or part of a body of ``length`` bytes. Raises RequestRefused."""
+    """Decode ``part``, which is a request body or one operation of it. Raises RequestRefused.
+
+    ``length`` is the size of the whole body. ``explain`` builds the message for an invalid field.
+    """
     try:
         return decoder.decode(part)
     except msgspec.ValidationError as error:
@@ -386,7 +398,7 @@ def _decode(
 
 
 def _syntax_error(part: bytes, length: int) -> str:
-    """Return why JSON that has a type error is also malformed, or an empty string."""
+    """Check whether JSON that failed validation is also malformed. Return the cause, or ""."""
     try:
         if length > CREATE_BYTES_MAX:
             # Building its values could take seconds, so only the syntax is checked.
@@ -396,7 +408,7 @@ def _syntax_error(part: bytes, length: int) -> str:
         json.loads(part, object_pairs_hook=_unique_fields, parse_int=str)
         return f"JSON is nested over {DEPTH_MAX} levels deep" if _depth(value) > DEPTH_MAX else ""
     except _RepeatedField:
-        return diagnostics.explain_repetition(part) or _REPEATED
+        return diagnostics.explain_duplicate_field(part) or _DUPLICATE_FIELD_MESSAGE
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         return diagnostics.explain_encoding(part) or str(error)
 
@@ -418,16 +430,19 @@ def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return fields
 
 
-def _require_key(key: object) -> None:
+def _require_valid_key(key: object) -> None:
     """Raise ValueError for an invalid key. msgspec turns that into a ValidationError."""
     if isinstance(key, str) and not is_key(key):
         raise ValueError(f"Expected a key of {KEY_RULE}")
 
 
-def _expected_strings(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
-    """Count the strings that an operation has in JSON if no field is repeated."""
+def _expected_string_count(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
+    """Count the strings that an operation's JSON would contain without duplicate fields.
+
+    A higher count in the actual JSON reveals a duplicate field.
+    """
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    count = _TAG_STRINGS + len(given) + sum(isinstance(value, str) for value in given)
+    count = _OP_TAG_STRING_COUNT + len(given) + sum(isinstance(value, str) for value in given)
     if isinstance(operation, CreateRequest) and operation.attributes:
         # The struct does not distinguish a null attribute from an omitted one.
         attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes
@@ -436,7 +451,7 @@ def _expected_strings(operation: Operation | CreateRequest, raw: bytes | msgspec
 
 
 def strings_in(body: bytes) -> int:
-    """Count the strings in valid JSON, keys included: half of its unescaped quotation marks."""
+    """Count the strings in valid JSON, including object keys, by counting quotation marks."""
     marks = body.count(b'"')
     if b"\\" in body:
         # Once escaped backslashes are removed, a backslash before a mark can only escape the mark.

@@ -5,12 +5,12 @@ Rules
 1. Operations run concurrently, so that their writes can share a group commit. They take effect in
    any order. Their results are in the order of the request.
 2. Each operation succeeds or fails on its own. There is no transaction.
-3. All operations share the request's session. Each respects what the session had seen before the
-   request, and the session keeps the newest of their results.
+3. All operations share the request's session. None returns an older state than the client had
+   observed before the request, and the response's session token covers the latest results.
 4. The number of operations in flight is limited. Consecutive creates share one call to the service
    and one task. Consecutive gets share a task too.
-5. Memory is limited in bytes. The larger documents may be, the fewer operations are in flight. A
-   response has at most RESPONSE_BYTES_MAX of documents, and further gets fail as ``response-full``.
+5. To limit memory, a cluster that allows larger documents runs fewer operations at once. A response
+   holds at most RESPONSE_BYTES_MAX of documents, and further gets fail as ``response-full``.
 """
 
 import asyncio
@@ -58,10 +58,10 @@ RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: documents makes them larger.
 SMALL_RESULT_BYTES: Final = 512
 #: The length of a short operation, and the memory needed to execute one.
-_OPERATION_BYTES_MIN: Final = 50
-_OPERATION_BYTES: Final = 2 * 1024
+_OPERATION_JSON_BYTES_MIN: Final = 50
+_OPERATION_MEMORY_BYTES: Final = 2 * 1024
 
-_SCOPES: Final = {
+_SCOPE_BY_OPERATION: Final = {
     CreateOperation: Scope.CREATE,
     GetOperation: Scope.READ,
     DeleteOperation: Scope.DELETE,
@@ -87,7 +87,7 @@ class BulkRequest(msgspec.Struct):
     #: The size of the documents in the results so far.
     document_bytes: int = 0
     #: Whether any operation was neither a successful create nor a read of this node's database.
-    needed_python: bool = False
+    used_python_path: bool = False
 
 
 class BulkRunner:
@@ -97,25 +97,27 @@ class BulkRunner:
         self._service = service
         self._replies = replies
         #: How many bulk requests are being executed.
-        self._running_count = 0
+        self._running_request_count = 0
         by_size = IN_FLIGHT_BYTES_MAX // service.documents.content_bytes_max
-        self._concurrent_max = min(CONCURRENT_MAX, by_size)
+        self._concurrent_operations_max = min(CONCURRENT_MAX, by_size)
 
     async def run(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
     ) -> bytes:
-        """Execute operations, and return an encoded ``BulkResponse`` with one result for each.
+        """Execute the operations of a bulk request, and return the JSON response body.
 
-        An operation that could not be decoded is passed as its error.
+        ``operations`` contains an error in place of each operation that could not be decoded.
         """
         loop = asyncio.get_running_loop()
         in_flight: deque[tuple[int, asyncio.Task[list[bytes]]]] = deque()
         results: list[bytes] = []
         at = count = 0
-        self._running_count += 1
+        self._running_request_count += 1
         try:
             while in_flight or at < len(operations):
-                free_slots = max(1, self._concurrent_max // self._running_count) - count
+                free_slots = (
+                    max(1, self._concurrent_operations_max // self._running_request_count) - count
+                )
                 # If the client has disconnected, the remaining operations are not started.
                 if free_slots > 0 and at < len(operations) and request.reserve_memory(0):
                     group = _next_group(operations[at : at + min(free_slots, TOGETHER_MAX)])
@@ -130,7 +132,7 @@ class BulkRunner:
                 else:
                     break
         finally:
-            self._running_count -= 1
+            self._running_request_count -= 1
             for _, task in in_flight:
                 task.cancel()
         has_errors = b"true" if request.has_errors else b"false"
@@ -139,26 +141,26 @@ class BulkRunner:
     async def _run_group(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
     ) -> list[bytes]:
-        """Execute one group from ``_next_group``, and return the encoded results."""
+        """Execute consecutive operations of the same type, and return each result as JSON."""
         results: Sequence[_Result]
         try:
-            results = await self._results(operations, request)
+            results = await self._execute_group(operations, request)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             results = [error] * len(operations)
         return [self._encode_result(result, request) for result in results]
 
-    async def _results(
+    async def _execute_group(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
     ) -> Sequence[_Result]:
         first = operations[0]
         if isinstance(first, RequestRefused):
             raise first
-        self._service.require(request.caller, _SCOPES[type(first)])
+        self._service.require(request.caller, _SCOPE_BY_OPERATION[type(first)])
         if isinstance(first, CreateOperation):
             return await self._create(operations, request)
         if isinstance(first, GetOperation):
             return await self._read(operations, request)
-        request.needed_python = True
+        request.used_python_path = True
         documents = request.caller.documents
         document_id = _id_of(first, documents)
         await documents.delete(
@@ -195,10 +197,10 @@ class BulkRunner:
         results: list[_Result] = []
 
         def remote_reads() -> Iterator[Coroutine[Any, Any, _Result]]:
-            """Do the local reads, and yield a coroutine for each other read.
+            """Serve the reads that this node can serve locally, and yield a coroutine for others.
 
-            Each coroutine starts at once, so the session lists documents in the same order with and
-            without the native core.
+            The caller starts each coroutine immediately. That keeps the order of the session's
+            entries the same with and without the native core.
             """
             for operation in operations:
                 try:
@@ -210,7 +212,7 @@ class BulkRunner:
                     results.append(error)
                     continue
                 if found is None:
-                    request.needed_python = True
+                    request.used_python_path = True
                     yield read(document_id)
 
         remote_results = iter(await all_of(remote_reads()))
@@ -240,13 +242,13 @@ class BulkRunner:
         return results
 
     def _encode_result(self, result: _Result, request: BulkRequest) -> bytes:
-        """Encode a result as JSON. An error is encoded as a problem."""
+        """Encode one operation's result or error as JSON."""
         if isinstance(result, BulkResult | bytes):
             result_json = encode_json(result) if isinstance(result, BulkResult) else result
             if len(result_json) <= SMALL_RESULT_BYTES or request.reserve_memory(len(result_json)):
                 return result_json
             result = RequestRefused("short-of-memory")
-        request.has_errors = request.needed_python = True
+        request.has_errors = request.used_python_path = True
         problem = self._replies.problem(result, request.headers)
         return encode_json(BulkResult(status=problem.status, problem=problem))
 
@@ -259,7 +261,7 @@ def _check_response_size(request: BulkRequest) -> None:
 def _next_group(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
-    """Return the leading operations that can share a task: creates, gets, or a single delete."""
+    """Return the first operations that can run as one task: creates, gets, or a single delete."""
     if isinstance(operations[0], GetOperation):
         return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))
     keys: set[str] = set()
@@ -279,19 +281,22 @@ def _next_group(
 
 
 def _id_of(operation: GetOperation | DeleteOperation, documents: DocumentService) -> DocumentId:
-    """Return an operation's id, or the id of its key. Raises RequestRefused."""
+    """Return the document id that an operation names by id or by key. Raises RequestRefused."""
     if operation.key:
         return documents.id_of_key(operation.key)
     return require_document_id(operation.id or "")
 
 
-def bulk_memory_bytes(length: int) -> int:
+def estimate_bulk_memory_bytes(length: int) -> int:
     """Estimate the memory needed to serve a bulk request with a body of this length.
 
     This includes the body, the decoded operations, and for each operation its state and a short
     result. Memory for the content of documents is reserved after they have been read.
     """
-    return 3 * length + min(OPERATIONS_MAX, length // _OPERATION_BYTES_MIN) * _OPERATION_BYTES
+    return (
+        3 * length
+        + min(OPERATIONS_MAX, length // _OPERATION_JSON_BYTES_MIN) * _OPERATION_MEMORY_BYTES
+    )
 
 
 def require_document_id(text: str) -> DocumentId:

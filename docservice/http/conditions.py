@@ -6,8 +6,9 @@ Rules
    without it. If-None-Match comes next; without it, reads use If-Modified-Since.
 2. A document never changes. So its entity tag is its checksum, and it was last modified when it was
    created, rounded down to the whole seconds of HTTP dates.
-3. If-Match and If-None-Match decide what a delete destroys, so a delete is rejected if either can't
-   be parsed. A read ignores such a header. An invalid date is always ignored, as the RFC requires.
+3. A delete is rejected if its If-Match or If-None-Match can't be parsed, because ignoring the
+   header could delete the wrong document. A read ignores such a header. An invalid date is always
+   ignored, as the RFC requires.
 
 Source: RFC 9110 sections 5.6.7 (dates), 8.8.3.2 (comparison) and 13.
 """
@@ -33,12 +34,14 @@ from kvnode.record import Create
 Condition = Callable[[Create | None], bool]
 
 #: A request without any of these fields has no precondition.
-CONDITIONS: Final = frozenset({IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE})
+CONDITIONAL_HEADERS: Final = frozenset(
+    {IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE}
+)
 
 _ENTITY_TAG = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
 _ENTITY_TAGS = re.compile(rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})*[ \t,]*")
-_TAG = re.compile(r'(?:W/)?"[^"]*"')
-_ANY: Final = "*"
+_ENTITY_TAG_FINDER = re.compile(r'(?:W/)?"[^"]*"')
+_WILDCARD: Final = "*"
 _TIME = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
 #: The current form of an HTTP date, and the two obsolete ones that servers must still accept.
 _DATE = re.compile(
@@ -61,7 +64,7 @@ def delete_condition(headers: Headers) -> Condition | None:
     excluded = _parse_etags(headers, IF_NONE_MATCH, strict=True)
     return lambda create: (
         (precondition is None or precondition(create))
-        and (create is None or not _matches(excluded, etag_of(create), weak=True))
+        and (create is None or not _etags_match(excluded, etag_of(create), weak=True))
     )
 
 
@@ -75,22 +78,22 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
         raise RequestRefused("precondition-failed")
     value = headers.get(IF_NONE_MATCH)
     if value is None:
-        since_s = _date_s(headers, IF_MODIFIED_SINCE)
+        since_s = _parse_date_s(headers, IF_MODIFIED_SINCE)
         return since_s is not None and create.created_at_ms // 1000 <= since_s
     etag = etag_of(create)
-    return value == etag or _matches(
+    return value == etag or _etags_match(
         _parse_etags(headers, IF_NONE_MATCH, strict=False), etag, weak=True
     )
 
 
 def _precondition(headers: Headers, *, strict: bool) -> Condition | None:
-    """Return the condition in If-Match, or else in If-Unmodified-Since, or else None."""
+    """Build a predicate from If-Match or, failing that, If-Unmodified-Since. None if absent."""
     if IF_MATCH in headers:
         tags = _parse_etags(headers, IF_MATCH, strict=strict)
         if not tags:
             return None
-        return lambda create: create is not None and _matches(tags, etag_of(create), weak=False)
-    since_s = _date_s(headers, IF_UNMODIFIED_SINCE)
+        return lambda create: create is not None and _etags_match(tags, etag_of(create), weak=False)
+    since_s = _parse_date_s(headers, IF_UNMODIFIED_SINCE)
     if since_s is None:
         return None
     # If there is no document, there is no date to compare, so the condition is met.
@@ -98,12 +101,15 @@ def _precondition(headers: Headers, *, strict: bool) -> Condition | None:
 
 
 def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
-    """Return the entity tags in a header, or ``*``. An invalid header raises only if ``strict``."""
+    """Return the entity tags in the header ``name``, or ``("*",)`` for the wildcard.
+
+    An invalid header raises RequestRefused if ``strict`` is set, and otherwise gives no tags.
+    """
     value = joined_values(headers, name)
-    if value.strip() == _ANY:
-        return (_ANY,)
+    if value.strip() == _WILDCARD:
+        return (_WILDCARD,)
     if _ENTITY_TAGS.fullmatch(value):
-        return _TAG.findall(value)
+        return _ENTITY_TAG_FINDER.findall(value)
     if strict:
         raise RequestRefused(
             "invalid-header",
@@ -112,12 +118,12 @@ def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     return ()
 
 
-def _matches(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
+def _etags_match(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
     """Whether ``tags`` match a document's ETag. A weak tag matches only if ``weak`` is set."""
-    return _ANY in tags or etag in tags or (weak and f"W/{etag}" in tags)
+    return _WILDCARD in tags or etag in tags or (weak and f"W/{etag}" in tags)
 
 
-def _date_s(headers: Headers, name: str) -> float | None:
+def _parse_date_s(headers: Headers, name: str) -> float | None:
     """Parse a date as seconds since 1970. Returns None if the header is not a single valid date."""
     value = headers.get(name, "")
     if not _DATE.fullmatch(value):

@@ -16,16 +16,16 @@ from typing import Final
 from docservice.http.headers import ORIGIN, REQUEST_METHOD, first_value
 from docservice.http.server.messages import Headers
 
-_ANY: Final = "*"
+_ANY_ORIGIN: Final = "*"
 #: The response headers that a page may read, in addition to those that browsers always expose.
-_EXPOSED: Final = (
+_EXPOSE_HEADERS_LINE: Final = (
     "Access-Control-Expose-Headers: Content-Location, ETag, Idempotency-Replayed, Location, "
     "Preference-Applied, Retry-After, Stele-Acks, Stele-Region, Stele-Routing, Stele-Session, "
     "traceparent, X-Request-Id\r\n"
 )
 #: ``*`` covers the headers that libraries add, but never Authorization. Chromium caches a preflight
 #: response for at most two hours, and for five seconds by default.
-_PREFLIGHT: Final = (
+_PREFLIGHT_HEADER_LINES: Final = (
     "Access-Control-Allow-Methods: GET, HEAD, POST, PUT, DELETE\r\n"
     "Access-Control-Allow-Headers: Authorization, Content-Type, Idempotency-Key, If-Match, "
     "If-None-Match, Prefer, Stele-Session, Stele-Timeout-Ms, traceparent, *\r\n"
@@ -41,18 +41,20 @@ class Cors:
 
     def lines(self, headers: Headers) -> str:
         """Return the header lines that allow the requesting page to read the response."""
-        if _ANY in self._origins:
-            return f"Access-Control-Allow-Origin: *\r\n{_EXPOSED}"
+        if _ANY_ORIGIN in self._origins:
+            return f"Access-Control-Allow-Origin: *\r\n{_EXPOSE_HEADERS_LINE}"
         # Caches must know that the response depends on the origin.
         varies = "Vary: Origin\r\n"
         origin = first_value(headers.get(ORIGIN, ""))
         if origin not in self._origins:
             return varies
-        return f"{varies}Access-Control-Allow-Origin: {origin}\r\n{_EXPOSED}"
+        return f"{varies}Access-Control-Allow-Origin: {origin}\r\n{_EXPOSE_HEADERS_LINE}"
 
     def preflight(self, method: str, headers: Headers) -> str:
-        """Return the header lines that grant a preflight; empty for any other request or origin."""
+        """Return the CORS header lines for a preflight from an allowed origin, or else ""."""
         if method != "OPTIONS" or REQUEST_METHOD not in headers:
             return ""
-        allowed = _ANY in self._origins or first_value(headers.get(ORIGIN, "")) in self._origins
-        return _PREFLIGHT if allowed else ""
+        allowed = (
+            _ANY_ORIGIN in self._origins or first_value(headers.get(ORIGIN, "")) in self._origins
+        )
+        return _PREFLIGHT_HEADER_LINES if allowed else ""

@@ -1,8 +1,8 @@
 """Finds a request's bearer token and its client's address, and formats WWW-Authenticate.
 
 ``X-Forwarded-For`` is trusted only from the addresses in ``http.trusted_proxies``. Each of these
-load balancers appends the address that it sees. So the client is the last address that is not a
-trusted one, and anything before it may be forged.
+load balancers appends the address of its own peer. The client is therefore the last address in the
+header that is not a trusted proxy. Earlier addresses may be forged.
 
 Source: RFC 6750 (bearer tokens; section 3 for WWW-Authenticate).
 """
@@ -43,7 +43,7 @@ class Proxies:
         self._networks = tuple(ip_network(network, strict=False) for network in networks)
 
     def client_address(self, exchange: Exchange) -> str:
-        """Return the client's IP address, looking past trusted load balancers."""
+        """Return the client's IP address, using X-Forwarded-For if the peer is a trusted proxy."""
         address = exchange.address()
         for earlier in reversed(joined_values(exchange.request.headers, FORWARDED_FOR).split(",")):
             if not address or not self._is_proxy(address):

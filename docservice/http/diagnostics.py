@@ -7,7 +7,8 @@ Rules
 1. Content and keys are never quoted, nor is anything inside an array or an object. For those, an
    explanation names the JSON type or the length.
 2. Only the top level of a small object is decoded, so that a rejection stays cheap.
-3. A function returns an empty string if it has no explanation. The caller then uses the decoder's.
+3. A function returns an empty string if it has no explanation. The caller then reports the JSON
+   decoder's own message.
 """
 
 import re
@@ -27,7 +28,7 @@ _EXAMINED_BYTES_MAX: Final = 16 * 1024
 _SHOWN_BYTES_MAX: Final = 40
 _NULL: Final = b"null"
 #: JSON types by the first byte of a value. All other values are numbers.
-_TYPES: Final = {
+_JSON_TYPE_BY_FIRST_BYTE: Final = {
     b'"': "a string",
     b"[": "an array",
     b"{": "an object",
@@ -35,7 +36,7 @@ _TYPES: Final = {
     b"f": "a boolean",
     b"n": "null",
 }
-_TTL: Final = re.compile(rb"[1-9][0-9]{0,11}")
+_TTL_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,11}")
 #: Within a string, the quotation mark after the name would have a backslash before it.
 _FIELD_NAME: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase)"\s*:'
@@ -57,34 +58,36 @@ def explain_encoding(body: bytes) -> str:
     return ""
 
 
-def explain_repetition(part: bytes) -> str:
-    """Name the field that an object has twice."""
+def explain_duplicate_field(part: bytes) -> str:
+    """Return a message that names a duplicate field in a JSON object, or "" if none is found."""
     names = _FIELD_NAME.findall(part[:_EXAMINED_BYTES_MAX])
     name = next((name for name in dict.fromkeys(names) if names.count(name) > 1), None)
     return f"The field {name.decode()} appears twice" if name else ""
 
 
 def explain_create(body: bytes) -> str:
-    """Explain why valid JSON is not the body of POST /documents."""
-    return _explain_object(body, _CREATE, "content")
+    """Explain why a well-formed JSON body is invalid for POST /documents."""
+    return _explain_object(body, _CREATE_FIELD_CHECKS, "content")
 
 
 def explain_bulk(body: bytes) -> str:
-    """Explain why valid JSON is not the body of a bulk request."""
+    """Explain why a well-formed JSON body is invalid for a bulk request."""
     return _explain_object(body, {"operations": _check_array}, "operations")
 
 
 def explain_operation(part: bytes) -> str:
-    """Explain why valid JSON is not an operation of a bulk request."""
+    """Explain why a well-formed JSON value is invalid as an operation of a bulk request."""
     fields = _split_object(part)
     if fields is None:
         return _explain_object(part, {}, "op")
     if "op" not in fields:
-        return f"The field op is missing. It must be one of: {', '.join(_OPERATIONS)}."
+        return (
+            f"The field op is missing. It must be one of: {', '.join(_FIELD_CHECKS_BY_OPERATION)}."
+        )
     if problem := _check_op(fields["op"]):
         return f"op {problem}."
-    op = _text_of(fields["op"])
-    checks = {"op": _check_op, **_OPERATIONS[op]}
+    op = _decode_json_string(fields["op"])
+    checks = {"op": _check_op, **_FIELD_CHECKS_BY_OPERATION[op]}
     if op == "create":
         return _explain_object(part, checks, "content")
     return _explain_object(part, checks, "op") or f"A {op} needs exactly one of id and key."
@@ -92,7 +95,7 @@ def explain_operation(part: bytes) -> str:
 
 def _explain_object(part: bytes, checks: Mapping[str, _Check], required: str) -> str:
     if not part.lstrip().startswith(b"{"):
-        return f"Expected an object with {required}, not {_type_of(part.lstrip())}."
+        return f"Expected an object with {required}, not {_json_type_name(part.lstrip())}."
     fields = _split_object(part)
     if fields is None:
         return ""
@@ -117,11 +120,11 @@ def _split_object(part: bytes) -> dict[str, bytes] | None:
 
 
 def _check_string(value: bytes) -> str:
-    return "" if value.startswith(b'"') else f"is {_type_of(value)}; it must be a string"
+    return "" if value.startswith(b'"') else f"is {_json_type_name(value)}; it must be a string"
 
 
 def _check_encoding(value: bytes) -> str:
-    if _text_of(value) == "base64":
+    if _decode_json_string(value) == "base64":
         return ""
     return f'is {_describe_value(value)}; it must be "base64", or omitted for text'
 
@@ -144,34 +147,40 @@ def _check_boolean(value: bytes) -> str:
 
 
 def _check_array(value: bytes) -> str:
-    return "" if value.startswith(b"[") else f"is {_type_of(value)}; it must be an array"
+    return "" if value.startswith(b"[") else f"is {_json_type_name(value)}; it must be an array"
 
 
 def _check_key(value: bytes) -> str:
-    if is_key(key := _text_of(value)):
+    if is_key(key := _decode_json_string(value)):
         return ""
-    found = f"has {len(key.encode())} bytes" if value.startswith(b'"') else f"is {_type_of(value)}"
+    found = (
+        f"has {len(key.encode())} bytes"
+        if value.startswith(b'"')
+        else f"is {_json_type_name(value)}"
+    )
     return f"{found}; it must be a string of {KEY_RULE}"
 
 
 def _check_ttl(value: bytes) -> str:
-    if _TTL.fullmatch(value) and int(value) <= TTL_SECONDS_MAX:
+    if _TTL_PATTERN.fullmatch(value) and int(value) <= TTL_SECONDS_MAX:
         return ""
     allowed = f"a whole number of seconds from 1 to {TTL_SECONDS_MAX}"
     return f"is {_describe_value(value)}; it must be {allowed}"
 
 
 def _check_op(value: bytes) -> str:
-    if _text_of(value) in _OPERATIONS:
+    if _decode_json_string(value) in _FIELD_CHECKS_BY_OPERATION:
         return ""
-    return f"is {_describe_value(value)}; it must be one of: {', '.join(_OPERATIONS)}"
+    return (
+        f"is {_describe_value(value)}; it must be one of: {', '.join(_FIELD_CHECKS_BY_OPERATION)}"
+    )
 
 
-def _type_of(value: bytes) -> str:
-    return _TYPES.get(value[:1], "a number")
+def _json_type_name(value: bytes) -> str:
+    return _JSON_TYPE_BY_FIRST_BYTE.get(value[:1], "a number")
 
 
-def _text_of(value: bytes) -> str:
+def _decode_json_string(value: bytes) -> str:
     """Decode a JSON string. Any other value, and invalid UTF-8, gives an empty string."""
     try:
         return msgspec.json.decode(value, type=str)
@@ -180,22 +189,26 @@ def _text_of(value: bytes) -> str:
 
 
 def _describe_value(value: bytes) -> str:
-    """Quote a short scalar, and name the type of any other value."""
+    """Describe a JSON value for an error message: a short scalar itself, or else its type."""
     if len(value) > _SHOWN_BYTES_MAX or value.startswith((b"[", b"{")):
-        return _type_of(value)
-    return f"the string {quoted(_text_of(value))}" if value.startswith(b'"') else value.decode()
+        return _json_type_name(value)
+    return (
+        f"the string {quoted(_decode_json_string(value))}"
+        if value.startswith(b'"')
+        else value.decode()
+    )
 
 
-_CREATE: Final[Mapping[str, _Check]] = {
+_CREATE_FIELD_CHECKS: Final[Mapping[str, _Check]] = {
     "content": _check_string,
     "ttl_seconds": _check_ttl,
     "idempotency_key": _check_key,
     "encoding": _check_encoding,
     "attributes": _check_attributes,
 }
-_EXISTING: Final[Mapping[str, _Check]] = {"id": _check_string, "key": _check_key}
-_OPERATIONS: Final = {
-    "create": _CREATE,
-    "get": _EXISTING,
-    "delete": {**_EXISTING, "erase": _check_boolean},
+_ID_OR_KEY_CHECKS: Final[Mapping[str, _Check]] = {"id": _check_string, "key": _check_key}
+_FIELD_CHECKS_BY_OPERATION: Final = {
+    "create": _CREATE_FIELD_CHECKS,
+    "get": _ID_OR_KEY_CHECKS,
+    "delete": {**_ID_OR_KEY_CHECKS, "erase": _check_boolean},
 }

@@ -59,47 +59,49 @@ HEADER_NAMES: Final = (
 _JSON: Final = "application/json"
 _COMMON_ACCEPTS: Final = ("*/*", _JSON)
 #: Media ranges that include JSON. A larger number means a more specific range.
-_JSON_RANGES: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
+_JSON_RANGE_SPECIFICITY: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
 
 #: Parsing a browser's Accept header takes longer than a read, so results are cached. These are the
 #: number of entries, and the length limit of a cached value.
 _ACCEPT_CACHE_SIZE: Final = 64
 _ACCEPT_CACHED_LENGTH_MAX: Final = 512
 
-_SF_STRING = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
-_SF_ESCAPE = re.compile(r"\\(.)")
+_QUOTED_STRING_PATTERN = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
+_BACKSLASH_ESCAPE_PATTERN = re.compile(r"\\(.)")
 _DIGITS = re.compile(r"[0-9]+")
 #: A timeout or TTL with more digits exceeds every limit, so it is not converted.
 _DIGITS_MAX: Final = 12
 _CONTENT_TYPE = re.compile(
     r'application/json[ \t]*(?:;[ \t]*charset=(?:utf-8|"utf-8")[ \t]*)?', re.IGNORECASE
 )
-_QUALITY = re.compile(r"q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
+_Q_VALUE_PATTERN = re.compile(r"q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
 #: Version 00 ends with the flags. Later versions may have more fields after them.
 _TRACEPARENT = re.compile(
     r"(?!ff)(?:00|((?!00)[0-9a-f]{2}))-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})"
     r"(?(1)(?:-.*)?)"
 )
-_SAMPLED: Final = 0x01
+_TRACE_FLAG_SAMPLED: Final = 0x01
 #: A query that starts with its only key, which needs no decoding.
-_SIMPLE_KEY = re.compile(rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII)
-_LONE_PERCENT = re.compile("%(?![0-9A-Fa-f]{2})")
+_UNESCAPED_KEY_QUERY = re.compile(
+    rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII
+)
+_INVALID_PERCENT_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
 #: A cluster keeps at most nine copies, so a count has one digit.
-_QUORUMS: Final = {
+_QUORUM_VALUES: Final = {
     **{name: name for name in ("one", "quorum", "all")},
     **{str(count): count for count in range(10)},
 }
 #: For each query parameter, its valid spellings and their parsed values.
 _PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
     "consistency": {level: level for level in get_args(Consistency)},
-    "r": _QUORUMS,
-    "w": _QUORUMS,
+    "r": _QUORUM_VALUES,
+    "w": _QUORUM_VALUES,
     "sloppy": {"true": True, "false": False},
 }
 
 
 def first_value(value: str) -> str:
-    """Return the first value of a field that may have been repeated."""
+    """Return the first value of a header that the client may have sent more than once."""
     return value.partition(REPEATED)[0]
 
 
@@ -114,8 +116,8 @@ def idempotency_key(headers: Headers) -> str | None:
         return None
     key = _single_value(headers, IDEMPOTENCY_KEY)
     if key.startswith('"'):
-        inner = _SF_STRING.fullmatch(key)
-        key = _SF_ESCAPE.sub(r"\1", inner[1]) if inner else ""
+        inner = _QUOTED_STRING_PATTERN.fullmatch(key)
+        key = _BACKSLASH_ESCAPE_PATTERN.sub(r"\1", inner[1]) if inner else ""
     if not 0 < len(key) <= KEY_LENGTH_MAX or not is_header(key):
         # A key may be the only secret that protects a document, so the error does not quote it.
         raise RequestRefused(
@@ -128,7 +130,7 @@ def idempotency_key(headers: Headers) -> str | None:
 
 
 def timeout_ms(headers: Headers, ms_max: int) -> int:
-    """Return the request's timeout. ``ms_max`` is both the limit and the default."""
+    """Return the timeout in Stele-Timeout-Ms, capped at ``ms_max``, which is also the default."""
     if TIMEOUT_MS not in headers:
         return ms_max
     value = _single_value(headers, TIMEOUT_MS)
@@ -143,7 +145,7 @@ def timeout_ms(headers: Headers, ms_max: int) -> int:
 
 
 def ttl_s(headers: Headers, default_s: int) -> int | None:
-    """Return the TTL in Stele-TTL, or else the default. None, like 0, means no expiry."""
+    """Return the TTL in the Stele-TTL header, or else ``default_s``. A TTL of 0 gives None."""
     if TTL not in headers:
         return default_s or None
     value = _single_value(headers, TTL)
@@ -209,9 +211,9 @@ def _accepts_json(value: str) -> bool:
     best, accepted = -1, False
     for item in value.replace(REPEATED, ",").split(","):
         media_range, *parameters = (part.strip() for part in item.split(";"))
-        specific = _JSON_RANGES.get(media_range.lower(), -1)
+        specific = _JSON_RANGE_SPECIFICITY.get(media_range.lower(), -1)
         if specific > best:
-            quality = next(filter(None, map(_QUALITY.fullmatch, parameters)), None)
+            quality = next(filter(None, map(_Q_VALUE_PATTERN.fullmatch, parameters)), None)
             best, accepted = specific, quality is None or float(quality[1]) > 0
     return accepted
 
@@ -222,7 +224,7 @@ def prefers_html(headers: Headers) -> bool:
 
 
 def wants_representation(headers: Headers) -> bool:
-    """Whether Prefer has ``return=representation``. If ``return`` is repeated, the first counts."""
+    """Whether the client sent ``Prefer: return=representation``, to get the content back."""
     if PREFER not in headers:
         return False
     for item in joined_values(headers, PREFER).split(","):
@@ -247,11 +249,13 @@ def trace_parent(headers: Headers) -> TraceParent | None:
     found = _TRACEPARENT.fullmatch(value) if REPEATED not in value else None
     if not found:
         return None
-    return TraceParent(bytes.fromhex(found[2] + found[3]), bool(int(found[4], 16) & _SAMPLED))
+    return TraceParent(
+        bytes.fromhex(found[2] + found[3]), bool(int(found[4], 16) & _TRACE_FLAG_SAMPLED)
+    )
 
 
 def log_fields(headers: Headers, request_id: str | None) -> dict[str, str | None]:
-    """Return the log fields of a request; see ``docservice.events.Origin``."""
+    """Return the request id and the trace id, as fields for a log line."""
     return {"request_id": request_id, "trace_id": trace_id(headers)}
 
 
@@ -269,7 +273,7 @@ def pop_key(query: str) -> tuple[str, str]:
 
     As in HTML forms, a plus sign stands for a space. Raises RequestRefused.
     """
-    if simple := _SIMPLE_KEY.fullmatch(query):
+    if simple := _UNESCAPED_KEY_QUERY.fullmatch(query):
         return simple[1], simple[2] or ""
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
@@ -285,7 +289,7 @@ def decode_key(text: str) -> str | None:
     """Percent-decode a key. Returns None if it is not valid."""
     # Invalid bytes become surrogates, which no key has. U+FFFD would name another key.
     key = unquote_to_bytes(text.encode(errors="surrogateescape")).decode(errors="surrogateescape")
-    return key if is_key(key) and not _LONE_PERCENT.search(text) else None
+    return key if is_key(key) and not _INVALID_PERCENT_ESCAPE.search(text) else None
 
 
 def pop_erase(query: str) -> tuple[bool, str]:
@@ -299,13 +303,16 @@ def pop_erase(query: str) -> tuple[bool, str]:
     return given == ["erase=true"], "&".join(item for item in items if item not in given)
 
 
-def known_parameters(query: str) -> str:
-    """Drop the parameters of a query string that ``parse_consistency`` does not know."""
+def drop_unknown_parameters(query: str) -> str:
+    """Return a query string with only the consistency parameters: consistency, r, w and sloppy."""
     return "&".join(item for item in query.split("&") if item.partition("=")[0] in _PARAMETERS)
 
 
 def parse_consistency(query: str) -> dict[str, Any]:
-    """Parse the query string. Returns arguments of ``quorums_of``. Raises RequestRefused."""
+    """Parse a query string's consistency parameters into keyword arguments for ``quorums_of``.
+
+    Raises RequestRefused for an unknown, repeated or contradictory parameter.
+    """
     given: dict[str, Any] = {}
     for item in query.split("&"):
         name, _, value = item.partition("=")

@@ -1,13 +1,13 @@
-"""``LocalReads`` serves a read from this node's own database in one call to the native core.
+"""The fast path for GET: serves a read from this node's own database in one native call.
 
-Each step of a read costs Python about a microsecond, and all of them together would double the cost
-of the request. So the core runs the last steps back to back: it decodes the session, looks the
-document up, and formats the response. They are the same native steps that ``DocumentApi`` runs one
-by one for a conditional read or a HEAD.
+Each step of a read costs about a microsecond in Python, and together the steps would double the
+cost of the request. The native core therefore runs three of them in one call: it decodes the
+session, looks up the document, and formats the response. For a conditional read or a HEAD,
+``DocumentApi`` calls the same native steps one at a time.
 
 Rules
 -----
-1. The service has already admitted the caller. The query and the headers are checked by the same
+1. The caller is already authenticated. The query and the headers are checked by the same
    functions as in ``DocumentApi``.
 2. If anything is invalid, or the document is not live in this node's database, nothing has changed.
    The request continues in ``DocumentApi``, which reports any error.
@@ -22,8 +22,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from docservice.http.api import DocumentApi, LocalAttempt
-from docservice.http.conditions import CONDITIONS
+from docservice.http.api import DocumentApi, MissedLocalRead
+from docservice.http.conditions import CONDITIONAL_HEADERS
 from docservice.http.headers import SESSION, TIMEOUT_MS, pop_key, require_json_accepted, timeout_ms
 from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, acks_header
 from docservice.http.server.messages import Exchange, Outcome, RequestRefused
@@ -36,7 +36,7 @@ from kvnode.store import OwnDisk, ReadOptions
 from kvnode.work import start
 
 #: The read quorum of rule 3: this node and one peer.
-_CONFIRMED: Final = 2
+_QUORUM_WITH_ONE_PEER: Final = 2
 
 
 class LocalReads:
@@ -51,29 +51,33 @@ class LocalReads:
         metrics: HttpMetrics,
     ) -> None:
         documents, clock = service.documents, traces.tracer.clock
-        self._own, self._api = own, api
-        self._default = api.quorums("").read
+        self._local_replica, self._api = own, api
+        self._default_read_options = api.quorums("").read
         self._timeout_ms_max = api.timeout_ms_max
         self._cors = api.replies.cors
         self._traces, self._metrics = traces, metrics
         self._clock, self._now_s = clock, clock.monotonic_s
-        self._store_reads = None if service.counts is None else service.counts.own_region["read"]
-        self._core = native.core.ReadResponder(
+        self._read_histograms = (
+            None if service.counts is None else service.counts.own_region["read"]
+        )
+        self._native_responder = native.core.ReadResponder(
             service.sessions.key,
             documents.region,
-            documents.kept_ms,
+            documents.retention_min_ms,
             documents.partitions,
             *api.replies.local_read_parts(),
             acks_header(1, 1, documents.copies),
-            acks_header(_CONFIRMED, _CONFIRMED, documents.copies),
+            acks_header(_QUORUM_WITH_ONE_PEER, _QUORUM_WITH_ONE_PEER, documents.copies),
         )
         #: The durations of reads at R=1 that the metrics don't have yet, by route.
-        self._durations_s: dict[str, list[float]] = {DOCUMENT: [], DOCUMENTS: []}
+        self._unflushed_durations_s: dict[str, list[float]] = {DOCUMENT: [], DOCUMENTS: []}
 
     def respond(  # noqa: C901, PLR0912 (every call would add to the cost of a read)
         self, exchange: Exchange, caller: Caller, route: str, path: str, query: str, end: bytes
     ) -> Outcome[Reply] | None:
-        """Serve a GET of a document. Returns None if the database was not even consulted.
+        """Serve a GET from the local database, or fall back to a quorum read.
+
+        Returns None if the fast path does not apply, and the caller must serve the request instead.
 
         Args:
             route: DOCUMENT or DOCUMENTS.
@@ -83,7 +87,7 @@ class LocalReads:
         now_s = self._now_s
         started_s = now_s()
         headers = exchange.request.headers
-        options = self._default
+        options = self._default_read_options
         within_ms = self._timeout_ms_max
         name: str | bytes = path
         session = None
@@ -96,14 +100,14 @@ class LocalReads:
                 options = self._api.quorums(parameters).read
             if headers:
                 session = headers.get(SESSION)
-                if not CONDITIONS.isdisjoint(headers) or (session and "," in session):
+                if not CONDITIONAL_HEADERS.isdisjoint(headers) or (session and "," in session):
                     return None
                 require_json_accepted(headers)
                 if TIMEOUT_MS in headers:
                     within_ms = timeout_ms(headers, within_ms)
         except (RequestRefused, StoreError):
             return None
-        own = self._own
+        own = self._local_replica
         database = own.database()
         if database is None or options.each_region:
             return None
@@ -111,27 +115,27 @@ class LocalReads:
         if options.quorum == 1:
             if self._cors is not None:
                 end = self._cors.lines(headers).encode() + end
-            found = self._core.respond(database, mask, now_ms, name, session, end)
+            found = self._native_responder.respond(database, mask, now_ms, name, session, end)
             if found is not None and own.can_read_locally(found[0]):
                 _, response, body_bytes = found
                 if caller.account is not None:
                     caller.account.charge(body_bytes)
                 seconds = now_s() - started_s
-                self._durations_s[route].append(seconds)
+                self._unflushed_durations_s[route].append(seconds)
                 if seconds >= self._traces.slow_s:
                     reply = Reply(200, response[:-body_bytes], route=route)
                     self._traces.record_untraced(exchange.request, reply, started_s, seconds)
                 return response  # type: ignore[no-any-return]
-        elif options.quorum == _CONFIRMED:
-            found = self._core.prepare(database, mask, now_ms, name, session)
+        elif options.quorum == _QUORUM_WITH_ONE_PEER:
+            found = self._native_responder.prepare(database, mask, now_ms, name, session)
             if found is not None and own.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + within_ms / 1000
-                return partial(self._confirm, read, found, options, started_s, deadline_s)
-        attempt = LocalAttempt(options, started_s + within_ms / 1000)
+                return partial(self._confirm_with_peer, read, found, options, started_s, deadline_s)
+        attempt = MissedLocalRead(options, started_s + within_ms / 1000)
         return self._api.respond(exchange, route, path, query, caller, attempt)
 
-    def _confirm(
+    def _confirm_with_peer(
         self,
         read: tuple[Exchange, str, str, str, Caller],
         prepared: tuple[Any, ...],
@@ -140,26 +144,29 @@ class LocalReads:
         deadline_s: float,
         done: Callable[[Reply | None], None],
     ) -> None:
-        """Pass a prepared response to ``done`` once a peer has confirmed it; see rule 3."""
+        """Complete a read with quorum 2 by checking that a peer has the same record.
+
+        If it does, the ``prepared`` response goes to ``done``. Otherwise a normal read is started.
+        """
         exchange, route, _, _, caller = read
         partition, stored_id, header, head, body = prepared
 
         def on_confirmed(retry: ReadOptions | None) -> None:
             if retry is not None:
-                start(self._api.respond(*read, LocalAttempt(retry, deadline_s)), done)
+                start(self._api.respond(*read, MissedLocalRead(retry, deadline_s)), done)
                 return
-            if self._store_reads is not None:
-                self._store_reads[_CONFIRMED].add(self._now_s() - started_s)
+            if self._read_histograms is not None:
+                self._read_histograms[_QUORUM_WITH_ONE_PEER].add(self._now_s() - started_s)
             reply = Reply(200, head, body, True)
             done(self._api.complete(reply, route, exchange.request, caller))
 
-        self._own.confirm(partition, stored_id, header, options, deadline_s, on_confirmed)
+        self._local_replica.confirm(partition, stored_id, header, options, deadline_s, on_confirmed)
 
     def flush_metrics(self) -> None:
-        """Add the reads at R=1 since the last call to the metrics."""
-        for route, durations_s in self._durations_s.items():
+        """Add the buffered durations of single-replica reads to the metrics."""
+        for route, durations_s in self._unflushed_durations_s.items():
             if durations_s:
                 self._metrics.observe_native("GET", route, 200, durations_s)
-                if self._store_reads is not None:
-                    self._store_reads[1].add_all(durations_s)
+                if self._read_histograms is not None:
+                    self._read_histograms[1].add_all(durations_s)
                 durations_s.clear()

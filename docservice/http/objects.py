@@ -1,11 +1,13 @@
-"""Serves ``/objects/KEY``: the documents of ``/documents?key=KEY``, with the content as the body.
+"""Serves ``/objects/KEY``, where the HTTP body is a document's raw content instead of JSON.
 
-Its clients are curl and build tools, which send no session and know nothing of Stele.
+It accesses the same documents as ``/documents?key=KEY``. Its typical clients are curl and build
+tools, which send no session token and know nothing about Stele.
 
 Rules
 -----
 1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
-2. Absent, expired and deleted documents are all 404. Deleting an absent key does not block it.
+2. Absent, expired and deleted documents are all 404. Deleting an absent key writes no tombstone, so
+   the key can still be used.
 3. Writes need a majority, unless the query asks for another consistency. Unknown parameters are
    ignored.
 4. A PUT never overwrites: it returns 201, 200 for the same bytes, and otherwise 409.
@@ -21,15 +23,15 @@ from docservice.client.arguments import KEY_RULE
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
 from docservice.documents import ContentTooLarge, Created, DocumentDeleted, DocumentService
-from docservice.http.conditions import CONDITIONS, delete_condition, is_not_modified
+from docservice.http.conditions import CONDITIONAL_HEADERS, delete_condition, is_not_modified
 from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
     CONTENT_TYPE,
     IF_NONE_MATCH,
     decode_key,
+    drop_unknown_parameters,
     first_value,
-    known_parameters,
     log_fields,
     pop_erase,
     timeout_ms,
@@ -38,7 +40,7 @@ from docservice.http.headers import (
 from docservice.http.problems import method_not_allowed, quoted
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
 from docservice.http.server.messages import Exchange, Headers, Request, RequestRefused
-from docservice.objects import Unchanged, put, with_majority
+from docservice.objects import Unchanged, put, with_majority_writes
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.attributes import NO_ATTRIBUTES, Attributes
@@ -50,7 +52,7 @@ from kvnode.work import await_callback
 
 #: How many copies of its content a create holds at once: the buffer, the body, the record, and the
 #: messages to two other replicas.
-CONTENT_COPIES: Final = 5
+CONTENT_COPIES_IN_MEMORY: Final = 5
 _METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
 
 
@@ -72,8 +74,8 @@ class ObjectApi:
         self._parse_query = quorums
         self._now_s = clock.monotonic_s
         self._timeout_ms_max = service.settings.http.request_timeout_ms
-        self._ttl_s = service.settings.documents.object_ttl_s
-        self._default = with_majority(quorums(""), service.documents.copies)
+        self._default_ttl_s = service.settings.documents.object_ttl_s
+        self._default_quorums = with_majority_writes(quorums(""), service.documents.copies)
 
     async def respond(
         self, exchange: Exchange, caller: Caller, session: Session, path: str, query: str
@@ -86,8 +88,8 @@ class ObjectApi:
         if key is None:
             detail = f"The path after {OBJECTS_PREFIX} must be a key of {KEY_RULE}, percent-encoded"
             raise RequestRefused("invalid-id", detail)
-        known = known_parameters(query) if query else ""
-        quorums = self._parse_query(known) if known else self._default
+        known = drop_unknown_parameters(query) if query else ""
+        quorums = self._parse_query(known) if known else self._default_quorums
         if request.method == "PUT":
             return await self._put(exchange, caller, session, key, quorums)
         document_id = documents.id_of_key(key)
@@ -113,7 +115,7 @@ class ObjectApi:
         deadline_s = self._now_s() + self._timeout_s(headers)
         local = documents.read_local(document_id, options, session)
         found = local or await documents.read(document_id, options, deadline_s, session)
-        if not CONDITIONS.isdisjoint(headers) and is_not_modified(headers, found.create):
+        if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(headers, found.create):
             reply = self._replies.not_modified(found, session, by_key=True)
         else:
             reply = self._replies.content(found, session)
@@ -124,14 +126,14 @@ class ObjectApi:
         self, exchange: Exchange, caller: Caller, session: Session, key: str, quorums: Quorums
     ) -> Reply:
         headers, documents, replies = exchange.request.headers, caller.documents, self._replies
-        attributes, exclusive = _attributes_of(headers), _is_exclusive(headers)
-        ttl_seconds, timeout_s = ttl_s(headers, self._ttl_s), self._timeout_s(headers)
+        attributes, exclusive = _attributes_of(headers), _is_create_only(headers)
+        ttl_seconds, timeout_s = ttl_s(headers, self._default_ttl_s), self._timeout_s(headers)
         content = await _read_content(exchange, documents.content_bytes_max)
         if caller.account is not None:
             caller.account.charge(len(content))
         new, request_id = (
             NewDocument(content, ttl_seconds, key, attributes, exclusive),
-            replies.new_create_id(),
+            replies.new_create_request_id(),
         )
         deadline_s, origin = self._now_s() + timeout_s, partial(log_fields, headers, request_id)
         try:
@@ -140,7 +142,9 @@ class ObjectApi:
             )
         except KeyReused:
             if exclusive:
-                raise RequestRefused("precondition-failed", "The key has a document") from None
+                raise RequestRefused(
+                    "precondition-failed", "If-None-Match is *, but the key is in use"
+                ) from None
             detail = "The key has other content, and documents never change; use another key"
             raise RequestRefused("object-conflict", detail) from None
         except KeyDeleted as deleted:
@@ -181,7 +185,9 @@ class ObjectApi:
 async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
     try:
         content: bytes = await await_callback(
-            partial(exchange.read_body, bytes_max, cost=lambda length: CONTENT_COPIES * length)
+            partial(
+                exchange.read_body, bytes_max, cost=lambda length: CONTENT_COPIES_IN_MEMORY * length
+            )
         )
     except RequestRefused as error:
         if error.code != "body-too-large":
@@ -193,7 +199,10 @@ async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
 
 
 def _attributes_of(headers: Headers) -> Attributes:
-    """Check the headers that describe the body of a PUT. Raises RequestRefused."""
+    """Convert a PUT's Content-Type to document attributes.
+
+    Raises RequestRefused if it is invalid, or if Content-Encoding or Content-Range is set.
+    """
     if CONTENT_ENCODING in headers:
         coding = quoted(first_value(headers[CONTENT_ENCODING]))
         detail = f"Content-Encoding is {coding}; leave it out to store the bytes as they are"
@@ -214,9 +223,9 @@ def _attributes_of(headers: Headers) -> Attributes:
         ) from None
 
 
-def _is_exclusive(headers: Headers) -> bool:
+def _is_create_only(headers: Headers) -> bool:
     """Whether a PUT has ``If-None-Match: *``. Raises RequestRefused for any other precondition."""
-    given = CONDITIONS & headers.keys()
+    given = CONDITIONAL_HEADERS & headers.keys()
     if given and (given != {IF_NONE_MATCH} or headers[IF_NONE_MATCH] != "*"):
         detail = "The only precondition of a PUT is If-None-Match: *, as documents never change"
         raise RequestRefused("invalid-header", detail)

@@ -21,25 +21,30 @@ from docservice.http.bodies import (
     CreateRequest,
     Document,
 )
-from docservice.http.problems import MEDIA_TYPE, WITH_TOKENS, Problem
+from docservice.http.problems import MEDIA_TYPE, SECURE_ONLY_CODES, Problem
 
 _JSON: Final = "application/json"
-_BYTES: Final = "application/octet-stream"
+_BINARY_MEDIA_TYPE: Final = "application/octet-stream"
 _NULL: Final = {"type": "null"}
-_Object = dict[str, Any]
+_JsonObject = dict[str, Any]
 
 # The codes of problems that several calls can have.
-_COMMON_CODES: Final = (
+_COMMON_ERROR_CODES: Final = (
     *("malformed-request", "invalid-session", "invalid-query", "invalid-consistency"),
     *("invalid-header", "method-not-allowed", "request-timeout", "target-too-long"),
     *("expectation-failed", "too-many-requests", "overloaded", "headers-too-large", "internal"),
     *("unavailable", "too-many-connections", "unsupported-format"),
 )
-_BODY_CODES: Final = (
+_BODY_ERROR_CODES: Final = (
     *("malformed-json", "body-too-large", "unsupported-media-type"),
     *("not-acceptable", "invalid-document"),
 )
-_READ_CODES: Final = ("invalid-id", "read-timeout", "session-unreachable", "precondition-failed")
+_READ_ERROR_CODES: Final = (
+    "invalid-id",
+    "read-timeout",
+    "session-unreachable",
+    "precondition-failed",
+)
 
 _COMMON_HEADERS: Final = ("Stele-Session", "Stele-Region", "X-Request-Id", "traceparent")
 _DOCUMENT_HEADERS: Final = (*_COMMON_HEADERS, "Stele-Acks")
@@ -51,7 +56,7 @@ def openapi_json(*, secure: bool) -> bytes:
         [CreateRequest, BulkRequest, CreatedDocument, BulkResponse, Document, Problem],
         ref_template="#/components/schemas/{name}",
     )
-    described: _Object = {
+    described: _JsonObject = {
         "openapi": "3.1.0",
         "info": {
             "title": "Stele",
@@ -60,20 +65,20 @@ def openapi_json(*, secure: bool) -> bytes:
             "description": "Documents are created, read and deleted; they are never updated. "
             "Errors are application/problem+json (RFC 9457); `outcome` decides retries.",
         },
-        "paths": _paths([*_COMMON_CODES, *(WITH_TOKENS if secure else ())]),
+        "paths": _paths([*_COMMON_ERROR_CODES, *(SECURE_ONLY_CODES if secure else ())]),
         "components": {
-            "schemas": {name: _simplify(schema) for name, schema in schemas.items()},
+            "schemas": {name: _simplify_schema(schema) for name, schema in schemas.items()},
             "headers": _HEADERS,
             "parameters": _PARAMETERS,
         },
     }
     if secure:
-        described["components"]["securitySchemes"] = {"token": _TOKEN}
+        described["components"]["securitySchemes"] = {"token": _BEARER_SCHEME}
         described["security"] = [{"token": []}]
     return msgspec.json.encode(described)
 
 
-def _simplify(schema: _Object) -> _Object:
+def _simplify_schema(schema: _JsonObject) -> _JsonObject:
     """Rewrite a JSON schema into the subset that client generators understand.
 
     Each enum gets a type, a nullable value is not written as a union, and tagged unions use oneOf.
@@ -81,9 +86,9 @@ def _simplify(schema: _Object) -> _Object:
     simplified = dict(schema)
     for name, value in schema.items():
         if isinstance(value, dict):
-            simplified[name] = _simplify(value)
+            simplified[name] = _simplify_schema(value)
         elif name == "anyOf":
-            simplified[name] = [_simplify(variant) for variant in value]
+            simplified[name] = [_simplify_schema(variant) for variant in value]
     if simplified.get("enum") == [True]:
         del simplified["enum"]
         simplified["type"] = "boolean"
@@ -98,11 +103,11 @@ def _simplify(schema: _Object) -> _Object:
     return simplified
 
 
-def _paths(common_codes: Sequence[str]) -> _Object:
+def _paths(common_codes: Sequence[str]) -> _JsonObject:
     create = _operation(
         "createDocument",
         "Create a document",
-        [_ref("parameters", "idempotencyKey"), _PREFER],
+        [_ref("parameters", "idempotencyKey"), _PREFER_PARAMETER],
         {
             "201": _response(
                 "Created. A repeated key gets the original response again.",
@@ -111,7 +116,7 @@ def _paths(common_codes: Sequence[str]) -> _Object:
             )
         },
         [
-            *(*common_codes, *_BODY_CODES, "write-timeout"),
+            *(*common_codes, *_BODY_ERROR_CODES, "write-timeout"),
             *("content-too-large", "key-reused", "deleted", "disk-low"),
             *("upgrade-not-finalized", "short-of-memory"),
         ],
@@ -125,7 +130,7 @@ def _paths(common_codes: Sequence[str]) -> _Object:
             _header_parameter(
                 "If-Match", "The document must have one of these ETags; `*` matches any."
             ),
-            _header_parameter("If-Unmodified-Since", _UNMODIFIED),
+            _header_parameter("If-Unmodified-Since", _IF_UNMODIFIED_DESCRIPTION),
             _header_parameter("If-None-Match", "ETags that the client has already."),
             _header_parameter(
                 "If-Modified-Since", "Return the document only if it was created later."
@@ -137,9 +142,9 @@ def _paths(common_codes: Sequence[str]) -> _Object:
                 "If-None-Match names its ETag, or it is no newer than If-Modified-Since.", headers
             ),
         },
-        [*common_codes, *_READ_CODES, "not-acceptable", "not-found", "deleted"],
+        [*common_codes, *_READ_ERROR_CODES, "not-acceptable", "not-found", "deleted"],
     )
-    head = _head_of(read, "headDocument")
+    head = _head_variant(read, "headDocument")
     delete = _operation(
         "deleteDocument",
         "Delete a document",
@@ -147,12 +152,12 @@ def _paths(common_codes: Sequence[str]) -> _Object:
             _header_parameter(
                 "If-Match", "The document must have one of these ETags; `*` matches any."
             ),
-            _header_parameter("If-Unmodified-Since", _UNMODIFIED),
+            _header_parameter("If-Unmodified-Since", _IF_UNMODIFIED_DESCRIPTION),
             _header_parameter("If-None-Match", "The document must have none of these ETags."),
-            _ERASE,
+            _ERASE_PARAMETER,
         ],
         {"204": _response("Deleted.", _DOCUMENT_HEADERS)},
-        [*common_codes, *_READ_CODES, "write-timeout", "disk-low", "upgrade-not-finalized"],
+        [*common_codes, *_READ_ERROR_CODES, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="Succeeds even if the document is unknown or already deleted, so it is safe to "
         "retry. With a condition, a majority of replicas is read first; if it fails, nothing is "
         "deleted. Without a condition, deleting a key that was never used blocks that key for the "
@@ -163,27 +168,27 @@ def _paths(common_codes: Sequence[str]) -> _Object:
         "Create, read and delete many documents",
         [],
         {"200": _response("One result per operation.", _COMMON_HEADERS, BulkResponse)},
-        [*common_codes, *_BODY_CODES, "short-of-memory"],
+        [*common_codes, *_BODY_ERROR_CODES, "short-of-memory"],
         body=BulkRequest,
         description="Operations run concurrently and succeed or fail independently; results are in "
         "request order. A response holds up to 16 MiB of documents; further gets fail "
         "with `response-full`, and can be sent again.",
     )
     known = {"get": read, "head": head, "delete": delete}
-    by_key = {method: _by_key(operation) for method, operation in known.items()}
+    by_key = {method: _by_key_variant(operation) for method, operation in known.items()}
     return {
         "/documents": {"post": create, **by_key},
-        "/documents/{id}": {"parameters": [_ID], **known},
+        "/documents/{id}": {"parameters": [_ID_PARAMETER], **known},
         "/documents/_bulk": {"post": bulk},
         **_take_paths(common_codes),
         "/objects/{key}": {
-            "parameters": [_KEY | {"in": "path"}],
+            "parameters": [_KEY_PARAMETER | {"in": "path"}],
             **_object_operations(common_codes),
         },
     }
 
 
-def _take_paths(common_codes: Sequence[str]) -> _Object:
+def _take_paths(common_codes: Sequence[str]) -> _JsonObject:
     take = _operation(
         "takeDocument",
         "Read a document once and erase it",
@@ -201,12 +206,12 @@ def _take_paths(common_codes: Sequence[str]) -> _Object:
         _ref("parameters", name) for name in ("timeout", "traceparent", "session")
     ]
     return {
-        "/documents/{id}/take": {"parameters": [_ID], "post": take},
-        "/documents/take": {"post": _by_key(take)},
+        "/documents/{id}/take": {"parameters": [_ID_PARAMETER], "post": take},
+        "/documents/take": {"post": _by_key_variant(take)},
     }
 
 
-def _object_operations(common_codes: Sequence[str]) -> _Object:
+def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
     content = {"content": {"*/*": {"schema": {"type": "string", "format": "binary"}}}}
     put = _operation(
         "putObject",
@@ -233,8 +238,14 @@ def _object_operations(common_codes: Sequence[str]) -> _Object:
         description="Content-Type is stored as the media type. Unless the query sets a "
         "consistency, a majority of replicas must acknowledge.",
     )
-    put["requestBody"] = {"required": True, "content": {_BYTES: content["content"]["*/*"]}}
-    headers, missing = ("ETag", *_DOCUMENT_HEADERS), [*common_codes, *_READ_CODES, "not-found"]
+    put["requestBody"] = {
+        "required": True,
+        "content": {_BINARY_MEDIA_TYPE: content["content"]["*/*"]},
+    }
+    headers, missing = (
+        ("ETag", *_DOCUMENT_HEADERS),
+        [*common_codes, *_READ_ERROR_CODES, "not-found"],
+    )
     get = _operation(
         "getObject",
         "Read the content under a key",
@@ -249,16 +260,19 @@ def _object_operations(common_codes: Sequence[str]) -> _Object:
     delete = _operation(
         "deleteObject",
         "Delete the document under a key",
-        [_ERASE],
+        [_ERASE_PARAMETER],
         {"204": _response("Deleted.", _DOCUMENT_HEADERS)},
         [*missing, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="An absent key is 404, and is not blocked.",
     )
-    return {"put": put, "get": get, "head": _head_of(get, "headObject"), "delete": delete}
+    return {"put": put, "get": get, "head": _head_variant(get, "headObject"), "delete": delete}
 
 
-def _head_of(read: _Object, operation_id: str) -> _Object:
-    """Describe the HEAD variant of a GET. Bodies are omitted, or generated clients read them."""
+def _head_variant(read: _JsonObject, operation_id: str) -> _JsonObject:
+    """Derive the HEAD operation from a GET operation.
+
+    Response bodies are removed, because generated clients would otherwise try to read them.
+    """
     return read | {
         "operationId": operation_id,
         "summary": "Read a document's headers",
@@ -272,14 +286,14 @@ def _head_of(read: _Object, operation_id: str) -> _Object:
 def _operation(
     operation_id: str,
     summary: str,
-    parameters: Sequence[_Object],
-    responses: _Object,
+    parameters: Sequence[_JsonObject],
+    responses: _JsonObject,
     codes: Sequence[str],
     *,
     body: type | None = None,
     description: str = "",
-) -> _Object:
-    """Describe an operation. ``codes`` lists the problems that it can return."""
+) -> _JsonObject:
+    """Build an OpenAPI operation object. ``codes`` lists the error codes that it can return."""
     by_status: dict[str, list[str]] = {}
     for code in codes:
         by_status.setdefault(str(CATALOGUE[code].status), []).append(code)
@@ -293,7 +307,7 @@ def _operation(
     described = {
         "operationId": operation_id,
         "summary": summary,
-        "parameters": [*_CONSISTENCY, *parameters],
+        "parameters": [*_COMMON_PARAMETERS, *parameters],
         "responses": responses | problems,
     }
     if body is not None:
@@ -302,8 +316,8 @@ def _operation(
     return described | ({"description": description} if description else {})
 
 
-def _by_key(operation: _Object) -> _Object:
-    """Describe an operation on a document that is named by its key instead of its id."""
+def _by_key_variant(operation: _JsonObject) -> _JsonObject:
+    """Derive the variant of an operation that addresses the document by key instead of by id."""
     responses = dict(operation["responses"])
     status = min(responses)
     located = responses[status]["headers"] | {
@@ -313,40 +327,40 @@ def _by_key(operation: _Object) -> _Object:
     return operation | {
         "operationId": f"{operation['operationId']}ByKey",
         "summary": f"{operation['summary']}, by the key that it was created with",
-        "parameters": [_KEY, *operation["parameters"]],
+        "parameters": [_KEY_PARAMETER, *operation["parameters"]],
         "responses": responses,
     }
 
 
-def _response(description: str, headers: Sequence[str], body: type | None = None) -> _Object:
-    response: _Object = {
+def _response(description: str, headers: Sequence[str], body: type | None = None) -> _JsonObject:
+    response: _JsonObject = {
         "description": description,
         "headers": {name: _ref("headers", name) for name in headers},
     }
     return response | ({"content": {_JSON: {"schema": _schema(body)}}} if body else {})
 
 
-def _schema(struct: type) -> _Object:
+def _schema(struct: type) -> _JsonObject:
     return _ref("schemas", struct.__name__)
 
 
-def _ref(section: str, name: str) -> _Object:
+def _ref(section: str, name: str) -> _JsonObject:
     return {"$ref": f"#/components/{section}/{name}"}
 
 
-def _response_header(description: str, example: str) -> _Object:
+def _response_header(description: str, example: str) -> _JsonObject:
     return {"description": description, "schema": {"type": "string"}, "example": example}
 
 
-def _header_parameter(name: str, description: str, **schema: object) -> _Object:
+def _header_parameter(name: str, description: str, **schema: object) -> _JsonObject:
     return _query_parameter(name, description, {"type": "string"} | schema) | {"in": "header"}
 
 
-def _query_parameter(name: str, description: str, schema: _Object) -> _Object:
+def _query_parameter(name: str, description: str, schema: _JsonObject) -> _JsonObject:
     return {"name": name, "in": "query", "description": description, "schema": schema}
 
 
-_HEADERS: Final[Mapping[str, _Object]] = {
+_HEADERS: Final[Mapping[str, _JsonObject]] = {
     "Location": _response_header(
         "The document's path.", "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
     ),
@@ -375,20 +389,20 @@ _HEADERS: Final[Mapping[str, _Object]] = {
         "2/2; n=3; hints=0",
     ),
 }
-_REPLICAS: Final = {
+_QUORUM_SCHEMA: Final = {
     "anyOf": [
         {"type": "string", "enum": ["one", "quorum", "all"]},
         {"type": "integer", "minimum": 1},
     ]
 }
-_PARAMETERS: Final[Mapping[str, _Object]] = {
+_PARAMETERS: Final[Mapping[str, _JsonObject]] = {
     "consistency": _query_parameter(
         "consistency",
         "The consistency level of reads and writes. Can't be combined with r or w.",
         {"type": "string", "enum": list(get_args(Consistency))},
     ),
-    "r": _query_parameter("r", "Replicas that must respond to a read.", _REPLICAS),
-    "w": _query_parameter("w", "Replicas that must have a write on disk.", _REPLICAS),
+    "r": _query_parameter("r", "Replicas that must respond to a read.", _QUORUM_SCHEMA),
+    "w": _query_parameter("w", "Replicas that must have a write on disk.", _QUORUM_SCHEMA),
     "sloppy": _query_parameter(
         "sloppy",
         "Whether a fallback node may stand in for a replica that is down.",
@@ -412,29 +426,35 @@ _PARAMETERS: Final[Mapping[str, _Object]] = {
         "its key creates no second document. Send any other key as idempotency_key in the body.",
     ),
 }
-_CONSISTENCY: Final = [_ref("parameters", name) for name in _PARAMETERS if name != "idempotencyKey"]
-_ID: Final = _query_parameter("id", "The document's id.", {"type": "string", "format": "uuid"}) | {
+_COMMON_PARAMETERS: Final = [
+    _ref("parameters", name) for name in _PARAMETERS if name != "idempotencyKey"
+]
+_ID_PARAMETER: Final = _query_parameter(
+    "id", "The document's id.", {"type": "string", "format": "uuid"}
+) | {
     "in": "path",
     "required": True,
 }
-_KEY: Final = _query_parameter(
+_KEY_PARAMETER: Final = _query_parameter(
     "key",
     "The idempotency key of the create: up to 255 bytes in UTF-8, without quotation marks.",
     {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX},
 ) | {"required": True}
-_ERASE: Final = _query_parameter(
+_ERASE_PARAMETER: Final = _query_parameter(
     "erase",
     "Drop the content at once, even if the document is already deleted.",
     {"type": "boolean"},
 )
-_PREFER: Final = _header_parameter(
+_PREFER_PARAMETER: Final = _header_parameter(
     "Prefer", "return=representation includes the content in the response."
 )
-_TOKEN: Final = {
+_BEARER_SCHEME: Final = {
     "type": "http",
     "scheme": "bearer",
     "bearerFormat": "JWT",
     "description": "A token of the cluster, or of its identity provider. It permits some of "
     "create, read and delete, for the documents of one tenant.",
 }
-_UNMODIFIED: Final = "An HTTP date; the document must not be newer. Ignored with If-Match."
+_IF_UNMODIFIED_DESCRIPTION: Final = (
+    "An HTTP date; the document must not be newer. Ignored with If-Match."
+)

@@ -19,7 +19,7 @@ from docservice.client.errors import CATALOGUE, TYPE_PREFIX, Problem
 from docservice.http.headers import prefers_html
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import (
-    WITH_TOKENS,
+    SECURE_ONLY_CODES,
     method_not_allowed,
     quoted,
 )
@@ -28,23 +28,23 @@ from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML: Final = "text/html; charset=utf-8"
 #: The parts of a page that only a secure cluster shows, and the markers around them.
-_SECURE_PART = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
-_SECURE_MARK = re.compile(r"<!-- /?secure -->\n")
-_INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
+_SECURE_ONLY_SECTION = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
+_SECURE_ONLY_MARKER = re.compile(r"<!-- /?secure -->\n")
+_INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
 class Pages:
-    """Serves /docs, /openapi.json and the page of each problem type."""
+    """Serves /docs, /openapi.json, and the page at /problems/CODE that explains each error."""
 
     def __init__(self, replies: ReplyWriter, *, secure: bool, content_bytes_max: int) -> None:
         self._replies = replies
         problem = _template("problem.html")
         docs = _template("docs.html").replace("<!-- problems -->", _problem_rows(secure=secure))
-        docs = (_SECURE_MARK if secure else _SECURE_PART).sub("", docs)
+        docs = (_SECURE_ONLY_MARKER if secure else _SECURE_ONLY_SECTION).sub("", docs)
         docs = docs.replace("<!-- limit -->", f"{content_bytes_max:,}")
-        self._docs = docs.encode()
+        self._docs_html = docs.encode()
         self._docs_headers = _html_headers(docs)
-        self._problem = Template(problem)
+        self._problem_template = Template(problem)
         self._problem_headers = _html_headers(problem)
         self._openapi = openapi_json(secure=secure)
 
@@ -61,14 +61,14 @@ class Pages:
         if method not in {"GET", "HEAD"}:
             raise method_not_allowed(method, "GET, HEAD")
         if kind is not None:
-            return self._explain(kind, headers)
+            return self._problem_page(kind, headers)
         if target == OPENAPI:
             return self._replies.ok(self._openapi, "application/json")
         if target == DOCS:
-            return self._replies.ok(self._docs, _HTML, self._docs_headers)
+            return self._replies.ok(self._docs_html, _HTML, self._docs_headers)
         return self._replies.redirect(DOCS)
 
-    def _explain(self, kind: Problem, headers: Headers) -> Reply:
+    def _problem_page(self, kind: Problem, headers: Headers) -> Reply:
         facts = {
             "status": str(kind.status),
             "code": kind.code,
@@ -79,7 +79,7 @@ class Pages:
         }
         if prefers_html(headers):
             escaped = {name: html.escape(fact) for name, fact in facts.items()}
-            page = self._problem.substitute(escaped)
+            page = self._problem_template.substitute(escaped)
             return self._replies.ok(page.encode(), _HTML, self._problem_headers)
         text = (
             f"{kind.status} {kind.code}: {kind.title}\n\n{kind.detail}\n\n"
@@ -99,14 +99,14 @@ def _problem_rows(*, secure: bool) -> str:
         f"<td>{html.escape(kind.title)}</td>"
         f'<td data-name="Retry unchanged">{"yes" if kind.retryable else ""}</td></tr>'
         for kind in sorted(CATALOGUE.values(), key=lambda kind: kind.status)
-        if secure or kind.code not in WITH_TOKENS
+        if secure or kind.code not in SECURE_ONLY_CODES
     )
 
 
 def _html_headers(page: str) -> str:
     """Build a page's security headers, which allow only its own inline scripts and styles."""
     sources: dict[str, list[str]] = {"script": [], "style": []}
-    for element, text in _INLINE.findall(page):
+    for element, text in _INLINE_SCRIPT_OR_STYLE.findall(page):
         digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
         sources[element].append(f"'sha256-{digest}'")
     directives = "; ".join(

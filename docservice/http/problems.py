@@ -20,9 +20,9 @@ from docservice.http.server.messages import RequestRefused
 from kvnode.errors import Outcome, StoreError
 
 MEDIA_TYPE: Final = "application/problem+json"
-_QUOTED_MAX: Final = 60
+_QUOTED_LENGTH_MAX: Final = 60
 #: The codes of problems that occur only in a secure cluster.
-WITH_TOKENS: Final = ("unauthorized", "scope-missing", "quota-exceeded", "too-many-tokens")
+SECURE_ONLY_CODES: Final = ("unauthorized", "scope-missing", "quota-exceeded", "too-many-tokens")
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +46,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str
 
 
-def quoted(text: str, length_max: int = _QUOTED_MAX) -> str:
+def quoted(text: str, length_max: int = _QUOTED_LENGTH_MAX) -> str:
     """Quote a client's text, shortened and escaped so that it is safe to log and display."""
     shown = text if len(text) <= length_max else f"{text[:length_max]}..."
     # This escapes everything that can't be printed, including bytes that are not text.
@@ -54,7 +54,7 @@ def quoted(text: str, length_max: int = _QUOTED_MAX) -> str:
 
 
 def rejection(code: str, cause: str) -> RequestRefused:
-    """Build an error whose detail is ``cause``, followed by the catalogue's advice for the code."""
+    """Build an error whose message is ``cause``, followed by the standard advice for ``code``."""
     return RequestRefused(code, f"{cause}. {CATALOGUE[code].detail}")
 
 
@@ -68,7 +68,7 @@ def method_not_allowed(method: str, allowed: str) -> RequestRefused:
 
 
 def problem_of(error: Exception, *, instance: str, trace_id: str) -> Problem:
-    """Convert an exception into a problem. An unexpected exception gets the code ``internal``."""
+    """Convert an exception to an RFC 9457 error body. Unexpected ones get the code ``internal``."""
     store_error = error if isinstance(error, StoreError) else None
     code = error.code if isinstance(error, StoreError | RequestRefused) else ""
     kind = CATALOGUE.get(code, CATALOGUE["internal"])

@@ -1,4 +1,4 @@
-"""Keeps the keys of an identity provider up to date, without any request waiting for them.
+"""Refreshes an identity provider's signing keys in the background, so that no request waits.
 
 Rules
 -----
@@ -9,8 +9,8 @@ Rules
    settings name the one address that is trusted.
 3. If a fetch fails, the previous keys stay valid, however long the provider is unavailable. A node
    caches them on disk together with the provider's settings, so they also survive a restart.
-4. Start-up waits for the first fetch, but no longer than START_WITHIN_S. Without any keys, requests
-   get 503 rather than 401 (``kvnode.security.provider``), because their tokens may be valid.
+4. Start-up waits for the first fetch, but no longer than FIRST_FETCH_TIMEOUT_S. Without any keys,
+   requests get 503 instead of 401 (``kvnode.security.provider``), as their tokens may be valid.
 """
 
 import asyncio
@@ -30,12 +30,12 @@ from kvnode.topology.settings import AuthSettings
 REFRESH_S: Final = 300.0
 FETCH_INTERVAL_MIN_S: Final = 30.0
 RETRY_S: Final = 5.0
-FETCH_WITHIN_S: Final = 30.0
-START_WITHIN_S: Final = 5.0
+FETCH_TIMEOUT_S: Final = 30.0
+FIRST_FETCH_TIMEOUT_S: Final = 5.0
 KEYS_BYTES_MAX: Final = 256 * 1024
 #: The file in a node's directory that caches the last keys.
 CACHE_FILE: Final = "provider-keys.json"
-_OK: Final = 200
+_HTTP_OK: Final = 200
 _UNKNOWN_AUTHORITY: Final = (
     "its certificate is from an unknown authority; set SSL_CERT_FILE to the authority's certificate"
 )
@@ -65,12 +65,12 @@ async def identity_provider(
     if fetch is None and settings.jwks.startswith("https://"):
         fetch = partial(download_keys, settings.jwks)
     elif fetch is None:
-        fetch = partial(asyncio.to_thread, _read, directory / settings.jwks)
+        fetch = partial(asyncio.to_thread, _read_key_file, directory / settings.jwks)
     refresher = _KeyRefresher(settings, fetch, log, disk / CACHE_FILE if disk else None)
     task = asyncio.create_task(refresher.run(), name="provider-keys")
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout(START_WITHIN_S):
+            async with asyncio.timeout(FIRST_FETCH_TIMEOUT_S):
                 await refresher.first_fetch_done.wait()
         if not refresher.provider.has_keys:
             refresher.load_cached()
@@ -86,7 +86,7 @@ async def download_keys(url: str) -> bytes:
         aiohttp.ClientSession(trust_env=True) as session,
         session.get(url, allow_redirects=False) as response,
     ):
-        if response.status != _OK:
+        if response.status != _HTTP_OK:
             raise UnusableKeys(f"The server responded with status {response.status}.")
         body = bytearray()
         async for chunk in response.content.iter_any():
@@ -96,7 +96,7 @@ async def download_keys(url: str) -> bytes:
         return bytes(body)
 
 
-def _read(path: Path) -> bytes:
+def _read_key_file(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(KEYS_BYTES_MAX)
 
@@ -117,14 +117,14 @@ class _KeyRefresher:
         self._settings = settings
         self._fetch = fetch
         self._log = log
-        self._path = path
-        self._saved = b""
+        self._cache_path = path
+        self._saved_key_set = b""
         self._unknown_key_seen = asyncio.Event()
         self.provider.on_unknown_key = self._unknown_key_seen.set
         #: Set when the first fetch has succeeded or failed.
         self.first_fetch_done = asyncio.Event()
         #: The last event that was logged, so that it is not repeated for every fetch.
-        self._last_logged: tuple[str, object] = "", None
+        self._last_logged_event: tuple[str, object] = "", None
 
     async def run(self) -> None:
         while True:
@@ -140,25 +140,25 @@ class _KeyRefresher:
     async def _refresh(self) -> None:
         """Fetch the keys once. After a failure, the previous keys stay in use."""
         try:
-            async with asyncio.timeout(FETCH_WITHIN_S):
+            async with asyncio.timeout(FETCH_TIMEOUT_S):
                 published = await self._fetch()
             count = self.provider.use(published)
         except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeys) as error:
-            self.provider.trouble = reason = _reason(error)
-            self._log_change("provider.keys_missing", self._log.warning, reason=reason)
+            self.provider.trouble = reason = _failure_reason(error)
+            self._log_if_changed("provider.keys_missing", self._log.warning, reason=reason)
         else:
-            self._log_change("provider.keys_read", self._log.info, count=count)
+            self._log_if_changed("provider.keys_read", self._log.info, count=count)
             self._save(published)
 
     def load_cached(self) -> None:
         """Use the keys that are cached on disk, unless they belong to another provider."""
-        if self._path is None or not self._path.exists():
+        if self._cache_path is None or not self._cache_path.exists():
             return
         trouble, settings = self.provider.trouble, self._settings
         try:
-            cached = msgspec.json.decode(self._path.read_bytes(), type=_CachedKeys)
+            cached = msgspec.json.decode(self._cache_path.read_bytes(), type=_CachedKeys)
             if (cached.jwks, cached.issuer) != (settings.jwks, settings.issuer):
-                raise UnusableKeys(f"{self._path} has the keys of another provider.")  # noqa: TRY301
+                raise UnusableKeys(f"{self._cache_path} has the keys of another provider.")  # noqa: TRY301
             count = self.provider.use(cached.published)
         except (OSError, UnusableKeys, msgspec.MsgspecError) as error:
             self._log.warning("provider.keys_not_recalled", reason=str(error))
@@ -167,26 +167,26 @@ class _KeyRefresher:
             self._log.info("provider.keys_recalled", source=settings.jwks, count=count)
 
     def _save(self, published: bytes) -> None:
-        if self._path is None or published == self._saved:
+        if self._cache_path is None or published == self._saved_key_set:
             return
         cached = _CachedKeys(self._settings.jwks, self._settings.issuer, published)
-        draft = self._path.with_suffix(".draft")
+        draft = self._cache_path.with_suffix(".draft")
         try:
             draft.write_bytes(msgspec.json.encode(cached))
-            draft.replace(self._path)
+            draft.replace(self._cache_path)
         except OSError as error:
             self._log.warning("provider.keys_not_kept", reason=str(error))
-        self._saved = published
+        self._saved_key_set = published
 
-    def _log_change(self, event: str, log: Callable[..., object], **fields: object) -> None:
-        if (event, fields) != self._last_logged:
-            self._last_logged = event, fields
+    def _log_if_changed(self, event: str, log: Callable[..., object], **fields: object) -> None:
+        if (event, fields) != self._last_logged_event:
+            self._last_logged_event = event, fields
             log(event, source=self._settings.jwks, **fields)
 
 
-def _reason(error: Exception) -> str:
+def _failure_reason(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return _UNKNOWN_AUTHORITY
     if isinstance(error, TimeoutError):
-        return f"no response within {FETCH_WITHIN_S:g} s"
+        return f"no response within {FETCH_TIMEOUT_S:g} s"
     return str(error) or type(error).__name__

@@ -50,22 +50,22 @@ OTHER_METHOD: Final = "_OTHER"
 METHODS: Final = ("GET", "HEAD", "POST", "DELETE", "PUT", "PATCH", "OPTIONS", "TRACE", OTHER_METHOD)
 OBJECTS_PREFIX: Final = "/objects/"
 TAKE_SUFFIX: Final = "/take"
-_INSTANCE: Final = "urn:stele:request:"
-_JSON: Final = "Content-Type: application/json\r\n"
-_REVALIDATED: Final = "Cache-Control: private, no-cache\r\n"
+_URN_PREFIX: Final = "urn:stele:request:"
+_JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
+_NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
 #: For reads by key. At the same URL, other tenants and clusters have other documents, which have
 #: the same ETag if their content is the same.
-_NOT_CACHED: Final = "Cache-Control: no-store\r\n"
+_NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID: Final = "X-Request-Id: "
 _PAGES: Final = (ROOT, DOCS, OPENAPI)
-_REPLAYED: Final = "Idempotency-Replayed: true\r\n"
+_REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _REPRESENTATION: Final = "Preference-Applied: return=representation\r\n"
 #: A problem may quote its request, so browsers must not interpret it as a page.
-_PROBLEM: Final = (
+_PROBLEM_HEADERS: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
 )
 #: Stored HTML or SVG must never run in a browser: it would share an origin with the API.
-_SANDBOXED: Final = (
+_SANDBOX_HEADERS: Final = (
     "X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox; default-src 'none'\r\n"
 )
 _DEFAULT_BINARY_TYPE: Final = "application/octet-stream"
@@ -90,7 +90,7 @@ class Reply(Response, gc=False):
     code: str = ""
     trace_id: str = ""
     #: Whether the request has a span already.
-    traced: bool = False
+    is_traced: bool = False
 
     def request_id(self) -> str:
         """Return the value of the X-Request-Id header."""
@@ -116,8 +116,8 @@ class ReplyWriter:
         self._log = log
         self.bodies = BodyWriter()
         # An id is a random prefix and a count, which makes it unique across processes and restarts.
-        self._id_prefix = self._new_prefix()
-        self._id_count = 0
+        self._id_prefix = self._new_id_prefix()
+        self._request_id_counter = 0
         # The region's name was validated with the settings, so it contains no line break.
         common_lines = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID}"
         self._head_prefixes = {
@@ -125,14 +125,17 @@ class ReplyWriter:
             for status in HTTPStatus
         }
         #: Returns the request id for ``created``. It is needed earlier, for the create's log line.
-        self.new_create_id: Callable[[], str] = self.new_request_id
-        self._native_created = None
+        self.new_create_request_id: Callable[[], str] = self.new_request_id
+        self._native_create_response = None
         if native.core is not None:
             # The core counts its responses itself, so it has its own prefix.
             core = native.core.CreateResponder(
-                tokens.key, self._new_prefix(), self._head_prefixes[201]
+                tokens.key, self._new_id_prefix(), self._head_prefixes[201]
             )
-            self.new_create_id, self._native_created = core.new_request_id, core.respond
+            self.new_create_request_id, self._native_create_response = (
+                core.new_request_id,
+                core.respond,
+            )
 
     def document(
         self, document_id: bytes, found: Found, session: Session, *, by_key: bool
@@ -142,9 +145,9 @@ class ReplyWriter:
         body = self.bodies.document(document_id, create)
         head = (
             f"{self._head_prefixes[200]}{self.new_request_id()}\r\n"
-            f"{_JSON}{_NOT_CACHED if by_key else _REVALIDATED}"
+            f"{_JSON_TYPE_HEADER}{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
             f'ETag: "{create.checksum.hex()}"\r\n'
-            f"{_read_acks(fetched)}"
+            f"{_read_acks_header(fetched)}"
             f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
@@ -157,43 +160,45 @@ class ReplyWriter:
             _DEFAULT_BINARY_TYPE if stored.binary else _DEFAULT_TEXT_TYPE
         )
         lines = (
-            f'{_NOT_CACHED}{_SANDBOXED}ETag: "{create.checksum.hex()}"\r\n'
-            f"{_read_acks(fetched)}{self._session(session)}"
+            f'{_NO_STORE_HEADER}{_SANDBOX_HEADERS}ETag: "{create.checksum.hex()}"\r\n'
+            f"{_read_acks_header(fetched)}{self._session_header(session)}"
         )
         return self.ok(create.content, media_type, lines)
 
     def unchanged(self, document_id: bytes, create: Create, session: Session) -> Reply:
-        """Build the 200 response to a PUT of the content that its key already has."""
-        lines = f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED}{self._session(session)}'
+        """Build the 200 response to a PUT whose key already holds the same content."""
+        lines = (
+            f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED_HEADER}{self._session_header(session)}'
+        )
         return self.ok(created_json(document_id, create), "application/json", lines)
 
     def local_read_parts(self) -> tuple[str, ...]:
-        """Return the constant parts of a read's response, for the native core.
+        """Return the constant strings from which the native core builds responses to reads.
 
-        They are a new prefix for request ids, the head up to that id, and the next lines for a read
-        by id and by key.
+        They are: a new prefix for request ids; the status line and headers that precede the request
+        id; the content headers for a read by id; and the content headers for a read by key.
         """
-        by_id, by_key = _JSON + _REVALIDATED, _JSON + _NOT_CACHED
-        return self._new_prefix(), self._head_prefixes[200], by_id, by_key
+        by_id, by_key = _JSON_TYPE_HEADER + _NO_CACHE_HEADER, _JSON_TYPE_HEADER + _NO_STORE_HEADER
+        return self._new_id_prefix(), self._head_prefixes[200], by_id, by_key
 
     def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
         """Build the 304 response to a conditional read."""
         fetched = found.fetched
         head = (
-            f"{self._head_start(304)}{_NOT_CACHED if by_key else _REVALIDATED}"
+            f"{self._head_start(304)}{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
             f'ETag: "{found.create.checksum.hex()}"\r\n'
-            f"{_read_acks(fetched)}{self._session(session)}"
+            f"{_read_acks_header(fetched)}{self._session_header(session)}"
         )
         return Reply(304, head.encode())
 
     def created(
         self, created: Created, session: Session, request_id: str, representation: bool
     ) -> Reply:
-        """Build the 201 response. A replay gets the same body and an extra header."""
+        """Build the 201 response to a create. A repeated create gets Idempotency-Replayed too."""
         create, stored = created.create, created.stored
         replicas = acks_header(stored.acked, stored.required, stored.copies, stored.hints)
-        if self._native_created is not None and not (created.replayed or representation):
-            parts = self._native_created(
+        if self._native_create_response is not None and not (created.replayed or representation):
+            parts = self._native_create_response(
                 request_id, created.document_id, create, replicas, session.noted, session.received
             )
             if parts is not None:
@@ -202,10 +207,11 @@ class ReplyWriter:
         body = encode(created.document_id, create)
         head = (
             f"{self._head_prefixes[201]}{request_id}\r\n"
-            f"{_JSON}Location: /documents/{format_document_id(created.document_id)}\r\n"
+            f"{_JSON_TYPE_HEADER}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
-            f"{_REPLAYED if created.replayed else ''}{_REPRESENTATION if representation else ''}"
-            f"{replicas}{self._session(session)}Content-Length: {len(body)}\r\n"
+            f"{_REPLAYED_HEADER if created.replayed else ''}"
+            f"{_REPRESENTATION if representation else ''}"
+            f"{replicas}{self._session_header(session)}Content-Length: {len(body)}\r\n"
         )
         return Reply(201, head.encode(), body, self.bodies.is_native)
 
@@ -214,7 +220,7 @@ class ReplyWriter:
         head = (
             f"{self._head_prefixes[204]}{request_id}\r\n"
             f"{acks_header(stored.acked, stored.required, stored.copies, stored.hints)}"
-            f"{self._session(session)}"
+            f"{self._session_header(session)}"
         )
         return Reply(204, head.encode())
 
@@ -225,7 +231,7 @@ class ReplyWriter:
 
     def bulk(self, body: bytes, session: Session) -> Reply:
         """Build the 200 response to a bulk request from its encoded results."""
-        return self.ok(body, "application/json", self._session(session))
+        return self.ok(body, "application/json", self._session_header(session))
 
     def ok(self, body: bytes, media_type: str, headers: str = "") -> Reply:
         """Build a 200 response. ``headers`` are additional header lines, each ending in CRLF."""
@@ -245,10 +251,10 @@ class ReplyWriter:
         return Reply(302, head.encode())
 
     def problem(self, error: Exception, headers: Headers) -> Problem:
-        """Describe an error for the client. An unexpected error is also logged."""
+        """Build the RFC 9457 error body for an exception, and log it if it is unexpected."""
         problem = problem_of(
             error,
-            instance=f"{_INSTANCE}{self.new_request_id()}",
+            instance=f"{_URN_PREFIX}{self.new_request_id()}",
             trace_id=trace_id(headers) or self._entropy.random_bytes(16).hex(),
         )
         if problem.code == "internal":
@@ -266,12 +272,12 @@ class ReplyWriter:
         extra = error.headers if isinstance(error, RequestRefused) else challenge(error)
         retry_after_s = error.retry_after_s if isinstance(error, QuotaExceeded) else 0
         if session is not None:
-            extra += self._session(session)
+            extra += self._session_header(session)
         if self.cors is not None:
             extra += self.cors.lines(headers)
         head = (
-            f"{self._head_prefixes[problem.status]}{problem.instance.removeprefix(_INSTANCE)}\r\n"
-            f"{_PROBLEM}{self._retry_after(problem, retry_after_s)}{extra}"
+            f"{self._head_prefixes[problem.status]}{problem.instance.removeprefix(_URN_PREFIX)}\r\n"
+            f"{_PROBLEM_HEADERS}{self._retry_after(problem, retry_after_s)}{extra}"
             f"Content-Length: {len(body)}\r\n"
         )
         return Reply(
@@ -282,18 +288,18 @@ class ReplyWriter:
         if seconds:
             return f"Retry-After: {seconds}\r\n"
         if problem.code in _OVERLOAD_CODES:
-            return f"Retry-After: {1 + self._id_count % _RETRY_AFTER_MAX_S}\r\n"
+            return f"Retry-After: {1 + self._request_id_counter % _RETRY_AFTER_MAX_S}\r\n"
         return _RETRY_AFTER.get(problem.status, "")
 
-    def _session(self, session: Session) -> str:
+    def _session_header(self, session: Session) -> str:
         return f"Stele-Session: {self._tokens.write(session)}\r\n"
 
     def new_request_id(self) -> str:
         """Return the X-Request-Id for one response."""
-        self._id_count += 1
-        return f"{self._id_prefix}{self._id_count:x}"
+        self._request_id_counter += 1
+        return f"{self._id_prefix}{self._request_id_counter:x}"
 
-    def _new_prefix(self) -> str:
+    def _new_id_prefix(self) -> str:
         return f"{self._entropy.random_bytes(6).hex()}-"
 
     def _head_start(self, status: int) -> str:
@@ -301,7 +307,10 @@ class ReplyWriter:
 
 
 def route_of(path: str) -> str:
-    """Return the route of a path. Callers may compare document routes with ``is``."""
+    """Return the route pattern that matches a path, such as ``/documents/{id}``.
+
+    For document routes this is the module's constant itself, so callers may compare it with ``is``.
+    """
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":
         if path[-5:] == TAKE_SUFFIX:
@@ -316,7 +325,7 @@ def route_of(path: str) -> str:
     return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED
 
 
-def _read_acks(fetched: Fetched) -> str:
+def _read_acks_header(fetched: Fetched) -> str:
     return acks_header(fetched.answered, fetched.required, fetched.copies)
 
 

@@ -1,7 +1,10 @@
-"""Tells clients which partitions this node serves, after a request that needed an extra hop.
+"""Tells clients which partitions this node serves, so that they can avoid an extra network hop.
 
-``docservice.client.routing`` describes the Stele-Routing header and its use. The salt is the
-cluster id. It is not secret: every token contains it, and tenants are isolated by their masks.
+The Stele-Routing header is added to responses about documents that this node does not store.
+``docservice.client.routing`` describes its format and use.
+
+The header's salt is the cluster id, which is not secret: every token contains it. Tenants are
+isolated by their secret id masks instead.
 """
 
 from collections.abc import Callable
@@ -14,7 +17,7 @@ from kvnode.topology.settings import ClusterSettings
 
 #: With more partitions, the header would exceed what proxies accept by default.
 PARTITIONS_MAX: Final = 4096
-_CACHED_S: Final = 1.0
+_BITMAP_CACHE_TTL_S: Final = 1.0
 _BITS_PER_DIGIT: Final = 4
 
 
@@ -29,18 +32,18 @@ class RoutingHints:
         self, own: OwnDisk | None, settings: ClusterSettings, now_s: Callable[[], float]
     ) -> None:
         self._partitions = settings.replication.partitions
-        self._own = own if self._partitions <= PARTITIONS_MAX else None
+        self._local_replica = own if self._partitions <= PARTITIONS_MAX else None
         self._salt = settings.cluster_id
         self._now_s = now_s
-        self._bitmap, self._cached_until_s = "", -inf
+        self._partition_bitmap, self._cached_until_s = "", -inf
 
     def line(self, document_id: bytes, tenant: str) -> bytes:
-        """Return the header line for a response about a document; empty if this node serves it."""
-        own, partitions = self._own, self._partitions
+        """Return the Stele-Routing header line, or b"" if this node stores the document itself."""
+        own, partitions = self._local_replica, self._partitions
         if own is None or own.can_read_locally(partition_of(document_id, partitions)):
             return b""
         if self._now_s() >= self._cached_until_s:
-            self._cached_until_s = self._now_s() + _CACHED_S
+            self._cached_until_s = self._now_s() + _BITMAP_CACHE_TTL_S
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
             repeat = max(1, _BITS_PER_DIGIT // partitions)
             bits = "".join(
@@ -48,9 +51,9 @@ class RoutingHints:
             )
             # A node that serves nothing is starting or being rebuilt, which may end at any moment.
             digits = len(bits) // _BITS_PER_DIGIT
-            self._bitmap = f"{int(bits, 2):0{digits}x}" if "1" in bits else ""
-        if not self._bitmap:
+            self._partition_bitmap = f"{int(bits, 2):0{digits}x}" if "1" in bits else ""
+        if not self._partition_bitmap:
             return b""
         prefix = (len(tenant).to_bytes(2, "big") + tenant.encode()).hex()
-        fields = f"partitions={self._bitmap}; salt={self._salt}; prefix={prefix}"
+        fields = f"partitions={self._partition_bitmap}; salt={self._salt}; prefix={prefix}"
         return f"Stele-Routing: {fields}\r\n".encode()

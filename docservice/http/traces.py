@@ -22,13 +22,13 @@ from docservice.http.replies import METHODS, OTHER_METHOD, Reply
 from docservice.http.server.messages import Headers, Request
 from kvnode.tracing import DOCUMENT, OpenSpan, Tracer, Value, use_span
 
-_VERSION: Final = "00"
+_TRACEPARENT_VERSION: Final = "00"
 #: The traceparent flags of a response: sampled, plus "random id" if this server began the trace.
 _CLIENT_TRACE_FLAGS, _SERVER_TRACE_FLAGS = "01", "03"
 #: Common endings of a traceparent that is not sampled. Such a header need not be parsed.
-_UNSAMPLED: Final = ("-00", "-02")
+_UNSAMPLED_SUFFIXES: Final = ("-00", "-02")
 #: A document's path, as it appears in a request's target or in the response to a create.
-_PATH: Final = re.compile(
+_DOCUMENT_PATH_PATTERN: Final = re.compile(
     r"/documents/([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\b", re.IGNORECASE
 )
 
@@ -46,7 +46,7 @@ class RequestTraces:
         self, request: Request, reply: Reply, started_s: float, seconds: float
     ) -> None:
         """Record a span afterwards for an untraced request that was slow or failed."""
-        if reply.traced or not self.tracer.admits_late():
+        if reply.is_traced or not self.tracer.admits_late():
             return
         parent = trace_parent(request.headers)
         span = self.tracer.begin(
@@ -56,13 +56,13 @@ class RequestTraces:
             trace_id=bytes.fromhex(reply.trace_id),
             started_s=started_s,
         )
-        _describe(span, request, reply)
+        _annotate_span(span, request, reply)
         span.note(sampled=False)
         span.end(reply.code, seconds=seconds)
 
     def begin(self, headers: Headers) -> OpenSpan | None:
         """Start the root span of a request, or return None if it is not to be traced."""
-        if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED):
+        if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED_SUFFIXES):
             return None
         parent = trace_parent(headers)
         # An invalid traceparent counts as none.
@@ -87,16 +87,16 @@ class RequestTraces:
         if reply is None:
             span.end("client-gone")
             return None
-        _describe(span, request, reply)
+        _annotate_span(span, request, reply)
         span.note(request_id=reply.request_id())
         span.end(reply.code if reply.status >= 500 else "")
-        reply.traced = True
-        context = f"{_VERSION}-{span.trace_id.hex()}-{span.span_id.hex()}-{flags}"
+        reply.is_traced = True
+        context = f"{_TRACEPARENT_VERSION}-{span.trace_id.hex()}-{span.span_id.hex()}-{flags}"
         reply.head += f"traceparent: {context}\r\n".encode()
         return reply
 
 
-def _describe(span: OpenSpan, request: Request, reply: Reply) -> None:
+def _annotate_span(span: OpenSpan, request: Request, reply: Reply) -> None:
     """Name the span and set its attributes, following OpenTelemetry's conventions if possible."""
     method = request.method if request.method in METHODS else OTHER_METHOD
     span.name = f"{method} {reply.route}"
@@ -107,6 +107,6 @@ def _describe(span: OpenSpan, request: Request, reply: Reply) -> None:
     }
     if reply.code:
         attributes["code"] = reply.code
-    if found := _PATH.search(reply.head.decode() + request.target):
+    if found := _DOCUMENT_PATH_PATTERN.search(reply.head.decode() + request.target):
         attributes[DOCUMENT] = found[1].lower()
     span.note(**attributes)

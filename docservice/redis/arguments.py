@@ -8,7 +8,7 @@ from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX
 from docservice.redis.replies import invalid, quoted, unsupported
 
 #: The prefix of the Stele key for a Redis key that has to be hashed.
-HASHED: Final = "redis-sha256:"
+HASHED_KEY_PREFIX: Final = "redis-sha256:"
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _MS_PER_UNIT: Final = {b"EX": 1000, b"PX": 1}
 _UNSUPPORTED_OPTIONS: Final = {
@@ -30,10 +30,10 @@ def stele_key(key: bytes) -> str:
         try:
             text = key.decode()
         except UnicodeDecodeError:
-            text = HASHED
-        if not text.startswith(HASHED):
+            text = HASHED_KEY_PREFIX
+        if not text.startswith(HASHED_KEY_PREFIX):
             return text
-    return HASHED + hashlib.sha256(key).hexdigest()
+    return HASHED_KEY_PREFIX + hashlib.sha256(key).hexdigest()
 
 
 def integer_in(argument: bytes) -> int | None:
@@ -64,7 +64,7 @@ def ttl_seconds(argument: bytes, unit: bytes, command: str) -> int:
     return ttl_s
 
 
-def set_options(options: list[bytes]) -> tuple[int | None, bool]:
+def parse_set_options(options: list[bytes]) -> tuple[int | None, bool]:
     """Parse the options of SET. Returns the TTL in seconds, and whether NX is given."""
     unit, amount, is_exclusive = b"", b"", False
     remaining = iter(options)

@@ -18,8 +18,8 @@ from docservice.service import Service
 REDIS_VERSION: Final = b"7.0.0"
 #: The limit on a command before authentication, and on a client's token and name.
 HANDSHAKE_BYTES_MAX: Final = 24 * 1024
-_NAME: Final = re.compile(rb"[!-~]*")
-_ALL_SECTIONS: Final = frozenset({b"all", b"default", b"everything"})
+_CLIENT_NAME_PATTERN: Final = re.compile(rb"[!-~]*")
+_ALL_INFO_SECTIONS: Final = frozenset({b"all", b"default", b"everything"})
 NO_TRANSACTIONS: Final = (
     "Stele does not support transactions, so MULTI and all commands up to EXEC or DISCARD are "
     "rejected; use a pipeline without a transaction"
@@ -49,7 +49,7 @@ class ClientCommands:
 
     def __init__(self, service: Service, release: str) -> None:
         self._service = service
-        self._sections = {
+        self._info_sections = {
             b"Server": {
                 b"redis_version": REDIS_VERSION,
                 b"redis_mode": b"standalone",
@@ -140,8 +140,8 @@ class ClientCommands:
         wanted = {argument.lower() for argument in arguments[1:]}
         sections = [
             b"# %b\r\n" % name + b"".join(b"%b:%b\r\n" % field for field in fields.items())
-            for name, fields in self._sections.items()
-            if not wanted or wanted & _ALL_SECTIONS or name.lower() in wanted
+            for name, fields in self._info_sections.items()
+            if not wanted or wanted & _ALL_INFO_SECTIONS or name.lower() in wanted
         ]
         return replies.text(b"\r\n".join(sections), client.protocol)
 
@@ -178,7 +178,7 @@ class ClientCommands:
 
 
 def _checked_name(name: bytes) -> bytes:
-    if not _NAME.fullmatch(name):
+    if not _CLIENT_NAME_PATTERN.fullmatch(name):
         raise invalid("Client names cannot contain spaces, newlines or special characters.")
     if len(name) > HANDSHAKE_BYTES_MAX:
         raise invalid(f"the client name is longer than {HANDSHAKE_BYTES_MAX:,} bytes")

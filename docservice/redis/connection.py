@@ -31,7 +31,7 @@ from docservice.redis.parser import (
     CommandTooLarge,
     Parser,
     ProtocolError,
-    parse_pair,
+    parse_single_argument_command,
 )
 from docservice.redis.replies import CommandError, short_of_memory
 from kvnode.capacity.capacity import MemoryReservation
@@ -45,15 +45,15 @@ STALLED_BACKLOG_BYTES: Final = 8 * 1024 * 1024
 KEYS_BYTES_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
-LEAVE_AFTER_S: Final = 1.0
+DRAIN_CLOSE_DELAY_S: Final = 1.0
 LINGER_S: Final = 1.0
 #: After this many commands in a row, other connections get their turn.
 _COMMANDS_PER_TURN: Final = 128
 #: The memory of a command in flight, without its arguments and its reply.
-_COMMAND_BYTES: Final = 2048
+_COMMAND_OVERHEAD_BYTES: Final = 2048
 
 
-class _Slot(msgspec.Struct, eq=False):
+class _ReplySlot(msgspec.Struct, eq=False):
     """A command's entry in the reply queue, which keeps pipelined replies in order."""
 
     reserved_bytes: int
@@ -73,30 +73,34 @@ class Connection(ClientSocket):
     ) -> None:
         super().__init__(loop)
         self._listener, self._dispatcher = listener, dispatcher
-        self._client = Client(client_id, self._address, self._reserve, not dispatcher.needs_token)
-        self._bytes_max = dispatcher.content_bytes_max + KEYS_BYTES_MAX
-        self._parser = Parser(HANDSHAKE_BYTES_MAX if dispatcher.needs_token else self._bytes_max)
+        self._client = Client(
+            client_id, self._address, self._reserve_memory, not dispatcher.needs_token
+        )
+        self._command_bytes_max = dispatcher.content_bytes_max + KEYS_BYTES_MAX
+        self._parser = Parser(
+            HANDSHAKE_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
+        )
         #: A parsed command that has to wait for those in flight.
-        self._blocked: list[bytes] | None = None
-        self._slots: deque[_Slot] = deque()
+        self._blocked_command: list[bytes] | None = None
+        self._reply_slots: deque[_ReplySlot] = deque()
         #: The keys of the commands in flight, and None for a command that has several.
         self._busy_keys: set[bytes | None] = set()
         self._input_memory = MemoryReservation(listener.capacity)
         self._command_memory = MemoryReservation(listener.capacity)
         self._output_memory = MemoryReservation(listener.capacity)
         #: Whether ``_serve`` is running, and whether it is scheduled for the loop's next iteration.
-        self._is_serving = self._is_scheduled = False
-        self._is_paused = False
+        self._is_serving = self._is_serve_scheduled = False
+        self._is_reading_paused = False
         #: Whether further input is ignored, and whether the client has closed its side.
         self._is_closing = self._has_eof = False
         #: The error that follows all other replies, before the connection is closed.
-        self._last_reply = b""
+        self._closing_error_reply = b""
         #: The start times for the deadlines of rule 4, by the coarse clock. None means not waiting.
-        self._opened_s = self._active_s = listener.now_s
+        self._opened_at_s = self._last_active_s = listener.now_s
         self._incomplete_since_s: float | None = None
         self._stalled_since_s: float | None = None
         self._draining_since_s: float | None = None
-        self._closed_s: float | None = None
+        self._closed_at_s: float | None = None
 
     # Methods that the event loop calls.
 
@@ -123,10 +127,15 @@ class Connection(ClientSocket):
         listener = self._listener
         if listener.closes_after_response:
             listener.note_lingering(self._address())
-        is_busy = self._slots or self._input_memory.size or self._blocked or self.writing_paused
-        if not is_busy and (arguments := parse_pair(data)):
-            self._active_s = listener.now_s
-            self._start(arguments)
+        is_busy = (
+            self._reply_slots
+            or self._input_memory.size
+            or self._blocked_command
+            or self.writing_paused
+        )
+        if not is_busy and (arguments := parse_single_argument_command(data)):
+            self._last_active_s = listener.now_s
+            self._start_command(arguments)
             if self.writing_paused or self._client.has_quit:
                 self._serve()
         else:
@@ -139,7 +148,7 @@ class Connection(ClientSocket):
         A TLS connection cannot stay half-open, so it is closed.
         """
         self._is_closing = self._has_eof = True
-        if self._closed_s is not None or self._encrypted:
+        if self._closed_at_s is not None or self._encrypted:
             return False
         self._serve()
         return True
@@ -167,19 +176,19 @@ class Connection(ClientSocket):
         """Enforce the read, write and authentication deadlines; close if the node is draining."""
         listener = self._listener
         now_s, http = listener.now_s, listener.http
-        if self._closed_s is not None:
+        if self._closed_at_s is not None:
             transport = self.transport
             is_sent = not (self._encrypted or (transport and transport.get_write_buffer_size()))
-            if now_s - self._closed_s > (LINGER_S if is_sent else http.body_timeout_s):
+            if now_s - self._closed_at_s > (LINGER_S if is_sent else http.body_timeout_s):
                 self._abort()
-        elif _has_passed(self._stalled_since_s, http.body_timeout_s, now_s):
+        elif _has_timed_out(self._stalled_since_s, http.body_timeout_s, now_s):
             self._abort()
-        elif _has_passed(self._incomplete_since_s, http.body_timeout_s, now_s):
+        elif _has_timed_out(self._incomplete_since_s, http.body_timeout_s, now_s):
             message = f"ERR the command did not arrive within {http.body_timeout_s:g} s"
             self._fail(CommandError("request-timeout", message))
             self._serve()
-        elif _has_passed(self._draining_since_s, LEAVE_AFTER_S, now_s) or (
-            not self._client.is_authenticated and now_s - self._opened_s > http.idle_timeout_s
+        elif _has_timed_out(self._draining_since_s, DRAIN_CLOSE_DELAY_S, now_s) or (
+            not self._client.is_authenticated and now_s - self._opened_at_s > http.idle_timeout_s
         ):
             self.drain()
         if not listener.closes_after_response:
@@ -189,8 +198,13 @@ class Connection(ClientSocket):
 
     @property
     def idle_since_s(self) -> float | None:
-        is_busy = self._slots or self._blocked or self._parser.held_bytes or self.writing_paused
-        return None if is_busy or self._is_closing else self._active_s
+        is_busy = (
+            self._reply_slots
+            or self._blocked_command
+            or self._parser.held_bytes
+            or self.writing_paused
+        )
+        return None if is_busy or self._is_closing else self._last_active_s
 
     def drain(self) -> None:
         """Close the connection after replying to the commands that were already received."""
@@ -204,7 +218,7 @@ class Connection(ClientSocket):
     def cut_off(self) -> None:
         self._drop_input()
         self._abort()
-        for slot in tuple(self._slots):
+        for slot in tuple(self._reply_slots):
             if slot.work is not None:
                 slot.work.cancel()
 
@@ -213,22 +227,24 @@ class Connection(ClientSocket):
     def _serve(self) -> None:
         """Parse and start as many buffered commands as limits allow, then apply backpressure."""
         transport = self.transport
-        if self._is_serving or transport is None or self._closed_s is not None:
+        if self._is_serving or transport is None or self._closed_at_s is not None:
             return
-        self._is_serving, self._active_s = True, self._listener.now_s
-        needs_input, budget = False, 0 if self._is_scheduled else _COMMANDS_PER_TURN
-        slots, slots_max = self._slots, self._dispatcher.concurrency
+        self._is_serving, self._last_active_s = True, self._listener.now_s
+        needs_input, budget = False, 0 if self._is_serve_scheduled else _COMMANDS_PER_TURN
+        slots, slots_max = self._reply_slots, self._dispatcher.concurrency
         while budget and len(slots) < slots_max and not self.writing_paused:
             if transport.is_closing():
                 break
-            arguments = self._blocked or self._next_command()
+            arguments = self._blocked_command or self._next_command()
             if arguments is None:
                 needs_input = True
                 break
             budget -= 1
             self._incomplete_since_s = None
-            self._blocked = arguments if arguments and not self._start(arguments) else None
-            if self._blocked:
+            self._blocked_command = (
+                arguments if arguments and not self._start_command(arguments) else None
+            )
+            if self._blocked_command:
                 break
         self._is_serving = False
         if not budget:
@@ -238,18 +254,18 @@ class Connection(ClientSocket):
             held
             or self._input_memory.size
             or self._is_closing
-            or self._is_paused
+            or self._is_reading_paused
             or not needs_input
         ):
             self._update_flow_control(transport, held, needs_input)
 
     def _serve_soon(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self.loop.call_soon(self._resume)
+        if not self._is_serve_scheduled:
+            self._is_serve_scheduled = True
+            self.loop.call_soon(self._run_scheduled_serve)
 
-    def _resume(self) -> None:
-        self._is_scheduled = False
+    def _run_scheduled_serve(self) -> None:
+        self._is_serve_scheduled = False
         self._serve()
 
     def _next_command(self) -> list[bytes] | None:
@@ -257,17 +273,17 @@ class Connection(ClientSocket):
         try:
             return self._parser.next()
         except CommandTooLarge as large:
-            self._reply(self._dispatcher.reject(self._too_large(large)), 0)
+            self._reply(self._dispatcher.reject(self._too_large_error(large)), 0)
             return []
         except ProtocolError as error:
             self._fail(CommandError("protocol-error", f"ERR Protocol error: {error}"))
             return None
 
-    def _start(self, arguments: list[bytes]) -> bool:
+    def _start_command(self, arguments: list[bytes]) -> bool:
         """Start a command. Returns False if it must wait for earlier commands to finish."""
         listener, dispatcher, client = self._listener, self._dispatcher, self._client
         command, reserved = dispatcher.find(arguments[0]), 0
-        if self._slots:
+        if self._reply_slots:
             reserved = self._reserve_pipelined(command, arguments)
             if not reserved:
                 return False
@@ -281,15 +297,15 @@ class Connection(ClientSocket):
             if client.has_quit:
                 self._drop_input()
             elif client.is_authenticated:
-                self._parser.bytes_max = self._bytes_max
+                self._parser.bytes_max = self._command_bytes_max
             return True
         if not reserved:
             # A large command was counted as input until now, so there is room for it.
             self._input_memory.hold(min(self._input_memory.size, self._parser.held_bytes))
-            size = _COMMAND_BYTES + sum(map(len, arguments))
+            size = _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments))
             reserved = size if self._command_memory.hold(size) else 0
-        slot, key = _Slot(reserved), _key_of(command, arguments)
-        self._slots.append(slot)
+        slot, key = _ReplySlot(reserved), _key_of(command, arguments)
+        self._reply_slots.append(slot)
         self._busy_keys.add(key)
         listener.in_flight += 1
         slot.work = start(outcome, partial(self._on_reply, slot, key))
@@ -306,32 +322,34 @@ class Connection(ClientSocket):
             key = _key_of(command, arguments)
             if key is None or key in self._busy_keys:
                 return 0
-        size = _COMMAND_BYTES + sum(map(len, arguments)) + self._dispatcher.content_bytes_max
+        size = (
+            _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments)) + self._dispatcher.content_bytes_max
+        )
         capacity = self._listener.capacity
         has_room = 2 * (capacity.held_bytes + size) <= capacity.held_bytes_max
         return (
             size if has_room and self._command_memory.hold(self._command_memory.size + size) else 0
         )
 
-    def _reserve(self, size: int) -> bool:
+    def _reserve_memory(self, size: int) -> bool:
         """Reserve ``size`` more bytes for the only running command, until it has replied.
 
         Returns False if the memory limit does not allow that.
         """
         if not self._command_memory.hold(self._command_memory.size + size):
             return False
-        self._slots[0].reserved_bytes += size
+        self._reply_slots[0].reserved_bytes += size
         return True
 
     # Replying.
 
     def _reply(self, reply: bytes, reserved: int) -> None:
-        if self._slots:
-            self._slots.append(_Slot(reserved, reply))
+        if self._reply_slots:
+            self._reply_slots.append(_ReplySlot(reserved, reply))
         else:
             self._write(b"", reply)
 
-    def _on_reply(self, slot: _Slot, key: bytes | None, reply: bytes | None) -> None:
+    def _on_reply(self, slot: _ReplySlot, key: bytes | None, reply: bytes | None) -> None:
         """Store a finished command's reply, and send the replies that are ready, in order.
 
         ``reply`` is None if the command was cancelled, which aborts the connection.
@@ -341,7 +359,7 @@ class Connection(ClientSocket):
         slot.reply, slot.work = reply or b"", None
         if reply is None:
             self._abort()
-        slots, released = self._slots, 0
+        slots, released = self._reply_slots, 0
         while slots and (due := slots[0].reply) is not None:
             released += slots.popleft().reserved_bytes
             self._write(b"", due)
@@ -351,7 +369,7 @@ class Connection(ClientSocket):
         else:
             self._serve()
 
-    def _too_large(self, large: CommandTooLarge) -> CommandError:
+    def _too_large_error(self, large: CommandTooLarge) -> CommandError:
         if not self._client.is_authenticated:
             return CommandError("unauthorized", "NOAUTH Authentication required.")
         if large.argument_count > ARGUMENTS_MAX:
@@ -375,10 +393,10 @@ class Connection(ClientSocket):
         if self.writing_paused and not self._output_memory.hold(transport.get_write_buffer_size()):
             self._abort()
             return
-        if not self._input_memory.hold(held + sum(map(len, self._blocked or ()))):
+        if not self._input_memory.hold(held + sum(map(len, self._blocked_command or ()))):
             self._fail(short_of_memory())
             needs_input = True
-        if self._is_closing and needs_input and not self._slots:
+        if self._is_closing and needs_input and not self._reply_slots:
             self._close_gracefully(transport)
         if not needs_input or self._is_closing or not held:
             self._incomplete_since_s = None
@@ -387,8 +405,8 @@ class Connection(ClientSocket):
         is_stalled = self.writing_paused and self._client.is_authenticated
         backlog_max = STALLED_BACKLOG_BYTES if is_stalled else BACKLOG_BYTES
         pauses = held > backlog_max and not needs_input and not self._is_closing
-        if pauses != self._is_paused and not transport.is_closing() and not self._has_eof:
-            self._is_paused = pauses
+        if pauses != self._is_reading_paused and not transport.is_closing() and not self._has_eof:
+            self._is_reading_paused = pauses
             if pauses:
                 transport.pause_reading()
             else:
@@ -396,18 +414,18 @@ class Connection(ClientSocket):
 
     def _fail(self, error: CommandError) -> None:
         """Close the connection with an error, after replying to the commands in flight."""
-        self._last_reply = self._dispatcher.reject(error)
+        self._closing_error_reply = self._dispatcher.reject(error)
         self._drop_input()
 
     def _drop_input(self) -> None:
-        self._is_closing, self._blocked, self._parser = True, None, Parser(0)
+        self._is_closing, self._blocked_command, self._parser = True, None, Parser(0)
         self._incomplete_since_s = None
         self._input_memory.hold(0)
 
     def _close_gracefully(self, transport: asyncio.Transport) -> None:
         self._drop_input()
-        self._closed_s = self._listener.now_s
-        self._write(b"", self._last_reply)
+        self._closed_at_s = self._listener.now_s
+        self._write(b"", self._closing_error_reply)
         if self._has_eof:
             transport.close()
         else:
@@ -415,7 +433,7 @@ class Connection(ClientSocket):
 
     def _unregister(self) -> None:
         """Unregister from the listener once the commands in flight have finished."""
-        if not self._slots:
+        if not self._reply_slots:
             self._listener.forget(self)
 
     def _address(self) -> str:
@@ -425,9 +443,9 @@ class Connection(ClientSocket):
 
 def _key_of(command: Command, arguments: list[bytes]) -> bytes | None:
     """Return the key of a command, or None if it does not have exactly one."""
-    has_several = isinstance(command, KeyCommand) and command.takes_keys and len(arguments) > 2
+    has_several = isinstance(command, KeyCommand) and command.takes_many_keys and len(arguments) > 2
     return None if has_several or len(arguments) < 2 else arguments[1]
 
 
-def _has_passed(since_s: float | None, duration_s: float, now_s: float) -> bool:
+def _has_timed_out(since_s: float | None, duration_s: float, now_s: float) -> bool:
     return since_s is not None and now_s - since_s > duration_s

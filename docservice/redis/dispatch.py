@@ -29,10 +29,14 @@ from kvnode.ports import Clock
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings
 
-_UNLIMITED: Final = ARGUMENTS_MAX
-_BEFORE_AUTHENTICATION: Final = frozenset({"auth", "hello", "quit"})
-_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
-_KINDS: Final = {Scope.CREATE: "creates", Scope.READ: "reads", Scope.DELETE: "deletes"}
+_UNLIMITED_ARGUMENTS: Final = ARGUMENTS_MAX
+_ALLOWED_BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
+_ALLOWED_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
+_TRAFFIC_KIND_BY_SCOPE: Final = {
+    Scope.CREATE: "creates",
+    Scope.READ: "reads",
+    Scope.DELETE: "deletes",
+}
 
 
 class ClientCommand(msgspec.Struct, frozen=True):
@@ -48,7 +52,7 @@ class ClientCommand(msgspec.Struct, frozen=True):
 class KeyCommand(msgspec.Struct, frozen=True):
     """A Redis command that operates on keys.
 
-    Its first argument is a key. If ``takes_keys`` is true, every argument is a key, as in MGET.
+    Its first argument is a key. If ``takes_many_keys`` is true, all are keys, as in MGET.
     """
 
     name: str
@@ -56,7 +60,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
     count: DurationHistogram
     run: Callable[[Client, DocumentService, list[bytes]], Outcome]
     scopes: tuple[Scope, ...]
-    takes_keys: bool
+    takes_many_keys: bool
 
 
 Command = ClientCommand | KeyCommand
@@ -85,12 +89,15 @@ class Dispatcher:
             *_key_commands(keys, metrics),
         ]
         self._commands = {command.name.upper().encode(): command for command in commands}
-        self._unknown = ClientCommand(
-            OTHER, range(_UNLIMITED + 1), metrics.count_of(OTHER), _unknown
+        self._unknown_command = ClientCommand(
+            OTHER,
+            range(_UNLIMITED_ARGUMENTS + 1),
+            metrics.create_histogram(OTHER),
+            _unknown_command,
         )
 
     def find(self, name: bytes) -> Command:
-        return self._commands.get(name) or self._commands.get(name.upper(), self._unknown)
+        return self._commands.get(name) or self._commands.get(name.upper(), self._unknown_command)
 
     def run(self, client: Client, command: Command, arguments: list[bytes]) -> Outcome:
         """Run a command, and return its encoded reply or a coroutine that produces the reply.
@@ -99,7 +106,7 @@ class Dispatcher:
         """
         started_s, account = self._now_s(), None
         try:
-            _check(client, command, arguments)
+            _validate_command(client, command, arguments)
             if isinstance(command, KeyCommand):
                 caller = self._service.anonymous or self._admit(client, command, arguments)
                 account = caller.account
@@ -109,7 +116,7 @@ class Dispatcher:
         except Exception as error:  # noqa: BLE001 (see rule 3)
             return self.reject(error, command, self._now_s() - started_s)
         if not isinstance(outcome, bytes):
-            return self._finish(command, outcome, account, started_s)
+            return self._await_reply(command, outcome, account, started_s)
         if account is not None:
             account.charge(len(outcome))
         command.count.add(self._now_s() - started_s)
@@ -119,7 +126,7 @@ class Dispatcher:
         self, error: Exception, command: Command | None = None, duration_s: float = 0.0
     ) -> bytes:
         """Count an error and return its reply. ``command`` is None if the input was unparsable."""
-        command, code = command or self._unknown, replies.code_of(error)
+        command, code = command or self._unknown_command, replies.code_of(error)
         if code == replies.INTERNAL:
             self._log.error("redis.failed", command=command.name, exc_info=error)
         command.count.add_failure(duration_s, code)
@@ -130,11 +137,11 @@ class Dispatcher:
         for scope in command.scopes[1:]:
             self._service.require(caller, scope)
         if caller.account is not None:
-            more_keys = len(arguments) - 2 if command.takes_keys else 0
+            more_keys = len(arguments) - 2 if command.takes_many_keys else 0
             caller.account.charge(sum(map(len, arguments)), requests=more_keys)
         return caller
 
-    async def _finish(
+    async def _await_reply(
         self,
         command: Command,
         running: Coroutine[Any, Any, bytes],
@@ -151,31 +158,31 @@ class Dispatcher:
         return reply
 
 
-def _check(client: Client, command: Command, arguments: list[bytes]) -> None:
+def _validate_command(client: Client, command: Command, arguments: list[bytes]) -> None:
     if len(arguments) not in command.arity:
         raise replies.wrong_arity(command.name)
-    if not client.is_authenticated and command.name not in _BEFORE_AUTHENTICATION:
+    if not client.is_authenticated and command.name not in _ALLOWED_BEFORE_AUTH:
         raise TokenMissing
-    if client.is_in_transaction and command.name not in _IN_TRANSACTION:
+    if client.is_in_transaction and command.name not in _ALLOWED_IN_TRANSACTION:
         raise replies.unsupported(NO_TRANSACTIONS)
 
 
 def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Command]:
     table = [
-        ("auth", 2, _UNLIMITED, commands.auth),
-        ("client", 2, _UNLIMITED, commands.client),
+        ("auth", 2, _UNLIMITED_ARGUMENTS, commands.auth),
+        ("client", 2, _UNLIMITED_ARGUMENTS, commands.client),
         ("discard", 1, 1, commands.discard),
         ("echo", 2, 2, commands.echo),
         ("exec", 1, 1, commands.exec),
-        ("hello", 1, _UNLIMITED, commands.hello),
-        ("info", 1, _UNLIMITED, commands.info),
+        ("hello", 1, _UNLIMITED_ARGUMENTS, commands.hello),
+        ("info", 1, _UNLIMITED_ARGUMENTS, commands.info),
         ("multi", 1, 1, commands.multi),
         ("ping", 1, 2, commands.ping),
-        ("quit", 1, _UNLIMITED, commands.quit),
+        ("quit", 1, _UNLIMITED_ARGUMENTS, commands.quit),
         ("select", 2, 2, commands.select),
     ]
     return [
-        ClientCommand(name, range(arity_min, arity_max + 1), metrics.count_of(name), run)
+        ClientCommand(name, range(arity_min, arity_max + 1), metrics.create_histogram(name), run)
         for name, arity_min, arity_max, run in table
     ]
 
@@ -187,29 +194,37 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         arity_max: int,
         run: Callable[[Client, DocumentService, list[bytes]], Outcome],
         *scopes: Scope,
-        takes_keys: bool = False,
+        takes_many_keys: bool = False,
     ) -> KeyCommand:
-        count = metrics.count_of(name, _KINDS[scopes[0]])
-        return KeyCommand(name, range(arity_min, arity_max + 1), count, run, scopes, takes_keys)
+        count = metrics.create_histogram(name, _TRAFFIC_KIND_BY_SCOPE[scopes[0]])
+        return KeyCommand(
+            name, range(arity_min, arity_max + 1), count, run, scopes, takes_many_keys
+        )
 
     return [
         command("get", 2, 2, commands.get, Scope.READ),
-        command("mget", 2, _UNLIMITED, commands.mget, Scope.READ, takes_keys=True),
-        command("exists", 2, _UNLIMITED, commands.exists, Scope.READ, takes_keys=True),
+        command("mget", 2, _UNLIMITED_ARGUMENTS, commands.mget, Scope.READ, takes_many_keys=True),
+        command(
+            "exists", 2, _UNLIMITED_ARGUMENTS, commands.exists, Scope.READ, takes_many_keys=True
+        ),
         command("strlen", 2, 2, commands.strlen, Scope.READ),
         command("ttl", 2, 2, commands.ttl, Scope.READ),
         command("pttl", 2, 2, commands.pttl, Scope.READ),
-        command("set", 3, _UNLIMITED, commands.set, Scope.CREATE),
+        command("set", 3, _UNLIMITED_ARGUMENTS, commands.set, Scope.CREATE),
         command("setnx", 3, 3, commands.setnx, Scope.CREATE),
         command("setex", 4, 4, commands.setex, Scope.CREATE),
         command("psetex", 4, 4, commands.psetex, Scope.CREATE),
         command("getdel", 2, 2, commands.getdel, Scope.DELETE, Scope.READ),
-        command("del", 2, _UNLIMITED, commands.delete, Scope.DELETE, takes_keys=True),
-        command("unlink", 2, _UNLIMITED, commands.delete, Scope.DELETE, takes_keys=True),
+        command(
+            "del", 2, _UNLIMITED_ARGUMENTS, commands.delete, Scope.DELETE, takes_many_keys=True
+        ),
+        command(
+            "unlink", 2, _UNLIMITED_ARGUMENTS, commands.delete, Scope.DELETE, takes_many_keys=True
+        ),
     ]
 
 
-def _unknown(_: Client, arguments: list[bytes]) -> bytes:
+def _unknown_command(_: Client, arguments: list[bytes]) -> bytes:
     raise replies.unsupported(
         f"unknown command {replies.quoted(arguments[0])}: Stele supports only a write-once subset "
         "of Redis, in which a key is set once, read and deleted, and neither its value nor its TTL "

@@ -20,7 +20,7 @@ from docservice import objects
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
 from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService
-from docservice.redis.arguments import set_options, stele_key, ttl_seconds
+from docservice.redis.arguments import parse_set_options, stele_key, ttl_seconds
 from docservice.redis.client import Client
 from docservice.redis.replies import (
     NULLS,
@@ -50,7 +50,7 @@ MGET_BYTES_MAX: Final = 16 * 1024 * 1024
 _CONCURRENCY_MAX: Final = 64
 _CONCURRENT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: The first pause of a SET that waits for a concurrent one. Each further pause is twice as long.
-_FIRST_PAUSE_S: Final = 0.002
+_CONFLICT_POLL_INITIAL_S: Final = 0.002
 
 
 class KeyCommands:
@@ -63,30 +63,34 @@ class KeyCommands:
         self.concurrency = min(
             _CONCURRENCY_MAX, _CONCURRENT_BYTES_MAX // settings.documents.content_bytes_max
         )
-        self._majority = self._reads = ReadOptions(majority, sloppy=False)
+        self._majority_read = self._read_options = ReadOptions(majority, sloppy=False)
         if redis.read_consistency == "one":
-            self._reads = ReadOptions(1, sloppy=settings.replication.sloppy)
+            self._read_options = ReadOptions(1, sloppy=settings.replication.sloppy)
         has_regions = len(settings.region_names) > 1
         everywhere = WriteOptions(majority, sloppy=False, each_region=has_regions)
-        self._exclusive_writes = self._writes = Quorums(self._majority, everywhere)
+        self._exclusive_write_quorums = self._write_quorums = Quorums(
+            self._majority_read, everywhere
+        )
         if redis.write_consistency == "quorum":
-            self._writes = Quorums(self._majority, WriteOptions(majority, sloppy=False))
+            self._write_quorums = Quorums(self._majority_read, WriteOptions(majority, sloppy=False))
 
     # Reading.
 
     def get(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         document_id = documents.id_of_key(stele_key(arguments[1]))
-        found = documents.read_local(document_id, self._reads, Session())
+        found = documents.read_local(document_id, self._read_options, Session())
         if found is not None:
             return bulk(found.create.content)
-        return self._value(self._read, documents, document_id, NULLS[client.protocol])
+        return self._value_reply(self._read, documents, document_id, NULLS[client.protocol])
 
     def mget(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        return self._values(client, documents, arguments[1:], NULLS[client.protocol])
+        return self._mget_reply(client, documents, arguments[1:], NULLS[client.protocol])
 
     async def exists(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         count = 0
-        async with aclosing(self._batches(self._read, documents, arguments[1:])) as batches:
+        async with aclosing(
+            self._fetch_in_batches(self._read, documents, arguments[1:])
+        ) as batches:
             async for batch in batches:
                 count += sum(_raise_if_error(result) is not None for result in batch)
         return integer(count)
@@ -96,13 +100,13 @@ class KeyCommands:
         return integer(0 if create is None else len(create.content))
 
     async def ttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        left_ms = await self._left_ms(documents, arguments[1])
+        left_ms = await self._remaining_ttl_ms(documents, arguments[1])
         return integer(left_ms if left_ms < 0 else (left_ms + 500) // 1000)
 
     async def pttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        return integer(await self._left_ms(documents, arguments[1]))
+        return integer(await self._remaining_ttl_ms(documents, arguments[1]))
 
-    async def _left_ms(self, documents: DocumentService, key: bytes) -> int:
+    async def _remaining_ttl_ms(self, documents: DocumentService, key: bytes) -> int:
         """Return the remaining TTL, -1 for a key without one, or -2 for a key without a value."""
         create = await self._read(documents, _id_of(documents, key), self._deadline_s())
         if create is None:
@@ -111,18 +115,18 @@ class KeyCommands:
             return -1
         return max(0, create.expires_at_ms - self._wall_ms())
 
-    async def _value(
+    async def _value_reply(
         self, fetch: _Fetch, documents: DocumentService, document_id: DocumentId, null: bytes
     ) -> bytes:
         create = await fetch(documents, document_id, self._deadline_s())
         return null if create is None else bulk(create.content)
 
-    async def _values(
+    async def _mget_reply(
         self, client: Client, documents: DocumentService, keys: list[bytes], null: bytes
     ) -> bytes:
         values: list[bytes] = []
         size = 0
-        async with aclosing(self._batches(self._read, documents, keys)) as batches:
+        async with aclosing(self._fetch_in_batches(self._read, documents, keys)) as batches:
             async for batch in batches:
                 creates = list(map(_raise_if_error, batch))
                 added = sum(len(create.content) for create in creates if create is not None)
@@ -142,14 +146,16 @@ class KeyCommands:
         self, documents: DocumentService, document_id: DocumentId, deadline_s: float
     ) -> Create | None:
         try:
-            return (await documents.read(document_id, self._reads, deadline_s, Session())).create
+            return (
+                await documents.read(document_id, self._read_options, deadline_s, Session())
+            ).create
         except (DocumentNotFound, DocumentDeleted):
             return None
 
     # Writing.
 
     def set(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        ttl_s, is_exclusive = set_options(arguments[3:])
+        ttl_s, is_exclusive = parse_set_options(arguments[3:])
         new = NewDocument(arguments[2], ttl_s, stele_key(arguments[1]), exclusive=is_exclusive)
         return self._put(documents, new, lost=NULLS[client.protocol])
 
@@ -172,21 +178,23 @@ class KeyCommands:
 
         The reply is ``stored`` on success, or ``lost`` if SET NX finds that the key already exists.
         """
-        quorums = self._exclusive_writes if new.exclusive else self._writes
+        quorums = self._exclusive_write_quorums if new.exclusive else self._write_quorums
         deadline_s = self._deadline_s()
         try:
             await await_callback(
-                partial(objects.put, documents, new, quorums, deadline_s, Session(), _origin)
+                partial(
+                    objects.put, documents, new, quorums, deadline_s, Session(), _origin_log_fields
+                )
             )
         except KeyReused:
-            winner = await self._await_winner(documents, new, deadline_s)
+            winner = await self._await_winning_put(documents, new, deadline_s)
             if new.exclusive:
                 return lost
             if winner.content != new.content:
                 raise
         return stored
 
-    async def _await_winner(
+    async def _await_winning_put(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
         """After losing a race for a key, wait until the winner's value is readable and return it.
@@ -195,10 +203,12 @@ class KeyCommands:
         a client could be told that the key exists, and then not find it with its next GET.
         """
         assert loser.key is not None
-        document_id, pause_s = documents.id_of_key(loser.key), _FIRST_PAUSE_S
+        document_id, pause_s = documents.id_of_key(loser.key), _CONFLICT_POLL_INITIAL_S
         while True:
             try:
-                found = await documents.read(document_id, self._majority, deadline_s, Session())
+                found = await documents.read(
+                    document_id, self._majority_read, deadline_s, Session()
+                )
             except DocumentDeleted as deleted:
                 raise KeyDeleted(str(deleted)) from None
             except DocumentNotFound:
@@ -217,12 +227,12 @@ class KeyCommands:
 
     def getdel(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         document_id = _id_of(documents, arguments[1])
-        return self._value(_take, documents, document_id, NULLS[client.protocol])
+        return self._value_reply(_take, documents, document_id, NULLS[client.protocol])
 
     async def delete(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
         count, keys = 0, list(dict.fromkeys(arguments[1:]))
-        async with aclosing(self._batches(_take, documents, keys)) as batches:
+        async with aclosing(self._fetch_in_batches(_take, documents, keys)) as batches:
             async for batch in batches:
                 count += sum(isinstance(result, Create) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
@@ -234,7 +244,7 @@ class KeyCommands:
     def _deadline_s(self) -> float:
         return self._now_s() + self._timeout_s
 
-    async def _batches(
+    async def _fetch_in_batches(
         self, fetch: _Fetch, documents: DocumentService, keys: list[bytes]
     ) -> AsyncGenerator[Sequence[Create | Exception | None], None]:
         """Fetch keys in concurrent batches that share one deadline, and yield results in order."""
@@ -254,7 +264,7 @@ def _id_of(documents: DocumentService, key: bytes) -> DocumentId:
     return documents.id_of_key(stele_key(key))
 
 
-def _origin() -> dict[str, str]:
+def _origin_log_fields() -> dict[str, str]:
     return {"protocol": "redis"}
 
 
@@ -268,7 +278,7 @@ async def _take(
     documents: DocumentService, document_id: DocumentId, deadline_s: float
 ) -> Create | None:
     try:
-        return (await documents.take(document_id, deadline_s, Session(), _origin)).create
+        return (await documents.take(document_id, deadline_s, Session(), _origin_log_fields)).create
     except (DocumentNotFound, DocumentDeleted):
         return None
 

@@ -34,30 +34,31 @@ class RedisMetrics(Collector):
 
     def __init__(self) -> None:
         self.connection_count = 0
-        self._counts: dict[str, DurationHistogram] = {}
+        self._histogram_by_command: dict[str, DurationHistogram] = {}
         #: The counts of the commands on keys, by the field of ``Traffic`` that they add to.
-        self._by_kind: dict[str, list[DurationHistogram]] = {
+        self._histograms_by_kind: dict[str, list[DurationHistogram]] = {
             "creates": [],
             "reads": [],
             "deletes": [],
         }
 
-    def count_of(self, command: str, kind: str = "") -> DurationHistogram:
+    def create_histogram(self, command: str, kind: str = "") -> DurationHistogram:
         """Create and register the latency histogram of a Redis command.
 
         ``kind`` is the traffic total that the command adds to: "creates", "reads" or "deletes". It
         is empty for a command without keys.
         """
-        count = self._counts[command] = DurationHistogram(REQUEST_BOUNDS_S)
+        count = self._histogram_by_command[command] = DurationHistogram(REQUEST_BOUNDS_S)
         if kind:
-            self._by_kind[kind].append(count)
+            self._histograms_by_kind[kind].append(count)
         return count
 
-    def added_to(self, other: Traffic) -> Traffic:
+    def add_to_traffic(self, other: Traffic) -> Traffic:
         """Return the request counts in ``other`` plus those of the Redis commands on keys."""
-        counts = [count for group in self._by_kind.values() for count in group]
+        counts = [count for group in self._histograms_by_kind.values() for count in group]
         totals = {
-            kind: sum(sum(count.counts) for count in group) for kind, group in self._by_kind.items()
+            kind: sum(sum(count.counts) for count in group)
+            for kind, group in self._histograms_by_kind.items()
         }
         if not any(totals.values()):
             return other
@@ -74,7 +75,11 @@ class RedisMetrics(Collector):
         )
 
     def collect(self) -> Iterator[Metric]:
-        used = {command: count for command, count in self._counts.items() if any(count.counts)}
+        used = {
+            command: count
+            for command, count in self._histogram_by_command.items()
+            if any(count.counts)
+        }
         yield gauge(
             "stele_redis_connections",
             "Client connections to the Redis port.",

@@ -18,16 +18,16 @@ from typing import Final
 #: The name of the command, and up to 1,000 keys.
 ARGUMENTS_MAX: Final = 1001
 INLINE_BYTES_MAX: Final = 16 * 1024
-_ARRAY: Final = re.compile(rb"\*(0|[1-9][0-9]{0,8})\r\n").match
-_BULK: Final = re.compile(rb"\$(0|[1-9][0-9]{0,8})\r\n").match
+_MATCH_ARRAY_HEADER: Final = re.compile(rb"\*(0|[1-9][0-9]{0,8})\r\n").match
+_MATCH_BULK_HEADER: Final = re.compile(rb"\$(0|[1-9][0-9]{0,8})\r\n").match
 #: Matches a header that is still arriving.
-_PARTIAL: Final = re.compile(rb"(?:[*$][0-9]{0,9}\r?)?\Z").match
-_HTTP: Final = re.compile(rb" HTTP/[0-9.]+\s*\Z").search
+_MATCH_PARTIAL_HEADER: Final = re.compile(rb"(?:[*$][0-9]{0,9}\r?)?\Z").match
+_SEARCH_HTTP_VERSION: Final = re.compile(rb" HTTP/[0-9.]+\s*\Z").search
 _ASTERISK: Final = ord("*")
 #: The memory overhead of one argument.
-_OBJECT_BYTES: Final = 64
-#: By length, the headers of the arguments that ``parse_pair`` accepts.
-_HEADERS: Final = tuple(b"$%d" % length for length in range(512))
+_ARGUMENT_OVERHEAD_BYTES: Final = 64
+#: By length, the headers of the arguments that ``parse_single_argument_command`` accepts.
+_BULK_HEADER_BY_LENGTH: Final = tuple(b"$%d" % length for length in range(512))
 
 
 class ProtocolError(Exception):
@@ -42,15 +42,18 @@ class CommandTooLarge(Exception):
         self.argument_count, self.size = argument_count, size
 
 
-def parse_pair(data: bytes) -> list[bytes] | None:
+def parse_single_argument_command(data: bytes) -> list[bytes] | None:
     """Parse ``data`` if it is exactly one short command with one argument, else return None.
 
     This is a fast path for a single GET, the most common input. It is five times as fast as
     ``Parser``.
     """
-    if len(data) < len(_HEADERS) and len(lines := data.split(b"\r\n")) == 6:
+    if len(data) < len(_BULK_HEADER_BY_LENGTH) and len(lines := data.split(b"\r\n")) == 6:
         count, name_header, name, key_header, key, rest = lines
-        has_headers = name_header == _HEADERS[len(name)] and key_header == _HEADERS[len(key)]
+        has_headers = (
+            name_header == _BULK_HEADER_BY_LENGTH[len(name)]
+            and key_header == _BULK_HEADER_BY_LENGTH[len(key)]
+        )
         if has_headers and count == b"*2" and not rest:
             return [name, key]
     return None
@@ -64,28 +67,30 @@ class Parser:
         self.bytes_max = bytes_max
         #: The input that is being parsed, and the position in it.
         self._data, self._position = b"", 0
-        #: Later input. To keep parsing linear, it is appended only once ``_wanted`` bytes have
-        #: arrived.
-        self._more, self._wanted = bytearray(), 1
+        #: Later input. To keep parsing linear, it is appended only once ``_bytes_needed`` bytes
+        #: have arrived.
+        self._buffered_input, self._bytes_needed = bytearray(), 1
         #: The current command: its parsed arguments, and the total and missing argument counts.
         self._arguments: list[bytes] = []
-        self._count = self._missing = 0
+        self._argument_count = self._missing_argument_count = 0
         #: The total length of these arguments, including discarded ones.
-        self._size = 0
+        self._argument_bytes = 0
         #: How many bytes of the current argument are still to be discarded.
-        self._discard = 0
+        self._bytes_to_discard = 0
 
     @property
     def held_bytes(self) -> int:
         """The memory used by buffered input and by a partly parsed command."""
-        held = len(self._data) + len(self._more)
-        if self._missing:
-            held += min(self._size, self.bytes_max) + _OBJECT_BYTES * (1 + len(self._arguments))
+        held = len(self._data) + len(self._buffered_input)
+        if self._missing_argument_count:
+            held += min(self._argument_bytes, self.bytes_max) + _ARGUMENT_OVERHEAD_BYTES * (
+                1 + len(self._arguments)
+            )
         return held
 
     def feed(self, data: bytes) -> None:
-        if self._data or self._more:
-            self._more += data
+        if self._data or self._buffered_input:
+            self._buffered_input += data
         else:
             self._data = data
 
@@ -95,74 +100,78 @@ class Parser:
         Raises CommandTooLarge, or ProtocolError, after which the parser must not be used.
         """
         command = self._parse() if self._data else None
-        if command is None and len(self._more) >= self._wanted:
-            self._data += self._more
-            self._more.clear()
+        if command is None and len(self._buffered_input) >= self._bytes_needed:
+            self._data += self._buffered_input
+            self._buffered_input.clear()
             return self._parse()
         return command
 
     def _parse(self) -> list[bytes] | None:
-        data, position, missing = self._data, self._position, self._missing
+        data, position, missing = self._data, self._position, self._missing_argument_count
         if missing:
-            arguments, size = self._arguments, self._size
-        elif header := _ARRAY(data, position):
+            arguments, size = self._arguments, self._argument_bytes
+        elif header := _MATCH_ARRAY_HEADER(data, position):
             position, arguments, size = header.end(), [], 0
-            self._count = missing = int(header[1])
+            self._argument_count = missing = int(header[1])
         elif data[position] != _ASTERISK:
             return self._parse_inline(data, position)
         else:
             self._await_header(data, position, "invalid multibulk length")
             return None
-        size_max = self.bytes_max if self._count <= ARGUMENTS_MAX else -1
-        while missing and not self._discard and (header := _BULK(data, position)):
+        size_max = self.bytes_max if self._argument_count <= ARGUMENTS_MAX else -1
+        while (
+            missing
+            and not self._bytes_to_discard
+            and (header := _MATCH_BULK_HEADER(data, position))
+        ):
             length, start = int(header[1]), header.end()
             end = start + length
             if size + length > size_max or data[end : end + 2] != b"\r\n":
                 break
             arguments.append(data[start:end])
             position, size, missing = end + 2, size + length, missing - 1
-        self._missing = missing
+        self._missing_argument_count = missing
         if missing:
-            self._arguments, self._size = arguments, size
-            self._suspend(data, position, size_max)
+            self._arguments, self._argument_bytes = arguments, size
+            self._stop_at_argument(data, position, size_max)
             return None
-        self._advance(data, position)
+        self._advance_to_next_command(data, position)
         return arguments
 
-    def _suspend(self, data: bytes, position: int, size_max: int) -> None:
+    def _stop_at_argument(self, data: bytes, position: int, size_max: int) -> None:
         """Stop parsing at an argument that cannot be consumed yet.
 
         An incomplete argument is buffered, an oversized one is discarded, and a malformed one
         raises ProtocolError.
         """
         while True:
-            if self._discard:
-                position = self._skip(data, position)
-            header = _BULK(data, position)
+            if self._bytes_to_discard:
+                position = self._skip_oversized_argument(data, position)
+            header = _MATCH_BULK_HEADER(data, position)
             if header is None:
                 is_bulk = data[position : position + 1] == b"$"
                 problem = "invalid bulk length" if is_bulk else "expected '$'"
                 self._await_header(data, position, problem)
                 return
             length = int(header[1])
-            if self._size + length <= size_max:
+            if self._argument_bytes + length <= size_max:
                 break
-            self._size += length
-            position, self._discard = header.end(), length + 2
+            self._argument_bytes += length
+            position, self._bytes_to_discard = header.end(), length + 2
         lacking = header.end() + length + 2 - len(data)
         if lacking <= 0:
             raise ProtocolError("a bulk string is longer than its header says")
-        self._keep(data, position, lacking)
+        self._buffer_remainder(data, position, lacking)
 
-    def _skip(self, data: bytes, position: int) -> int:
+    def _skip_oversized_argument(self, data: bytes, position: int) -> int:
         """Discard the received part of an oversized argument, and return the position after it."""
-        skipped = min(self._discard, len(data) - position)
-        self._discard -= skipped
-        if not self._discard:
-            self._missing -= 1
-            if not self._missing:
-                self._advance(data, position + skipped)
-                raise CommandTooLarge(self._count, self._size)
+        skipped = min(self._bytes_to_discard, len(data) - position)
+        self._bytes_to_discard -= skipped
+        if not self._bytes_to_discard:
+            self._missing_argument_count -= 1
+            if not self._missing_argument_count:
+                self._advance_to_next_command(data, position + skipped)
+                raise CommandTooLarge(self._argument_count, self._argument_bytes)
         return position + skipped
 
     def _parse_inline(self, data: bytes, position: int) -> list[bytes] | None:
@@ -170,33 +179,33 @@ class Parser:
         if end < 0:
             if len(data) - position >= INLINE_BYTES_MAX:
                 raise ProtocolError("too big inline request")
-            self._keep(data, position, 1)
+            self._buffer_remainder(data, position, 1)
             return None
         line = data[position:end]
-        if _HTTP(line):
+        if _SEARCH_HTTP_VERSION(line):
             raise ProtocolError("this port speaks the Redis protocol, not HTTP")
         if b'"' in line or b"'" in line:
             raise ProtocolError("quotes in inline commands are not supported; use a Redis client")
-        self._advance(data, end + 1)
+        self._advance_to_next_command(data, end + 1)
         words = line.split()
         if len(words) > ARGUMENTS_MAX:
             raise CommandTooLarge(len(words), len(line))
         return words
 
     def _await_header(self, data: bytes, position: int, problem: str) -> None:
-        if not _PARTIAL(data, position) or (
-            self._missing and data[position : position + 1] == b"*"
+        if not _MATCH_PARTIAL_HEADER(data, position) or (
+            self._missing_argument_count and data[position : position + 1] == b"*"
         ):
             raise ProtocolError(problem)
-        self._keep(data, position, 1)
+        self._buffer_remainder(data, position, 1)
 
-    def _keep(self, data: bytes, position: int, wanted: int) -> None:
+    def _buffer_remainder(self, data: bytes, position: int, wanted: int) -> None:
         """Keep the unparsed input until ``wanted`` more bytes have arrived."""
-        self._data, self._position, self._wanted = data[position:], 0, wanted
+        self._data, self._position, self._bytes_needed = data[position:], 0, wanted
 
-    def _advance(self, data: bytes, position: int) -> None:
+    def _advance_to_next_command(self, data: bytes, position: int) -> None:
         """Move to the next command at ``position``, and free the previous command's arguments."""
         self._arguments = []
-        self._data, self._position, self._wanted = (
+        self._data, self._position, self._bytes_needed = (
             (data, position, 1) if position < len(data) else (b"", 0, 1)
         )

@@ -30,7 +30,7 @@ from kvnode.views.nodes import (
 #: Denotes the default tenant, whose name is empty, in URLs. It is not a valid tenant name.
 DEFAULT_TENANT: Final = "_default"
 _DAY_S: Final = 86_400
-_DAYS_MAX: Final = TOKEN_LIFETIME_MAX_S // _DAY_S
+_TOKEN_LIFETIME_DAYS_MAX: Final = TOKEN_LIFETIME_MAX_S // _DAY_S
 
 
 class _TokenRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -101,10 +101,10 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
     """Sign a new bearer token, and record that it was issued. Raises Malformed or Refused."""
     _require_secure(node)
     now_s = node.access_sync.now_s
-    if not 0 < request.days <= _DAYS_MAX:
+    if not 0 < request.days <= _TOKEN_LIFETIME_DAYS_MAX:
         raise Malformed(
             f"invalid token lifetime of {request.days:g} days; use a positive number up to "
-            f"{_DAYS_MAX}"
+            f"{_TOKEN_LIFETIME_DAYS_MAX}"
         )
     issued_s = node.access.next_issue_time_s(request.name, now_s)
     expires_s = now_s + request.days * _DAY_S

@@ -20,11 +20,11 @@ from kvnode.views.nodes import (
 )
 
 
-def routes(node: Node, in_file: ClusterSettings) -> Sequence[Route]:
+def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
     """Return all routes of a node's admin API.
 
-    ``in_file`` holds the settings exactly as written in the cluster file. The node's own settings
-    may differ, because it lowers some limits to fit the machine.
+    ``from_cluster_file`` holds the settings exactly as written in the cluster file. The node's
+    own settings may differ, because it lowers some limits to fit the machine.
     """
     background, changes = node.background, node.layout_changes
 
@@ -42,7 +42,7 @@ def routes(node: Node, in_file: ClusterSettings) -> Sequence[Route]:
         report("quarantine", reports.quarantine),
         report("conflicts", reports.conflicts),
         report("backup", reports.backup),
-        Route("GET", "settings", lambda: {"tables": in_file.tables}),
+        Route("GET", "settings", lambda: {"tables": from_cluster_file.tables}),
         Route("GET", "owners/{document_id}", partial(reports.owners, node, "")),
         Route("GET", "tenants/{tenant}/owners/{document_id}", partial(reports.owners, node)),
         Route("POST", "recover/{document_id}", partial(recover, node, ""), bytes, True),

@@ -84,7 +84,7 @@ def _document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not is_name(request.tenant):
         raise Malformed(f"{request.tenant!r} is not a valid tenant name")
     if (request.id is None) == (request.key is None):
-        raise Malformed("specify either an id or a key")
+        raise Malformed("the request must have exactly one of the fields id and key")
     if request.key is not None:
         if not 0 < len(request.key.encode()) <= _KEY_BYTES_MAX:
             raise Malformed(f"a key must have 1 to {_KEY_BYTES_MAX} bytes")

@@ -7,8 +7,8 @@ Rules
 1. Events are numbered from 1 without gaps, and the last EVENTS_KEPT are kept. Numbering restarts
    with the process, so an event id also contains the incarnation, which identifies the process run.
 2. The server keeps only each reader's position, and no per-reader queue that could grow. A reader
-   is disconnected and counted if its next event was evicted, or if it reads nothing for STALLED_S.
-   Logging never waits for a reader.
+   is disconnected and counted if its next event was evicted, or if it reads nothing for
+   READER_STALL_TIMEOUT_S. Logging never waits for a reader.
 3. A reader resumes after the event in its Last-Event-ID header, and learns how many events it
    missed. A new reader first gets all events in memory. The comment ``live`` follows, and then new
    events every POLL_INTERVAL_S.
@@ -28,9 +28,9 @@ from aiohttp import web
 EVENTS_KEPT: Final = 2_000
 POLL_INTERVAL_S: Final = 0.2
 HEARTBEAT_S: Final = 5.0
-STALLED_S: Final = 10.0
+READER_STALL_TIMEOUT_S: Final = 10.0
 READERS_MAX: Final = 32
-_BATCH_EVENTS: Final = 100
+_EVENTS_PER_WRITE: Final = 100
 Feed = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
@@ -53,18 +53,18 @@ class EventRing:
         self._incarnation = incarnation
         self._events: deque[Event] = deque(maxlen=kept_max)
         #: The number of the latest event.
-        self.newest = 0
+        self.newest_number = 0
         #: How many readers were disconnected because they did not keep up.
-        self.dropped_readers = 0
+        self.dropped_reader_count = 0
 
     @property
-    def _evicted(self) -> int:
-        return self.newest - len(self._events)
+    def _evicted_count(self) -> int:
+        return self.newest_number - len(self._events)
 
     def append(self, line: str) -> None:
         """Add a log line, evicting the oldest event if the buffer is full."""
-        self.newest += 1
-        self._events.append(Event(self.newest, line))
+        self.newest_number += 1
+        self._events.append(Event(self.newest_number, line))
 
     def id_of(self, event: Event) -> str:
         """Return an event's id, which a reader sends to resume after it."""
@@ -79,9 +79,9 @@ class EventRing:
         """
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):
-            return self._evicted, 0
-        received = min(int(digits), self.newest) if incarnation == self._incarnation else 0
-        position = max(received, self._evicted)
+            return self._evicted_count, 0
+        received = min(int(digits), self.newest_number) if incarnation == self._incarnation else 0
+        position = max(received, self._evicted_count)
         return position, position - received
 
     def after(self, position: int, limit: int) -> list[Event]:
@@ -89,7 +89,7 @@ class EventRing:
 
         Raises TimeoutError if the reader is so slow that its next event was evicted.
         """
-        first = position - self._evicted
+        first = position - self._evicted_count
         if first < 0:
             raise TimeoutError
         return [self._events[index] for index in range(first, len(self._events))[:limit]]
@@ -103,28 +103,28 @@ class Streams:
     """
 
     def __init__(self, feed: Feed, readers_max: int, headers: Mapping[str, str]) -> None:
-        self._feed = feed
+        self._write_events = feed
         self._readers_max = readers_max
         self._headers = {**headers, "Content-Type": "text/event-stream"}
-        self._readers = 0
+        self._reader_count = 0
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        if self._readers >= self._readers_max:
+        if self._reader_count >= self._readers_max:
             text = (
                 f"the limit of {self._readers_max} streams is reached; close one, or retry later\n"
             )
             raise web.HTTPServiceUnavailable(text=text, headers={"Retry-After": "5"})
         response = web.StreamResponse(headers=self._headers)
-        self._readers += 1
+        self._reader_count += 1
         try:
             await response.prepare(request)
-            await self._feed(request, response)
+            await self._write_events(request, response)
         except (ConnectionResetError, TimeoutError):
             # The reader has disconnected, or is too slow.
             if request.transport is not None:
                 request.transport.abort()
         finally:
-            self._readers -= 1
+            self._reader_count -= 1
         return response
 
 
@@ -132,21 +132,21 @@ class EventStreams(Streams):
     """Serves ``GET /admin/events`` from an ``EventRing``."""
 
     def __init__(self, ring: EventRing) -> None:
-        super().__init__(self._follow, READERS_MAX, {"Cache-Control": "no-store"})
+        super().__init__(self._stream_events, READERS_MAX, {"Cache-Control": "no-store"})
         self._ring = ring
         self._is_stopping = False
 
     async def stop(self, _: web.Application) -> None:
         self._is_stopping = True
 
-    async def _follow(self, request: web.Request, response: web.StreamResponse) -> None:
+    async def _stream_events(self, request: web.Request, response: web.StreamResponse) -> None:
         ring = self._ring
         position, missed = ring.resume(request.headers.get("Last-Event-ID"))
         pending = f"event: missed\ndata: {missed}\n\n" if missed else ""
         heartbeat_in_s, heartbeat = 0.0, ": live\n\n"
         try:
             while not self._is_stopping:
-                events = ring.after(position, _BATCH_EVENTS)
+                events = ring.after(position, _EVENTS_PER_WRITE)
                 pending += "".join(
                     f"id: {ring.id_of(event)}\ndata: {event.line}\n\n" for event in events
                 )
@@ -157,7 +157,7 @@ class EventStreams(Streams):
                         ": still here\n\n",
                     )
                 if pending:
-                    async with asyncio.timeout(STALLED_S):
+                    async with asyncio.timeout(READER_STALL_TIMEOUT_S):
                         await response.write(pending.encode())
                     pending = ""
                 if events:
@@ -166,5 +166,5 @@ class EventStreams(Streams):
                     await asyncio.sleep(POLL_INTERVAL_S)
                     heartbeat_in_s -= POLL_INTERVAL_S
         except TimeoutError:
-            ring.dropped_readers += 1
+            ring.dropped_reader_count += 1
             raise

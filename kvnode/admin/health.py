@@ -31,7 +31,7 @@ MEMBERSHIP: Final = "membership"
 LAG_WARNING_S: Final = 1.0
 #: A disk is reported as slow when a write takes this long on average. A healthy disk stays below
 #: 0.1 s.
-_COMMIT_SLOW_S: Final = 0.3
+_SLOW_DISK_WRITE_S: Final = 0.3
 #: A purge is reported as stuck after waiting this long for a node.
 PURGE_STUCK_S: Final = 300.0
 #: Anti-entropy is reported as late after this many missed rounds, and at least this many seconds.
@@ -40,13 +40,15 @@ _REPAIR_LATE_MIN_S: Final = 60.0
 #: If gossip about a peer is this much newer than the lost connection, other nodes still reach it.
 _GOSSIP_MARGIN_S: Final = 1.0
 #: A shorter downtime of the whole cluster delays removals too little to report.
-_DOWNTIME_REPORTED_S: Final = 3_600.0
+_DOWNTIME_REPORT_MIN_S: Final = 3_600.0
 INSECURE: Final = describe(make_finding("openness", "")).what
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
-_LAST_RESORT_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
+_CHECKS_ALLOWING_DEGRADED_SERVICE: Final = frozenset(
+    {"quorum", "peers", "joining", "fences", "time"}
+)
 #: These checks have the weight NOTE, because they indicate no loss of redundancy or headroom.
-_NOTE_CHECKS: Final = frozenset(
+_INFORMATIONAL_CHECKS: Final = frozenset(
     {"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"}
 )
 _DRAIN_REASONS: Final = {
@@ -116,7 +118,7 @@ def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
         message.what if is_own else f"reports that {message.about} {message.what}"
         for is_own, message in messages
     ]
-    weight = Weight.NOTE if name in _NOTE_CHECKS else Weight.WARNING
+    weight = Weight.NOTE if name in _INFORMATIONAL_CHECKS else Weight.WARNING
     return Check(name, weight, ", and ".join(texts), results)
 
 
@@ -148,7 +150,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
         "openness": finding_if("openness", node.settings.insecure),
         "removals": finding_if("removals", contradicted, count=contradicted),
         "commits": finding_if(
-            "commits", replica.commit_s >= _COMMIT_SLOW_S, commit_s=replica.commit_s
+            "commits", replica.commit_s >= _SLOW_DISK_WRITE_S, commit_s=replica.commit_s
         ),
         "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
         "clock": list(_clock_findings(node)),
@@ -157,7 +159,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
             *finding_if("clock-back", jump_s < 0, **jump),
         ],
         "downtime": finding_if(
-            "downtime", jump_s > _DOWNTIME_REPORTED_S and not guard.has_stepped, **jump
+            "downtime", jump_s > _DOWNTIME_REPORT_MIN_S and not guard.has_stepped, **jump
         ),
         "capacity": [
             make_finding(resource.value, own, why=text)
@@ -186,7 +188,7 @@ def can_serve_degraded(checks: list[Check]) -> bool:
     unready = {
         result.name for result in checks if result.trouble and result.weight is Weight.UNREADY
     }
-    return unready <= _LAST_RESORT_CHECKS
+    return unready <= _CHECKS_ALLOWING_DEGRADED_SERVICE
 
 
 def membership_problem(node: Node) -> str:

@@ -54,7 +54,7 @@ from kvnode.views.nodes import DEGRADED_HEADER
 _HOST_CHECKED_PREFIXES: Final = ("/admin/", "/ui")
 #: Host headers that name this machine.
 _LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
-_PORT: Final = re.compile(r":\d{1,5}\Z")
+_PORT_SUFFIX: Final = re.compile(r":\d{1,5}\Z")
 #: The request key for the authenticated operator, in a secure cluster.
 OPERATOR: Final = web.RequestKey("operator", Grant)
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
@@ -65,12 +65,12 @@ _ERROR_HEADERS: Final = {
     503: {hdrs.RETRY_AFTER: "1"},
 }
 #: How often a long-running response checks its operator's credentials again; see rule 5.
-REAUTHENTICATE_S = 5.0
+REAUTHENTICATE_INTERVAL_S = 5.0
 #: Both connection limits include event streams; see rule 4.
 CONNECTIONS_MAX: Final = 48
 CONNECTIONS_HARD_MAX: Final = 64
 #: The size limit of a header line, which must fit a token.
-_LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
+_HEADER_LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
 #: An idle keep-alive connection is closed after this time.
 IDLE_S: Final = 75.0
 _TOO_MANY_CONNECTIONS: Final = (
@@ -131,11 +131,12 @@ class AdminListener:
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
         #: The connections with a request in flight.
-        self._busy: set[object] = set()
+        self._busy_connections: set[object] = set()
         self._server: asyncio.Server | SecureServer | None = None
         streams = EventStreams(operations.events)
         app = web.Application(
-            middlewares=[self._guard, self._authenticate], client_max_size=REQUEST_BYTES_MAX
+            middlewares=[self._screen_request, self._authenticate],
+            client_max_size=REQUEST_BYTES_MAX,
         )
         app.on_shutdown.append(streams.stop)
         app.on_response_prepare.append(self._add_cluster_header)
@@ -164,7 +165,7 @@ class AdminListener:
             access_log=None,
             shutdown_timeout=1.0,
             keepalive_timeout=IDLE_S,
-            max_field_size=_LINE_BYTES_MAX,
+            max_field_size=_HEADER_LINE_BYTES_MAX,
         )
 
     async def start(
@@ -204,11 +205,13 @@ class AdminListener:
 
     def _new_connection(self) -> asyncio.Protocol:
         create_protocol = self._runner.server
-        assert create_protocol is not None, "set up first"
+        assert create_protocol is not None, "a connection arrived before the server was set up"
         connections = create_protocol.connections
         if len(connections) >= CONNECTIONS_HARD_MAX:
             return _RejectConnection()
-        idle = [connection for connection in connections if connection not in self._busy]
+        idle = [
+            connection for connection in connections if connection not in self._busy_connections
+        ]
         for oldest in idle[: max(0, len(connections) + 1 - CONNECTIONS_MAX)]:
             oldest.force_close()
         return create_protocol()
@@ -216,9 +219,9 @@ class AdminListener:
     # Middleware
 
     @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _screen_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Reject cross-site requests and those for another cluster, and map errors to statuses."""
-        self._busy.add(request.protocol)
+        self._busy_connections.add(request.protocol)
         own_id = self._operations.cluster_id
         try:
             if request.method not in _SAFE_METHODS and _is_cross_site(request):
@@ -247,7 +250,7 @@ class AdminListener:
             available = ", ".join(known) or "none"
             return _error_response(404, f"no such route; {request.method} routes: {available}")
         finally:
-            self._busy.discard(request.protocol)
+            self._busy_connections.discard(request.protocol)
 
     async def _add_cluster_header(self, _: web.Request, response: web.StreamResponse) -> None:
         response.headers[CLUSTER_HEADER] = self._operations.cluster_id
@@ -287,7 +290,7 @@ class AdminListener:
             return ""
         if hosts is None:
             return "Host name not allowed. Use localhost or a loopback address."
-        name = _PORT.sub("", request.host)
+        name = _PORT_SUFFIX.sub("", request.host)
         if name in hosts or is_address(name.strip("[]")):
             return ""
         return "Host name not allowed. Use an IP address, or a host name from the cluster file."
@@ -358,7 +361,7 @@ class AdminListener:
         return web.json_response(jobs.view(job))
 
     async def _traces(self, request: web.Request) -> web.Response:
-        return _versioned_response(await self._operations.traces.listed(request.query))
+        return _versioned_response(await self._operations.traces.list_traces(request.query))
 
     async def _trace(self, request: web.Request) -> web.Response:
         view = await self._operations.traces.trace(request.match_info["id"])
@@ -393,9 +396,9 @@ def _abort_when_revoked(request: web.Request, authenticate: Callable[[], object]
                 if request.transport is not None:
                     request.transport.abort()
                 return
-        timer = loop.call_later(REAUTHENTICATE_S, reauthenticate)
+        timer = loop.call_later(REAUTHENTICATE_INTERVAL_S, reauthenticate)
 
-    timer = loop.call_later(REAUTHENTICATE_S, reauthenticate)
+    timer = loop.call_later(REAUTHENTICATE_INTERVAL_S, reauthenticate)
     try:
         yield
     finally:

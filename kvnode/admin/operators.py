@@ -30,21 +30,21 @@ from kvnode.topology.settings import ClusterSettings
 
 SIGN_IN: Final = "/ui/sign-in"
 #: Paths that need no credentials.
-_OPEN_PATHS: Final = frozenset({"/livez", "/readyz", SIGN_IN, "/ui/style.css", "/ui/icon.svg"})
+_PUBLIC_PATHS: Final = frozenset({"/livez", "/readyz", SIGN_IN, "/ui/style.css", "/ui/icon.svg"})
 #: Paths that a node's certificate grants.
-_NODE_PATHS: Final = frozenset({"/ui/glance"})
+_NODE_CERTIFICATE_PATHS: Final = frozenset({"/ui/glance"})
 _METRICS_PATH: Final = "/metrics"
 #: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
 COOKIE: Final = "__Host-stele-operator"
 SESSION_S: Final = 8 * 3600
 #: The lifetime of the token for one document request of the console.
-_REQUEST_TOKEN_S: Final = 60
+_REQUEST_TOKEN_LIFETIME_S: Final = 60
 
 _CREDENTIALS_ADVICE: Final = (
     "Use an operator file (`stele --cluster FILE ...`), or send a token with the scope operate: "
     "Authorization: Bearer TOKEN."
 )
-_TOO_MANY_INVALID: Final = (
+_TOO_MANY_INVALID_TOKENS: Final = (
     "Too many invalid tokens were sent recently. Retry in a second, or use an operator file."
 )
 
@@ -80,13 +80,13 @@ class Operators:
         verifier.changed.append(self._token_cache.forget)
         self._revocations = revocations
         self._clock = clock
-        self._open_paths = (
-            _OPEN_PATHS | {_METRICS_PATH} if settings.auth.metrics_open else _OPEN_PATHS
+        self._public_paths = (
+            _PUBLIC_PATHS | {_METRICS_PATH} if settings.auth.metrics_open else _PUBLIC_PATHS
         )
 
     def is_open(self, path: str) -> bool:
         """Whether a path is served without credentials."""
-        return path in self._open_paths
+        return path in self._public_paths
 
     def admit(
         self,
@@ -117,9 +117,11 @@ class Operators:
             name = name_of_operator(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
                 raise AuthError(f"The file of operator {subject.name} was revoked.", 403)
-            if subject.kind == "operator" or path in _NODE_PATHS:
+            if subject.kind == "operator" or path in _NODE_CERTIFICATE_PATHS:
                 now_s = self._now_s
-                return Grant(subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_TOKEN_S)
+                return Grant(
+                    subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_TOKEN_LIFETIME_S
+                )
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
             raise AuthError(f"{text} {_CREDENTIALS_ADVICE}", 403)
         if cookie is not None:
@@ -140,7 +142,7 @@ class Operators:
                 f"The token cannot be verified yet: {error}. Retry shortly.", 503
             ) from error
         except TooManyInvalidTokens:
-            raise AuthError(_TOO_MANY_INVALID, 429) from None
+            raise AuthError(_TOO_MANY_INVALID_TOKENS, 429) from None
         if self._is_revoked(grant.name, grant.issued_s):
             raise AuthError("The token was revoked.")
         if Scope.OPERATE in grant.scopes:
@@ -173,7 +175,7 @@ class Operators:
         if tenant and not is_name(tenant):
             raise ValueError(f"{tenant!r} is not a valid tenant name")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
-        return self._sign_short_lived(grant, _REQUEST_TOKEN_S)[0]
+        return self._sign_short_lived(grant, _REQUEST_TOKEN_LIFETIME_S)[0]
 
     def _sign_short_lived(self, grant: Grant, lifetime_max_s: int) -> tuple[str, int]:
         """Issue a token with the permissions of ``grant``, valid for at most ``lifetime_max_s``.

@@ -32,7 +32,7 @@ SEND_TIMEOUT_S: Final = 5.0
 WARNING_INTERVAL_S: Final = 60.0
 #: The time limit for sending the remaining spans at shutdown.
 FLUSH_TIMEOUT_S: Final = 2.0
-_PATH: Final = "/v1/traces"
+_TRACES_URL_PATH: Final = "/v1/traces"
 _LIBRARY_MISSING: Final = (
     "trace.otlp_endpoint is set, but the OpenTelemetry library is not installed: "
     "run pip install '.[otel]' in a checkout of Stele, or clear the setting"
@@ -54,7 +54,7 @@ class OtlpExporter:
         self._task = asyncio.create_task(self._run(), name="otlp")
         #: Whether a loss was logged, and no batch has arrived since.
         self._is_loss_logged = False
-        self._loss_logged_s = -inf
+        self._loss_logged_at_s = -inf
         self.sent_count = 0
         self.overflow_count = 0
         self.lost_count = 0
@@ -95,8 +95,8 @@ class OtlpExporter:
                 self._log.info("trace.exported", spans=len(batch), lost=self.lost_count)
             return
         self.lost_count += len(batch)
-        if not self._is_loss_logged and loop.time() - self._loss_logged_s >= WARNING_INTERVAL_S:
-            self._is_loss_logged, self._loss_logged_s = True, loop.time()
+        if not self._is_loss_logged and loop.time() - self._loss_logged_at_s >= WARNING_INTERVAL_S:
+            self._is_loss_logged, self._loss_logged_at_s = True, loop.time()
             self._log.warning("trace.dropped", spans=len(batch), reason=reason)
 
 
@@ -136,7 +136,9 @@ def _create_sender(endpoint: str, node: str) -> Send:
     resource = Resource({"service.name": "stele", "service.instance.id": node})
     try:
         exporter = trace_exporter.OTLPSpanExporter(
-            endpoint.rstrip("/") + _PATH, timeout=SEND_TIMEOUT_S, compression=Compression.Gzip
+            endpoint.rstrip("/") + _TRACES_URL_PATH,
+            timeout=SEND_TIMEOUT_S,
+            compression=Compression.Gzip,
         )
     except Exception as error:
         msg = f"cannot configure the trace exporter: {error}; check OTEL_EXPORTER_OTLP_*"

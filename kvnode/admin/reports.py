@@ -32,7 +32,7 @@ from kvnode.views.backup import BackupInfo
 from kvnode.views.layout import LayoutView, to_region_layout
 
 #: The limit on entries in a list in a response.
-_LISTED_MAX: Final = 100
+_LIST_ENTRIES_MAX: Final = 100
 
 
 def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
@@ -151,7 +151,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         contradicted=background.verification.contradicted_count,
         vetoes=[
             nodes.VetoView(partition, veto.node, veto.reason, age_s(veto.since_ms))
-            for partition, veto in list(vetoes.items())[:_LISTED_MAX]
+            for partition, veto in list(vetoes.items())[:_LIST_ENTRIES_MAX]
         ],
         vetoed_partitions=len(vetoes),
         fenced=[*background.ledger.fenced_partitions()],
@@ -185,7 +185,7 @@ def quarantine(node: Node) -> nodes.QuarantineView:
                 "state": copy.state.name.lower(),
                 "held_at_ms": copy.held_at_ms,
             }
-            for copy in store.copies(b"", _LISTED_MAX)
+            for copy in store.copies(b"", _LIST_ENTRIES_MAX)
         ],
     )
 
@@ -222,7 +222,7 @@ def conflicts(node: Node) -> dict[str, Any]:
     recorded = node.replica.conflicts
     return {
         "held": len(recorded),
-        "conflicts": list(map(conflict_fields, recorded.newest(_LISTED_MAX))),
+        "conflicts": list(map(conflict_fields, recorded.newest(_LIST_ENTRIES_MAX))),
     }
 
 

@@ -40,7 +40,7 @@ class TraceViews(msgspec.Struct):
     #: Returns the nodes that may hold more spans of a trace.
     peers: Callable[[], Sequence[NodeId]]
 
-    async def listed(self, query: Mapping[str, str]) -> TracesView:
+    async def list_traces(self, query: Mapping[str, str]) -> TracesView:
         """List the traces that a query selects. Raises Malformed if the query is invalid."""
         for name in query:
             if name not in ("order", "limit", "document"):

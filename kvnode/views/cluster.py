@@ -24,7 +24,7 @@ from kvnode.views.nodes import DrainState, NodeStatus, RegionLinkView
 
 #: Replication lag above this is reported. A large region takes a few seconds to agree on its
 #: watermark (``kvnode.services.regions.watermark_tree``).
-BEHIND_S: Final = 15.0
+REPLICATION_LAG_WARNING_S: Final = 15.0
 
 
 class LocalProcess(Protocol):
@@ -135,7 +135,7 @@ class RegionPair(msgspec.Struct, frozen=True):
     @property
     def is_behind(self) -> bool:
         """Whether ``target`` lags by more than the normal replication delay."""
-        is_late = self.lag_s is None or self.lag_s > BEHIND_S
+        is_late = self.lag_s is None or self.lag_s > REPLICATION_LAG_WARNING_S
         return is_late or self.cut_off_since_ms is not None or self.comparisons_owed > 0
 
 

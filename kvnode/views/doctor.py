@@ -28,7 +28,7 @@ from msgspec import UNSET
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.catalog import Code
 from kvnode.views.cluster import (
-    BEHIND_S,
+    REPLICATION_LAG_WARNING_S,
     EdgeView,
     NodeState,
     NodeView,
@@ -45,12 +45,12 @@ from kvnode.views.rejections import classify
 #: The replicas of each partition of a region.
 Owners = Sequence[Sequence[str]]
 #: For each node, the peers from which it is disconnected, as reported by either side.
-_Disconnected = Mapping[str, frozenset[str]]
+_DisconnectedPeers = Mapping[str, frozenset[str]]
 #: The response to ``GET /admin/settings``: the tables of a node's cluster file, by name.
 Tables = Mapping[str, Mapping[str, Any]]
 
 #: Backups run daily, and one may take two hours longer than the previous one.
-_BACKUP_OLD_S: Final = 26 * 3600.0
+_BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
 DISCONNECTED_WARNING_S: Final = 3.0
 #: An outbox for another region is reported once this share of it is used.
@@ -98,13 +98,13 @@ def diagnose(
     settings: ClusterSettings,
     views: Sequence[NodeView],
     owners: Mapping[str, Owners] | None = None,
-    besides: Sequence[Finding] = (),
+    extra_findings: Sequence[Finding] = (),
 ) -> list[Finding]:
     """Return all problems and notices of a cluster, most severe first.
 
     Args:
         owners: The replicas of each partition, by region. May be None if no node is fenced.
-        besides: Findings from other sources, to be sorted in.
+        extra_findings: Findings from other sources, to be sorted in.
     """
     fenced = list(_fencing_findings(owners or {}, views))
     stuck = {name for finding in fenced for name in finding.nodes}
@@ -112,9 +112,9 @@ def diagnose(
         item: None for view in views if view.status for item in view.status.returned.items()
     }
     findings = [
-        *besides,
-        *_broken_links(views),
-        *_rejected_handshakes(views),
+        *extra_findings,
+        *_network_partition_findings(views),
+        *_handshake_findings(views),
         *(make_finding("returned", name, host=host) for name, host in returned),
         *fenced,
         *_node_findings(views, stuck),
@@ -125,16 +125,18 @@ def diagnose(
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
     ]
-    return _worst_first([*findings, *_suspicion_findings(views, findings)])
+    return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
 
 
-def diagnose_subset(views: Sequence[NodeView], besides: Sequence[Finding] = ()) -> list[Finding]:
+def diagnose_subset(
+    views: Sequence[NodeView], extra_findings: Sequence[Finding] = ()
+) -> list[Finding]:
     """Diagnose a selection of a cluster's nodes, and return the findings, most severe first.
 
     Problems between nodes cannot be diagnosed without all nodes, so the nodes' own warning texts
-    are reported instead. ``besides`` has findings from other sources, to include in the result.
+    are reported instead. ``extra_findings`` has findings from other sources, to include too.
     """
-    findings = list(besides)
+    findings = list(extra_findings)
     for view in views:
         own = [view.trouble] if view.trouble else view.findings
         findings += own
@@ -143,10 +145,10 @@ def diagnose_subset(views: Sequence[NodeView], besides: Sequence[Finding] = ()) 
             findings += [
                 make_finding("warning", view.node.id, why=why, kind="subset") for why in warnings
             ]
-    return _worst_first([*findings, *_suspicion_findings(views, findings)])
+    return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
 
 
-def _worst_first(findings: Sequence[Finding]) -> list[Finding]:
+def _sort_by_severity(findings: Sequence[Finding]) -> list[Finding]:
     order = list(Severity)
     return sorted(findings, key=lambda finding: order.index(finding.severity))
 
@@ -162,7 +164,9 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
     }
 
 
-def _suspicion_findings(views: Sequence[NodeView], others: Sequence[Finding]) -> Iterator[Finding]:
+def _suspected_peer_findings(
+    views: Sequence[NodeView], others: Sequence[Finding]
+) -> Iterator[Finding]:
     """Report the nodes that their peers consider failed or unreachable.
 
     A node that was queried directly is reported only if ``others``, the findings so far, do not
@@ -277,7 +281,7 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     statuses = [view.status for view in views if view.status]
     ages_s = [status.backup_age_s for status in statuses if status.backup_age_s is not UNSET]
     known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
-    if known_s and min(known_s) >= _BACKUP_OLD_S:
+    if known_s and min(known_s) >= _BACKUP_AGE_WARNING_S:
         yield make_finding("backup", "documents", for_s=min(known_s))
     elif ages_s and not known_s and any(status.documents_estimate for status in statuses):
         yield make_finding("no-backup", "documents")
@@ -286,7 +290,7 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 # Nodes that reject each other's handshakes, or are running but disconnected
 
 
-def _rejected_handshakes(views: Sequence[NodeView]) -> Iterator[Finding]:
+def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report failed RPC handshakes, blaming the nodes that are involved in the most failures."""
     pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
@@ -303,7 +307,7 @@ def _rejected_handshakes(views: Sequence[NodeView]) -> Iterator[Finding]:
         pairs = {pair: why for pair, why in pairs.items() if pair not in involved}
 
 
-def _lost_peers(status: NodeStatus) -> dict[str, float]:
+def _disconnected_peers(status: NodeStatus) -> dict[str, float]:
     """Return, for each disconnected peer of a node, the seconds since the disconnection."""
     if status.apart is not UNSET:
         return status.apart
@@ -311,7 +315,7 @@ def _lost_peers(status: NodeStatus) -> dict[str, float]:
     return {member.id: inf for member in status.members if not member.connected}
 
 
-def _disconnected_nodes(views: Sequence[NodeView]) -> _Disconnected:
+def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
     """Return the nodes that are running but cannot reach each other.
 
     Pairs of regions that are completely cut off are omitted, because they get their own finding.
@@ -325,11 +329,11 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _Disconnected:
     running = set(statuses)
     for status in statuses.values():
         known = region_of if status.apart is not UNSET else [member.id for member in status.members]
-        running.update(name for name in known if name not in _lost_peers(status))
+        running.update(name for name in known if name not in _disconnected_peers(status))
     cut = disconnected_regions(views)
     disconnected: dict[str, set[str]] = {}
     for name, status in statuses.items():
-        for peer, for_s in _lost_peers(status).items():
+        for peer, for_s in _disconnected_peers(status).items():
             regions = frozenset((status.region, region_of.get(peer, status.region)))
             if (
                 peer in running
@@ -345,7 +349,7 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _Disconnected:
     return {node: frozenset(others) for node, others in disconnected.items()}
 
 
-def _broken_links(views: Sequence[NodeView]) -> Iterator[Finding]:
+def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report network partitions, with one finding for all nodes that lost the same peers."""
     unready = {view.node.id for view in views if view.state is NodeState.NOT_READY}
     for group, peers in _disconnected_groups(_disconnected_nodes(views)):
@@ -362,7 +366,7 @@ def _broken_links(views: Sequence[NodeView]) -> Iterator[Finding]:
         )
 
 
-def _disconnected_groups(disconnected: _Disconnected) -> Iterator[tuple[list[str], list[str]]]:
+def _disconnected_groups(disconnected: _DisconnectedPeers) -> Iterator[tuple[list[str], list[str]]]:
     """Yield pairs of node groups that cannot reach each other.
 
     A group is paired with itself if its own nodes cannot reach each other.
@@ -442,7 +446,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
             )
     for pair in region_pairs(views):
         source, is_cut = f"region {pair.source}", frozenset((pair.source, pair.target)) in cut
-        if pair.lag_s is not None and pair.lag_s > BEHIND_S and not is_cut:
+        if pair.lag_s is not None and pair.lag_s > REPLICATION_LAG_WARNING_S and not is_cut:
             slowest, lag_s = pair.slowest or source, pair.lag_s
             about = f"region {pair.target}"
             yield make_finding(

@@ -20,7 +20,7 @@ from kvnode.views.templates import Context, Severity, Template, Values, as_list,
 __all__ = ["Finding", "Message", "Severity", "describe", "group_findings", "make_finding"]
 
 #: A suggested command names up to this many nodes, enough for all processes of ``stele up``.
-_ARGUMENTS_MAX: Final = 9
+_NODES_IN_COMMAND_MAX: Final = 9
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class Message(NamedTuple):
     what: str
     do: str
     #: Whether the symptom applies to each of several nodes.
-    is_of_each: bool = False
+    applies_to_each_node: bool = False
 
     @property
     def command(self) -> str:
@@ -60,7 +60,7 @@ class Message(NamedTuple):
     @property
     def found(self) -> str:
         """The affected nodes and the symptom as one sentence, without the advice."""
-        return f"{self.about}{':' * self.is_of_each} {self.what}"
+        return f"{self.about}{':' * self.applies_to_each_node} {self.what}"
 
     def __str__(self) -> str:
         return "; ".join(filter(None, (self.found, self.do)))
@@ -98,19 +98,20 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
         is_per_node = all(len(finding.nodes) == 1 for finding in group)
         is_equal = all(finding.values == group[0].values for finding in group)
         is_merged = len(group) > 1 and is_per_node and (is_equal or len(group) > LISTED_MAX)
-        merged += [_merge(group)] if is_merged else group
+        merged += [_merge_findings(group)] if is_merged else group
     return merged
 
 
-def _merge(group: Sequence[Finding]) -> Finding:
+def _merge_findings(group: Sequence[Finding]) -> Finding:
     values = {
-        name: _distinct([finding.values.get(name) for finding in group]) for name in group[0].values
+        name: _distinct_values([finding.values.get(name) for finding in group])
+        for name in group[0].values
     }
     nodes = list(dict.fromkeys(name for finding in group for name in finding.nodes))
     return Finding(group[0].code, group[0].severity, nodes, values)
 
 
-def _distinct(values: Iterable[object]) -> object:
+def _distinct_values(values: Iterable[object]) -> object:
     distinct = list(dict.fromkeys(item for value in values for item in as_list(value)))
     return distinct[0] if len(distinct) == 1 else distinct
 
@@ -132,17 +133,17 @@ def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
 
 def _render(finding: Finding) -> Message:
     nodes, entry = finding.nodes, CATALOG[finding.code]
-    is_of_each = len(nodes) > 1 and not entry.is_collective
-    named = nodes if len(nodes) <= _ARGUMENTS_MAX else nodes[:1]
+    applies_to_each_node = len(nodes) > 1 and not entry.is_collective
+    named = nodes if len(nodes) <= _NODES_IN_COMMAND_MAX else nodes[:1]
     context = cast("Context", {"nodes": " ".join(named), "node": nodes[0], **finding.values})
     kind = first(context.get("kind", ""))
-    advice = _fill(entry.advice_by_kind.get(kind, entry.advice), context)
+    advice = _fill_template(entry.advice_by_kind.get(kind, entry.advice), context)
     mentioned = advice.replace("`", " ").replace("=", " ").split()
-    if is_of_each and nodes[0] in mentioned and nodes[-1] not in mentioned:
+    if applies_to_each_node and nodes[0] in mentioned and nodes[-1] not in mentioned:
         advice += "; repeat for the others"
-    symptom = f"{'each ' * is_of_each}{_fill(entry.symptom, context)}"
-    return Message(format_list(nodes), symptom, advice, is_of_each)
+    symptom = f"{'each ' * applies_to_each_node}{_fill_template(entry.symptom, context)}"
+    return Message(format_list(nodes), symptom, advice, applies_to_each_node)
 
 
-def _fill(template: Template, context: Context) -> str:
+def _fill_template(template: Template, context: Context) -> str:
     return template if isinstance(template, str) else template(context)

@@ -49,10 +49,10 @@ class PolledNode(msgspec.Struct):
     #: Whether ``Poller.views`` last found a problem with the node.
     is_unhealthy: bool = False
     last_event_id: str = ""
-    last_step: int = 0
+    last_history_step: int = 0
     #: The monotonic times of the latest rotation that chose the node, and of its latest response.
-    chosen_s: float = 0.0
-    responded_s: float = 0.0
+    last_chosen_at_s: float = 0.0
+    last_response_at_s: float = 0.0
 
     @property
     def rates(self) -> Rates | None:
@@ -63,12 +63,12 @@ class PolledNode(msgspec.Struct):
         """Store a node's response, and note its last event and history step for the next poll."""
         if self.snapshot is not None:
             self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
-            self.interval_s = max(now_s - self.responded_s, _ELAPSED_MIN_S)
-        self.snapshot, self.failure, self.responded_s = snapshot, None, now_s
+            self.interval_s = max(now_s - self.last_response_at_s, _ELAPSED_MIN_S)
+        self.snapshot, self.failure, self.last_response_at_s = snapshot, None, now_s
         if snapshot.events:
             self.last_event_id = snapshot.events[-1].id
         if snapshot.steps:
-            self.last_step = snapshot.steps[-1].number
+            self.last_history_step = snapshot.steps[-1].number
 
     def clear(self, failure: Finding | None = None) -> None:
         """Discard the latest response, because a poll has failed or polling was paused."""
@@ -108,12 +108,12 @@ class Poller:
 
         Up to half of them are picked from the unhealthy nodes, so that a recovery is noticed soon.
         """
-        by_age = sorted(self.nodes.values(), key=lambda polled: polled.chosen_s)
+        by_age = sorted(self.nodes.values(), key=lambda polled: polled.last_chosen_at_s)
         urgent = [polled for polled in by_age if polled.is_unhealthy][: LARGE_CLUSTER_NODES // 2]
         others = [polled for polled in by_age if polled not in urgent]
         chosen = [*urgent, *others[: LARGE_CLUSTER_NODES - len(urgent)]]
         for polled in chosen:
-            polled.chosen_s = now_s
+            polled.last_chosen_at_s = now_s
         return chosen
 
     def request_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
@@ -124,7 +124,7 @@ class Poller:
         """
         query = {"after": polled.last_event_id}
         if with_history and polled.is_sampled:
-            query["step"] = str(polled.last_step)
+            query["step"] = str(polled.last_history_step)
         if self.is_large:
             query["brief"] = ""
         return f"{SNAPSHOT_PATH}?{urlencode(query)}"
@@ -134,17 +134,17 @@ class Poller:
         suspected = {
             member.id
             for polled in self.nodes.values()
-            if polled.snapshot and now_s - polled.responded_s <= _PEER_REPORT_TTL_S
+            if polled.snapshot and now_s - polled.last_response_at_s <= _PEER_REPORT_TTL_S
             for member in polled.snapshot.status.members
             if member.state != "alive"
         }
-        views = [_view(polled, suspected) for polled in self.nodes.values()]
+        views = [_derive_node_view(polled, suspected) for polled in self.nodes.values()]
         for view in views:
             self.nodes[view.node.id].is_unhealthy = view.trouble is not None
         return views
 
 
-def _view(polled: PolledNode, suspected: Container[str]) -> NodeView:
+def _derive_node_view(polled: PolledNode, suspected: Container[str]) -> NodeView:
     if polled.snapshot is not None:
         return view_from_status(polled.node, polled.snapshot.status)
     failure = polled.failure

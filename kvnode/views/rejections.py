@@ -38,13 +38,13 @@ class Rejection(StrEnum):
 UNKNOWN: Final = "is no node that is known here"
 TAKEN: Final = "is connected already, by another process of that name"
 REPLACED: Final = "now, and the host that it was on is refused"
-_SUFFIXES: Final = {
+_CODE_BY_REASON_SUFFIX: Final = {
     UNKNOWN: Rejection.UNKNOWN_NODE,
     TAKEN: Rejection.NAME_IN_USE,
     REPLACED: Rejection.HOST_REPLACED,
 }
 #: The first prefix that matches counts, so a longer prefix precedes a shorter one.
-_PREFIXES: Final = {
+_CODE_BY_REASON_PREFIX: Final = {
     "cluster secret": Rejection.SECRET,
     "cluster id": Rejection.CLUSTER_ID,
     "protocol version": Rejection.PROTOCOL_VERSION,
@@ -108,12 +108,16 @@ def classify(reason: str, code: object = None) -> Rejection:
     """Return the ``Rejection`` for ``code``, or infer it from ``reason`` if the code is unknown."""
     with suppress(ValueError):
         return Rejection(str(code))
-    for suffix, rejection in _SUFFIXES.items():
+    for suffix, rejection in _CODE_BY_REASON_SUFFIX.items():
         if reason.endswith(suffix):
             return rejection
     if "shows the certificate of" in reason:
         return Rejection.WRONG_CERTIFICATE
-    matches = (rejection for prefix, rejection in _PREFIXES.items() if reason.startswith(prefix))
+    matches = (
+        rejection
+        for prefix, rejection in _CODE_BY_REASON_PREFIX.items()
+        if reason.startswith(prefix)
+    )
     return next(matches, Rejection.OTHER)
 
 

@@ -103,7 +103,7 @@ async def test_invalid_token_is_rejected_with_its_reason(secure, book, reason):
             f'error_description="{answer.problem.detail}"'
         )
         assert token.encode() not in answer.raw
-    assert secure.authenticator.refused[reason] == 4
+    assert secure.authenticator.rejection_counts[reason] == 4
     assert secure.store.arrived == 0
     assert {line["reason"] for line in secure.logged} == {reason}
     assert token not in str(secure.logged)
@@ -125,7 +125,7 @@ async def test_missing_token_gets_a_bearer_challenge(secure, value):
 )
 @given(st.text(st.characters(min_codepoint=0x20, max_codepoint=0xFF, exclude_categories=["Cc"])))
 async def test_arbitrary_bearer_value_is_unauthorized(secure, text):
-    secure.authenticator._checks._window_start_s = float("-inf")
+    secure.authenticator._token_cache._window_start_s = float("-inf")
     answer = await secure.call("GET", TARGET, Authorization=f"Bearer {text}")
     assert answer.problem.code == "unauthorized"
 
@@ -188,7 +188,7 @@ async def test_body_of_unauthenticated_request_is_not_read(secure):
 
 
 async def test_metrics_limit_the_number_of_tenant_labels(secure, monkeypatch):
-    monkeypatch.setattr(quotas, "TENANTS_NAMED", 2)
+    monkeypatch.setattr(quotas, "TENANT_LABELS_MAX", 2)
     for tenant in ("", "a", "b", "c", "d", "a"):
         await secure.call("GET", TARGET, **bearer(tenant=tenant))
     await secure.call("GET", TARGET)
@@ -224,7 +224,7 @@ async def test_signature_verification_is_cached(secure, book, monkeypatch):
     book.revoke("another", NOW_S, 5)
     await ask()
     assert len(checked) == 1
-    for changed in secure.authenticator._checks._verifier.changed:
+    for changed in secure.authenticator._token_cache._verifier.changed:
         changed()
     await ask()
     assert len(checked) == 2

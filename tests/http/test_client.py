@@ -194,7 +194,7 @@ async def test_client_keeps_working_after_cluster_is_recreated(served):
         created = await client.create("text")
         async with serving() as other:
             other.store.records = served.store.records
-            client._endpoints._all[0].url = url(other)
+            client._endpoints._all_endpoints[0].url = url(other)
             assert (await client.get(created.id)).content == "text"
             assert (await client.get(created.id)).content == "text"
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from docservice.http.openapi import openapi_json
-from docservice.http.problems import CATALOGUE, WITH_TOKENS
+from docservice.http.problems import CATALOGUE, SECURE_ONLY_CODES
 from docservice.http.replies import BULK, DOCUMENT, DOCUMENTS, OBJECT, TAKE, TAKE_BY_KEY
 from kvnode import errors
 from kvnode.errors import StoreError
@@ -173,7 +173,7 @@ async def test_docs_page_lists_every_error_code(served):
         described = (await secure.call("GET", "/openapi.json")).body
     listed = re.compile(r'href="/problems/([a-z0-9-]+)"')
     assert set(listed.findall(text)) == set(CATALOGUE)
-    assert set(listed.findall(plain)) == set(CATALOGUE) - set(WITH_TOKENS)
+    assert set(listed.findall(plain)) == set(CATALOGUE) - set(SECURE_ONLY_CODES)
     assert ('id="token"' in plain, 'id="token"' in text) == (False, True)
     assert "secure -->" not in plain + text
     assert json.loads(described) == OPENAPI

@@ -261,7 +261,7 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
 
 async def test_incomplete_sign_in_form_times_out(listening, monkeypatch):
     """Or strangers could keep load balancers from asking whether the node is ready."""
-    monkeypatch.setattr(pages, "FORM_WITHIN_S", 0.05)
+    monkeypatch.setattr(pages, "SIGN_IN_TIMEOUT_S", 0.05)
     reader, writer = await asyncio.open_connection(
         "127.0.0.1", listening.port, ssl=client_context(OURS)
     )
@@ -283,7 +283,7 @@ async def test_operator_certificate_can_be_revoked(listening):
 
 async def test_event_stream_closes_when_its_operator_is_revoked(listening, monkeypatch):
     """What was permitted once is not permitted for ever."""
-    monkeypatch.setattr(listener, "REAUTHENTICATE_S", 0.05)
+    monkeypatch.setattr(listener, "REAUTHENTICATE_INTERVAL_S", 0.05)
     url, headers = f"https://127.0.0.1:{listening.port}", {"Authorization": f"Bearer {token()}"}
     async with (
         asyncio.timeout(60),

@@ -119,12 +119,12 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
     session = Session()
     for document_id in ids:
         session.note(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
-    token, native = TOKENS.write(session), NATIVE_TOKENS._native
+    token, native = TOKENS.write(session), NATIVE_TOKENS._native_codec
     assert native.read(token) == session.rows
     assert native.read(Tokens(b"another secret").write(session)) is None
     for text in ("", token[:-4], changed([token.encode()], random).decode("latin-1")):
         try:
-            expected = TOKENS._read(text).rows
+            expected = TOKENS._decode_token(text).rows
         except InvalidToken:
             expected = None
         assert native.read(text) == expected

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from docservice import objects
 from docservice.client.arguments import is_key
 from docservice.redis import keyspace
-from docservice.redis.arguments import HASHED, stele_key
+from docservice.redis.arguments import HASHED_KEY_PREFIX, stele_key
 from kvnode.errors import KeyReused, Unavailable, WriteTimeout
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.settings import HttpSettings, RedisSettings
@@ -105,7 +105,7 @@ def test_redis_keys_map_to_valid_and_distinct_stele_keys(key):
 async def test_http_reads_the_same_document(served, wire, key):
     assert await wire.call("SET", key, b"\x00\xff") == OK
     is_valid = key in (b"a/b:c", b"k" * 255)
-    name = key.decode() if is_valid else HASHED + hashlib.sha256(key).hexdigest()
+    name = key.decode() if is_valid else HASHED_KEY_PREFIX + hashlib.sha256(key).hexdigest()
     assert (await served.http.call("GET", f"/objects/{name}")).body == b"\x00\xff"
 
 
@@ -223,6 +223,6 @@ async def test_commands_are_counted_under_a_fixed_set_of_labels(served, wire):
     }
     labels = ["", "set ok", "set key-reused", "get ok", "get unavailable", "del ok", "ping ok"]
     assert counted == {tuple(label.split()): 1 for label in [*labels, "other unsupported"]}
-    total = served.metrics.added_to(Traffic(requests=1, reads=1, buckets={"+Inf": 1}))
+    total = served.metrics.add_to_traffic(Traffic(requests=1, reads=1, buckets={"+Inf": 1}))
     counts = total.requests, total.creates, total.reads, total.deletes, total.errors
     assert (counts, total.buckets["+Inf"]) == ((6, 2, 3, 1, 1), 6)

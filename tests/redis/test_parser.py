@@ -13,7 +13,7 @@ from docservice.redis.parser import (
     CommandTooLarge,
     Parser,
     ProtocolError,
-    parse_pair,
+    parse_single_argument_command,
 )
 from tests.redis.support import command
 
@@ -121,7 +121,7 @@ def test_the_fast_path_agrees_with_the_parser():
         data = bytearray(command(b"GET", b"".join(random.choices(PIECES, k=2))))
         at = random.randint(0, len(data))
         data[at : at + random.randint(0, 1)] = random.choice([b"", *PIECES])
-        if pair := parse_pair(bytes(data)):
+        if pair := parse_single_argument_command(bytes(data)):
             accepted += 1
             assert parsed([bytes(data) + command(b"PING")], 512) == [pair, [b"PING"]]
     assert accepted > 100

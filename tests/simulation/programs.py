@@ -97,7 +97,7 @@ class Programs(Trouble):
         nodes = [machine.own for machine in self._cluster.nodes.values()]
         urls = [f"http://{node.host}:{node.http_port}" for node in nodes]
         client = AsyncClient(urls, deadline_s=deadline_s, **options)
-        client._connect = lambda: _Transport(4)
+        client._create_transport = lambda: _Transport(4)
         client._random.seed(self._chance.random())
         return client
 

@@ -228,7 +228,7 @@ def event(number):
 
 def happen(ring, count):
     for _ in range(count):
-        ring.append(json.dumps({"n": ring.newest + 1}))
+        ring.append(json.dumps({"n": ring.newest_number + 1}))
 
 
 async def test_stream_replays_stored_events_then_follows(monkeypatch):
@@ -267,26 +267,26 @@ async def test_disconnects_a_lagging_reader():
     ring, reader = EventRing("b00t", 10), SlowReader()
     happen(ring, 1)
     request = SimpleNamespace(headers={})
-    following = asyncio.ensure_future(EventStreams(ring)._follow(request, reader))
+    following = asyncio.ensure_future(EventStreams(ring)._stream_events(request, reader))
     await asyncio.sleep(0)
     happen(ring, 11)
     reader.may_take.set()
     with pytest.raises(TimeoutError):
         await following
-    assert ring.dropped_readers == 1
+    assert ring.dropped_reader_count == 1
     assert reader.taken == [f"{event(1)}\n\n"]
 
 
 async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
     """Also when nothing more happens that it could fall behind."""
-    monkeypatch.setattr(events, "STALLED_S", 0.05)
+    monkeypatch.setattr(events, "READER_STALL_TIMEOUT_S", 0.05)
     async with listening() as (offered, _), asyncio.timeout(PATIENCE_S):
         ring = offered.operations.events
         for _ in range(20):
             ring.append(json.dumps({"text": "x" * 1_000_000}))
         reader, writer = await asyncio.open_connection(*offered.address, limit=1)
         writer.write(b"GET /admin/events HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        while not ring.dropped_readers:  # noqa: ASYNC110 (it does not tell)
+        while not ring.dropped_reader_count:  # noqa: ASYNC110 (it does not tell)
             await asyncio.sleep(0.01)
         with suppress(ConnectionError):
             while await reader.read(1_000_000):
@@ -362,12 +362,12 @@ def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(st
     for step, number in steps:
         if step == "happen":
             for _ in range(number):
-                ring.append(f"line {ring.newest + 1}")
+                ring.append(f"line {ring.newest_number + 1}")
             continue
         if step == "return" and last_ids[number] is not None:
             positions[number], lost = ring.resume(last_ids[number])
             missed[number] += lost
-        if positions[number] < ring.newest - KEPT:
+        if positions[number] < ring.newest_number - KEPT:
             with pytest.raises(TimeoutError):
                 ring.after(positions[number], 3)
             continue

@@ -137,7 +137,7 @@ def refusing():
 
 def play(servers, call, client=None, seed=0):
     client = client or AsyncClient([f"http://{url[7:]}" for url in servers._say])
-    client._connect = lambda: servers
+    client._create_transport = lambda: servers
     with contextlib.closing(SimLoop(seed)) as loop:
         return loop.run(call(client))
 
@@ -478,10 +478,10 @@ _events = st.tuples(
 @example([("rests", number, 2.0) for number in range(4)], 0)
 def test_the_best_ranked_server_is_chosen(events, seed):
     endpoints = Endpoints({"far": [A, B], "near": ["http://c", "http://d"]}, "near", Random(seed))
-    known = {one: Seen(distance=int(one.region == "far")) for one in endpoints._all}
+    known = {one: Seen(distance=int(one.region == "far")) for one in endpoints._all_endpoints}
     now_s, tried = 100.0, []
     for event, number, value in events:
-        endpoint = endpoints._all[number]
+        endpoint = endpoints._all_endpoints[number]
         seen = known[endpoint]
         if event == "answers":
             endpoints.answered(endpoint, value)
@@ -516,7 +516,7 @@ def test_the_best_ranked_server_is_chosen(events, seed):
 def test_requests_are_spread_over_all_servers_except_the_slowest():
     """Otherwise all clients would ask the fastest at the same time."""
     endpoints = Endpoints({"": [A, B, "http://c"]}, None, Random(1))
-    for latency_s, endpoint in enumerate(endpoints._all, 1):
+    for latency_s, endpoint in enumerate(endpoints._all_endpoints, 1):
         endpoints.answered(endpoint, latency_s)
     assert {endpoints.choose(0.0)[0].url for _ in range(50)} == {A, B}
 
@@ -632,7 +632,7 @@ def test_a_session_evicts_the_oldest_documents():
         session.note([f"{number}"], f"t{number}", brought="")
     session.note_ids({f"{number}": "" for number in range(RECENT_MAX + 1)} | {"1": "other"})
     session.note_recent({f"{number}": True for number in range(RECENT_MAX + 1)}, 0.0)
-    assert len(session._ids) == len(session._recent) == RECENT_MAX
+    assert len(session._ids_by_key) == len(session._recent_existence) == RECENT_MAX
     assert [session.header([one]) for one in ("0", "1", "other")] == ["", "t1", ""]
     known = [session.is_older("1", at_s, exists=False) for at_s in (RECENT_S - 1, RECENT_S)]
     assert known == [True, False]
@@ -755,8 +755,8 @@ def test_endpoint_backoff_does_not_overflow():
     """The pause that grows with each failure has a bound before it is computed."""
     endpoints = Endpoints({"": [A]}, None, Random(0))
     for _ in range(3000):
-        endpoints.failed(endpoints._all[0], 0.0)
-    assert endpoints._all[0].suspect_until_s == 30.0
+        endpoints.failed(endpoints._all_endpoints[0], 0.0)
+    assert endpoints._all_endpoints[0].suspect_until_s == 30.0
 
 
 def test_a_failed_server_is_logged_once(caplog):

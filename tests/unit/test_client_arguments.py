@@ -51,7 +51,7 @@ class Unreached:
     def run(self, call, **options):
         async def run():
             client = AsyncClient(URL, **options)
-            client._connect = lambda: self
+            client._create_transport = lambda: self
             return await call(client)
 
         return asyncio.run(run())
@@ -124,7 +124,7 @@ def test_subclasses_of_str_and_int_are_accepted(transport, word, number):
     assert single.body == b'{"content":"quorum","ttl_seconds":60}'
     assert operations_of(many)[0]["content"] == "quorum"
     client = AsyncClient({word: URL}, region=word, connections_max=number, deadline_s=number)
-    assert client._endpoints._all[0].region == "quorum"
+    assert client._endpoints._all_endpoints[0].region == "quorum"
 
 
 def test_accepts_uuid_objects_dict_keys_and_empty_keys(transport):
@@ -144,7 +144,7 @@ def test_accepts_uuid_objects_dict_keys_and_empty_keys(transport):
     assert operations_of(transport.sent[-1])[0]["idempotency_key"]
     assert NewDocument("a", key="") == NewDocument("a")
     client = AsyncClient(URL)
-    client._connect = lambda: transport
+    client._create_transport = lambda: transport
     for _ in range(2):
         assert asyncio.run(client.get(ID)).id == ID, "a loop that is closed holds it no more"
 
@@ -296,7 +296,7 @@ def test_url_passwords_are_redacted(url):
     [f" {URL}/\n", f"{URL}/documents/", (URL,), {"a": URL}, {"a": [URL], "b": []}, iter([URL])],
 )
 def test_endpoint_spellings_are_normalised(endpoints):
-    assert [one.url for one in AsyncClient(endpoints)._endpoints._all] == [URL]
+    assert [one.url for one in AsyncClient(endpoints)._endpoints._all_endpoints] == [URL]
 
 
 @pytest.mark.parametrize(

@@ -318,7 +318,7 @@ async def test_history_is_limited_to_an_hour():
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     told = [late.steps_after(0)[0], nodes.Step(now, *msgspec.structs.astuple(steps[0])[1:])]
     for seen, one in zip(watch._poller.nodes.values(), told, strict=False):
-        watch._record(seen, replace(SNAPSHOT, steps=[one]))
+        watch._record_snapshot(seen, replace(SNAPSHOT, steps=[one]))
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
     (point,) = watch.history.points
     assert point.rates.reads_per_s == pytest.approx(10.0)
@@ -332,7 +332,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     assert sections.render_sections(watch) == {}, "rather than a cluster of dead nodes"
     for seen in watch._poller.nodes.values():
-        watch._record(seen, replace(SNAPSHOT, steps=steps))
+        watch._record_snapshot(seen, replace(SNAPSHOT, steps=steps))
     watch._update_overview()
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
     assert len(watch.history.points) == STEPS_KEPT
@@ -402,7 +402,7 @@ def test_large_cluster_is_polled_in_rotation():
         assert len(chosen) == LARGE_CLUSTER_NODES
         for one in chosen:
             if one.node.id != "b7":
-                watch._record(one, replace(SNAPSHOT, status=doubts))
+                watch._record_snapshot(one, replace(SNAPSHOT, status=doubts))
         asked.update(one.node.id for one in chosen)
         watch._update_overview()
     assert asked.keys() == {node.id for node in MANY.node}
@@ -433,7 +433,7 @@ async def test_rates_are_extrapolated_to_the_whole_cluster():
     watch = crowd()
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
     for one in watch._poller.rotate(1.0):
-        watch._record(one, replace(SNAPSHOT, steps=[step(now - 1)]))
+        watch._record_snapshot(one, replace(SNAPSHOT, steps=[step(now - 1)]))
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
     (point,) = watch.history.points
     assert point.rates.reads_per_s == pytest.approx(7.0 * len(MANY.node))

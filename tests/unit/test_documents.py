@@ -273,7 +273,7 @@ def test_session_token_of_one_tenant_does_not_affect_another(*, deleted):
 
 def test_per_tenant_service_cache_is_bounded(monkeypatch):
     """Names come from tokens, of which there may be any number."""
-    monkeypatch.setattr("docservice.documents._TENANTS_MAX", 2)
+    monkeypatch.setattr("docservice.documents._CACHED_TENANTS_MAX", 2)
     world = World()
     shop = world.service.of("shop")
     created = Tenant(world, "shop").create("text")

@@ -10,7 +10,13 @@ from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
 from docservice.tenants import TenantStore
-from kvnode.admin.metrics.node import ALL, OTHERS, PEERS_MAX, rpc_durations, top_peers
+from kvnode.admin.metrics.node import (
+    ALL_PEERS,
+    OTHER_PEERS,
+    PEERS_MAX,
+    limit_peer_series,
+    rpc_durations,
+)
 from kvnode.admin.metrics.requests import (
     BOUNDS_S,
     CoordinatorMetrics,
@@ -107,13 +113,13 @@ def _peers(count):
 def test_per_peer_metric_keeps_the_largest_values_and_the_total(counts):
     """Hints for example: `stele top` and the dashboard add them up."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
-    shown = top_peers(values, sum)
+    shown = limit_peer_series(values, sum)
     assert sum(shown.values()) == sum(counts)
     if len(counts) <= PEERS_MAX:
         assert shown == values
         return
     assert len(shown) <= PEERS_MAX + 1
-    named = {peer: value for peer, value in shown.items() if peer != OTHERS}
+    named = {peer: value for peer, value in shown.items() if peer != OTHER_PEERS}
     hidden = [value for peer, value in values.items() if peer not in named]
     assert all(named.values())
     assert max(hidden) <= min(named.values(), default=0) or not any(hidden)
@@ -128,7 +134,7 @@ def test_rpc_counters_never_decrease_as_peers_are_added():
         by_peer[peer] = {Op.READ: one}
         sums = rpc_durations(by_peer)
         assert sum(count for count, _ in sums.values()) == 2 * number
-        assert {peer for _, peer in sums} == (set(by_peer) if number <= PEERS_MAX else {ALL})
+        assert {peer for _, peer in sums} == (set(by_peer) if number <= PEERS_MAX else {ALL_PEERS})
 
 
 BOUNDS = (0.001, 0.005, 0.01, 0.1, 1.0, inf)

@@ -262,7 +262,7 @@ async def test_unknown_key_triggers_a_refetch(log, logged, monkeypatch):
 async def test_unresponsive_provider_delays_startup_only_until_the_deadline(
     log, logged, monkeypatch
 ):
-    monkeypatch.setattr(providerkeys, "START_WITHIN_S", 0.01)
+    monkeypatch.setattr(providerkeys, "FIRST_FETCH_TIMEOUT_S", 0.01)
     answer = asyncio.Future()
 
     async def fetch():

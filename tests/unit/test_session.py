@@ -11,7 +11,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from docservice.session import (
-    _ROW,
+    _ENTRY_ROW,
     ENTRIES_MAX,
     MAGIC,
     TAG_BYTES,
@@ -219,7 +219,7 @@ def test_session_keeps_the_most_recent_entries(numbers):
     latest = list(dict.fromkeys(reversed(numbers)))[:ENTRIES_MAX]
     for number in range(61):
         assert (session.known(bytes([number] * 16)) is not None) == (number in latest)
-    assert len(session.rows) == len(latest) * _ROW.size, "each of them once"
+    assert len(session.rows) == len(latest) * _ENTRY_ROW.size, "each of them once"
     assert len(TOKENS.write(session)) <= 1816
 
 
@@ -299,7 +299,7 @@ def test_rejects_tokens_of_another_cluster_or_version():
     with pytest.raises(InvalidToken):
         TOKENS.read(Tokens(bytes(32)).write(Session()))
     body = MAGIC[:1] + b"\x02"
-    later = b2a_base64(body + TOKENS._tag(body), newline=False).decode()
+    later = b2a_base64(body + TOKENS._hmac_tag(body), newline=False).decode()
     with pytest.raises(InvalidToken):
         TOKENS.read(later)
 

@@ -196,7 +196,7 @@ def test_spans_of_a_document_are_collected_from_all_responding_nodes():
     tracers[2].store.add(span(7, 2, parent=2, node="b1"), keep=False)
     tracers[0].store.add(span(8, 3, document="another"), keep=False)
     view = views(tracers[0], a2=tracers[1], a3=None, b1=tracers[2])
-    found = shown(asyncio.run(view.listed({"document": DOCUMENT_ID})))
+    found = shown(asyncio.run(view.list_traces({"document": DOCUMENT_ID})))
     assert found.silent == ["a3"]
     ((trace),) = found.traces
     assert [(one.node, one.parent_id) for one in trace.spans] == [
@@ -214,8 +214,8 @@ def test_lists_the_newest_or_the_slowest_traces():
     for number, duration_us in enumerate([30, 10, 20]):
         tracer.store.add(span(number + 1, number, duration_us=duration_us), keep=False)
     view = views(tracer, a2=None)
-    newest = shown(asyncio.run(view.listed({})))
-    slowest = shown(asyncio.run(view.listed({"order": "slowest", "limit": "2"})))
+    newest = shown(asyncio.run(view.list_traces({})))
+    slowest = shown(asyncio.run(view.list_traces({"order": "slowest", "limit": "2"})))
     assert [trace.duration_us for trace in newest.traces] == [20, 10, 30]
     assert [trace.duration_us for trace in slowest.traces] == [30, 20]
     assert (newest.traces[0].spans, newest.silent) == ([], [])
@@ -232,7 +232,7 @@ def test_malformed_spans_from_another_node_are_skipped(answer):
 def test_rejects_invalid_query_parameters_and_trace_ids():
     view = views(new_tracer()[0])
     one_of = [("limit", "0"), ("limit", "²"), ("limit", "501"), ("order", "x"), ("a", "")]
-    asked = [view.listed({name: text}) for name, text in [*one_of, ("document", "x")]]
+    asked = [view.list_traces({name: text}) for name, text in [*one_of, ("document", "x")]]
     asked += [view.trace(text) for text in ("x" * 32, "A" * 32, "a" * 31, "a" * 33, "a " * 16)]
     for answer in asked:
         with pytest.raises(Malformed):

@@ -11,14 +11,14 @@ _UNREAD_BYTES_MAX: Final = 128 * 1024
 
 
 class Body:
-    """A body that is still arriving (``docservice.http.server.messages.ArrivingBody``)."""
+    """Buffers a request body while it arrives, and passes it to a callback once complete."""
 
     __slots__ = (
         "_buffer",
         "_bytes_max",
         "_failure",
         "_flow",
-        "_reader",
+        "_waiting_reader",
         "awaits_continue",
         "is_complete",
         "length",
@@ -32,18 +32,18 @@ class Body:
         self._buffer = bytearray()
         self._bytes_max = _UNREAD_BYTES_MAX
         self._failure: Exception | None = None
-        self._reader: tuple[OnBody, Context] | None = None
+        self._waiting_reader: tuple[OnBody, Context] | None = None
 
     def read(self, bytes_max: int, done: OnBody) -> None:
-        """Pass the complete body to ``done``, or RequestRefused or ClientGone.
+        """Call ``done`` with the complete body, or with a RequestRefused or ClientGone error.
 
         A body is rejected as soon as it exceeds ``bytes_max``, without waiting for the rest.
         """
         self._bytes_max = bytes_max
         if self.is_complete or self._failure is not None or len(self._buffer) > bytes_max:
-            self._deliver(done)
+            self._deliver_body_or_error(done)
         else:
-            self._reader = done, copy_context()
+            self._waiting_reader = done, copy_context()
             self._flow.resume_for_body()
 
     def add(self, data: bytes) -> None:
@@ -51,7 +51,7 @@ class Body:
         self._buffer += data
         if len(self._buffer) > self._bytes_max:
             self._flow.pause_for_body()
-            self._wake()
+            self._wake_reader()
 
     def finish(self) -> None:
         """Mark the body as complete."""
@@ -65,23 +65,26 @@ class Body:
         self.deliver_if_awaited()
 
     def deliver_if_awaited(self) -> None:
-        """Pass the complete body to a waiting reader. Must not be called from inside the parser."""
-        if self._reader is not None:
-            (done, context), self._reader = self._reader, None
-            context.run(self._deliver, done)
+        """Pass the complete body to the callback of ``read``, if one is waiting.
+
+        This must not be called from inside a parser callback.
+        """
+        if self._waiting_reader is not None:
+            (done, context), self._waiting_reader = self._waiting_reader, None
+            context.run(self._deliver_body_or_error, done)
 
     def fail(self, failure: Exception) -> None:
-        """Give ``read`` an exception, because the rest of the body won't arrive."""
+        """Mark the body as failed, so that the callback of ``read`` receives ``failure``."""
         self._failure = failure
-        self._wake()
+        self._wake_reader()
 
-    def _wake(self) -> None:
-        if self._reader is not None:
-            (done, context), self._reader = self._reader, None
+    def _wake_reader(self) -> None:
+        if self._waiting_reader is not None:
+            (done, context), self._waiting_reader = self._waiting_reader, None
             # Deferred, because the connection is in the middle of a state change.
-            self._flow.loop.call_soon(self._deliver, done, context=context)
+            self._flow.loop.call_soon(self._deliver_body_or_error, done, context=context)
 
-    def _deliver(self, done: OnBody) -> None:
+    def _deliver_body_or_error(self, done: OnBody) -> None:
         if self._failure is not None:
             done(self._failure)
         elif len(self._buffer) > self._bytes_max:

@@ -51,14 +51,14 @@ PIPELINED_MAX: Final = 32
 #: How long input is discarded after the server has closed its side.
 LINGER_S: Final = 1.0
 #: The memory that is reserved for each queued request.
-_REQUEST_BYTES: Final = 16 * 1024
+_QUEUED_REQUEST_BYTES: Final = 16 * 1024
 #: The most memory that input can use while reading is paused: one socket read and one body.
-_UNREAD_BYTES: Final = 384 * 1024
+_PAUSED_INPUT_BYTES: Final = 384 * 1024
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class Phase(Enum):
-    """What a connection waits for."""
+    """The state of an HTTP connection, which determines the timeout that applies."""
 
     #: The first byte of a request.
     IDLE = auto()
@@ -77,7 +77,7 @@ _IDLE, _HEADER, _SERVING, _WRITING, _LINGERING = Phase
 
 
 class Connection(Flow):
-    """One HTTP connection from a client. The application sees it as an ``Exchange``."""
+    """One HTTP connection from a client. It implements the ``Exchange`` interface."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         super().__init__(loop)
@@ -85,24 +85,24 @@ class Connection(Flow):
         self._queue: deque[Request] = deque()
         self._parser = Parser(listener.parser_config, self, self._queue, PIPELINED_MAX)
         self._phase = _IDLE
-        self._since_s = listener.now_s
+        self._phase_started_s = listener.now_s
         #: The body that is still arriving, which belongs to the last parsed request.
-        self._arriving: Body | None = None
-        self._arriving_since_s = 0.0
+        self._arriving_body: Body | None = None
+        self._body_started_s = 0.0
         #: The number of bytes of the headers that are still arriving.
         self._header_bytes = 0
         #: The error to send for a request that could not be parsed or was too slow.
         self._rejection: RequestRefused | None = None
         #: Whether no more requests are read from this connection.
-        self._closing = False
+        self._is_closing = False
         #: Whether the socket can be closed at once: the client has half-closed it, or was idle.
         self._skip_linger = False
         #: Memory reserved for queued requests and bodies, and for the request being served.
         self._input_memory = MemoryReservation(listener.capacity)
         self._request_memory = MemoryReservation(listener.capacity)
-        self._started_s = 0.0
+        self._request_started_s = 0.0
         #: The application's coroutine for the current request, while it is suspended.
-        self._work: Work[Response | None] | None = None
+        self._handler_work: Work[Response | None] | None = None
         #: The request being served.
         self.request: Request
 
@@ -116,7 +116,7 @@ class Connection(Flow):
             Admission.CUT_OFF if listener.draining else listener.limit.admit(self, listener.now_s)
         )
         if admission is Admission.CUT_OFF:
-            self._closing = True
+            self._is_closing = True
             self._abort()
             return
         listener.connections[self] = None
@@ -125,7 +125,7 @@ class Connection(Flow):
 
     def data_received(self, data: bytes) -> None:
         """Parse input and serve it. ``data`` is empty when parsing resumes after a pause."""
-        if self._closing:
+        if self._is_closing:
             return
         # Nearly all input is one complete request on an idle connection, or only its head, or the
         # rest of its body. These cases need no queue.
@@ -136,15 +136,19 @@ class Connection(Flow):
             if parsed is not None:
                 request, surplus, missing = parsed
                 if not surplus and not missing:
-                    self._start(request, False)
+                    self._start_request(request, False)
                     return
                 if missing and not request.body:
-                    self._arriving = parser.expect_body(request, missing)
-                    self._arriving_since_s = self._listener.now_s
-                    self._start(request, True)
+                    self._arriving_body = parser.expect_body(request, missing)
+                    self._body_started_s = self._listener.now_s
+                    self._start_request(request, True)
                     return
-        elif self._arriving is not None and 0 < len(data) == parser.missing and not self._queue:
-            body, self._arriving = self._arriving, None
+        elif (
+            self._arriving_body is not None
+            and 0 < len(data) == parser.missing_body_bytes
+            and not self._queue
+        ):
+            body, self._arriving_body = self._arriving_body, None
             parser.end_body()
             body.finish_with(data)
             return
@@ -152,17 +156,17 @@ class Connection(Flow):
 
     def _enqueue(self, data: bytes, first: Parsed | None) -> None:
         parser, queue = self._parser, self._queue
-        waiting, arriving, rejection = len(queue), self._arriving, None
+        waiting, arriving, rejection = len(queue), self._arriving_body, None
         try:
             parser.feed(data, first)
         except RequestRefused as error:
             rejection = error
         if len(queue) > waiting:
             self._header_bytes = 0
-        elif self._arriving is None and data:
+        elif self._arriving_body is None and data:
             self._count_header_bytes(len(data))
-        if parser.body is not self._arriving:
-            self._arriving, self._arriving_since_s = parser.body, self._listener.now_s
+        if parser.body is not self._arriving_body:
+            self._arriving_body, self._body_started_s = parser.body, self._listener.now_s
         if rejection is not None:
             self._reject(rejection)
         elif self._body_is_full or len(queue) > 1:
@@ -176,9 +180,9 @@ class Connection(Flow):
 
         Returns whether the server's side stays open for them, which TLS does not allow.
         """
-        self._closing = self._skip_linger = True
-        if self._arriving is not None and not self._arriving.is_complete:
-            self._arriving.fail(ClientGone())
+        self._is_closing = self._skip_linger = True
+        if self._arriving_body is not None and not self._arriving_body.is_complete:
+            self._arriving_body.fail(ClientGone())
         has_pending_responses = bool(self._queue) or self._phase in {_SERVING, _WRITING}
         self._serve_next()
         return has_pending_responses and not self._encrypted
@@ -186,9 +190,9 @@ class Connection(Flow):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Clean up after a disconnect. A call to the store that is in flight still finishes."""
         super().connection_lost(exc)
-        self._closing = True
-        if self._arriving is not None:
-            self._arriving.fail(ClientGone())
+        self._is_closing = True
+        if self._arriving_body is not None:
+            self._arriving_body.fail(ClientGone())
         self._unregister()
 
     # Methods that the listener calls.
@@ -196,7 +200,7 @@ class Connection(Flow):
     def check(self) -> None:
         """Reject the request or close the connection if the current step is past its deadline."""
         listener, http = self._listener, self._listener.http
-        waited_s = listener.now_s - self._since_s
+        waited_s = listener.now_s - self._phase_started_s
         if self._phase is _IDLE:
             if waited_s > http.idle_timeout_s:
                 self._close_idle()
@@ -213,21 +217,21 @@ class Connection(Flow):
             if waited_s > (http.body_timeout_s if unsent else LINGER_S):
                 self._abort()
         if (
-            self._arriving is not None
-            and not self._arriving.is_complete
-            and listener.now_s - self._arriving_since_s > http.body_timeout_s
+            self._arriving_body is not None
+            and not self._arriving_body.is_complete
+            and listener.now_s - self._body_started_s > http.body_timeout_s
         ):
             self._reject(RequestRefused("request-timeout"))
 
     @property
     def idle_since_s(self) -> float | None:
         """Since when the connection has been idle, or None if it is not."""
-        is_idle = self._phase is _IDLE and not self._queue and not self._closing
-        return self._since_s if is_idle else None
+        is_idle = self._phase is _IDLE and not self._queue and not self._is_closing
+        return self._phase_started_s if is_idle else None
 
     def evict(self) -> None:
         """Close this idle connection after sending status 408."""
-        self._closing = True
+        self._is_closing = True
         self._rejection = RequestRefused("request-timeout", EVICTED_DETAIL)
         self._serve_next()
 
@@ -270,20 +274,20 @@ class Connection(Flow):
             return
         listener = self._listener
         if self._queue:
-            self._start(self._queue.popleft(), True)
+            self._start_request(self._queue.popleft(), True)
         elif self._queue_is_full:
             # The parser has buffered the input that came after PIPELINED_MAX requests.
             self.resume_for_queue()
             self._serve_next()
         elif self._rejection is not None:
             response = listener.app.reject(self._rejection, self._parser.headers, "")
-            self._write(response.head + listener.end_close, response.body)
+            self._write(response.head + listener.head_end_close, response.body)
             listener.app.observe(None, response, listener.monotonic_s())
             self._close_gracefully()
-        elif self._closing or listener.draining:
+        elif self._is_closing or listener.draining:
             self._close_gracefully()
 
-    def _start(self, request: Request, is_buffered: bool) -> None:
+    def _start_request(self, request: Request, is_buffered: bool) -> None:
         """Pass a request to the application.
 
         Args:
@@ -299,32 +303,32 @@ class Connection(Flow):
             end = b""
         else:
             # The connection simply stays idle afterwards, so the response may come as bytes.
-            end = listener.end_keep_alive
+            end = listener.head_end_keep_alive
         if listener.in_flight < listener.requests_max:
             outcome = listener.app.respond(self, end)
         else:
-            outcome = self._reject_as_excess(request)
+            outcome = self._reject_too_many_requests(request)
         if isinstance(outcome, bytes):
-            assert self.transport is not None, "the request has just arrived"
+            assert self.transport is not None, "the connection closed while its request was parsed"
             self.transport.write(outcome)
-            self._since_s = listener.now_s
+            self._phase_started_s = listener.now_s
             if self.writing_paused:
                 self._wait_for_client_to_read(self.transport)
         else:
-            self._phase, self._started_s = _SERVING, listener.monotonic_s()
+            self._phase, self._request_started_s = _SERVING, listener.monotonic_s()
             listener.in_flight += 1
             if callable(outcome):
                 outcome(self._on_response)
             elif work := start(outcome, self._on_response):
-                self._work = work
+                self._handler_work = work
 
-    async def _reject_as_excess(self, request: Request) -> Response | None:
+    async def _reject_too_many_requests(self, request: Request) -> Response | None:
         rejection = RequestRefused("too-many-requests")
         response: Response = self._listener.app.reject(rejection, request.headers, request.target)
         return response
 
     def _wait_for_client_to_read(self, transport: asyncio.Transport) -> None:
-        """Count the unsent response as memory, until the client has read most of it."""
+        """Wait for a slow client to read its response, and reserve memory for the unsent bytes."""
         self._phase = _WRITING
         if not self._request_memory.hold(transport.get_write_buffer_size()):
             self._abort()
@@ -336,7 +340,7 @@ class Connection(Flow):
             return
         listener, request = self._listener, self.request
         listener.in_flight -= 1
-        self._work = None
+        self._handler_work = None
         if response is None or self.transport is None:
             # The client has disconnected.
             self._close_gracefully()
@@ -347,17 +351,17 @@ class Connection(Flow):
             request.should_close
             or listener.closes_after_response
             or not (isinstance(body, bytes) or body.is_complete)
-            or (self._closing and not self._queue and self._rejection is None)
+            or (self._is_closing and not self._queue and self._rejection is None)
         )
         if is_last:
-            end = listener.end_close
+            end = listener.head_end_close
         elif request.version == "1.1":
-            end = listener.end_keep_alive
+            end = listener.head_end_keep_alive
         else:
-            end = listener.end_keep_alive_10
+            end = listener.head_end_keep_alive_http10
         self._write(response.head + end, b"" if request.method == "HEAD" else response.body)
-        listener.app.observe(request, response, self._started_s)
-        self._since_s = listener.now_s
+        listener.app.observe(request, response, self._request_started_s)
+        self._phase_started_s = listener.now_s
         if self.writing_paused:
             self._wait_for_client_to_read(self.transport)
         elif self._request_memory.size:
@@ -373,7 +377,7 @@ class Connection(Flow):
         if self._queue:
             # Pipelined requests can wait, so other connections come first.
             self.loop.call_soon(self._serve_next)
-        elif self._closing or self._queue_is_full or self._listener.draining:
+        elif self._is_closing or self._queue_is_full or self._listener.draining:
             self._serve_next()
         elif self._input_memory.size:
             self._input_memory.hold(0)
@@ -383,15 +387,15 @@ class Connection(Flow):
         super().resume_writing()
         self._request_memory.hold(0)
         if self._phase is _WRITING:
-            self._since_s = self._listener.now_s
+            self._phase_started_s = self._listener.now_s
             self._await_next_request()
 
     def _close_gracefully(self) -> None:
         """Half-close the connection. ``check`` aborts it if the client does not close it soon."""
-        self._closing = True
+        self._is_closing = True
         self._queue.clear()
         self._phase = _LINGERING
-        self._since_s = self._listener.now_s
+        self._phase_started_s = self._listener.now_s
         if self.transport is not None:
             if self._skip_linger:
                 self.transport.close()
@@ -407,10 +411,10 @@ class Connection(Flow):
             self._listener.forget(self)
 
     def cut_off(self) -> None:
-        if self._work is not None:
-            self._work.cancel()
+        if self._handler_work is not None:
+            self._handler_work.cancel()
         self._abort()
-        if self._work is None:
+        if self._handler_work is None:
             self._on_response(None)
 
     # State changes.
@@ -418,7 +422,7 @@ class Connection(Flow):
     def _count_header_bytes(self, byte_count: int) -> None:
         if self._phase is _IDLE:
             self._phase = _HEADER
-            self._since_s = self._listener.now_s
+            self._phase_started_s = self._listener.now_s
         self._header_bytes += byte_count
         if self._header_bytes > HEADER_BYTES_MAX:
             self._reject(RequestRefused("headers-too-large"))
@@ -429,21 +433,21 @@ class Connection(Flow):
         if waiting >= PIPELINED_MAX and not self._queue_is_full:
             self.pause_for_queue()
         is_paused = self._queue_is_full or self._body_is_full
-        size = waiting * _REQUEST_BYTES + (_UNREAD_BYTES if is_paused else 0)
+        size = waiting * _QUEUED_REQUEST_BYTES + (_PAUSED_INPUT_BYTES if is_paused else 0)
         if size > self._input_memory.size and not self._input_memory.hold(size):
             self._reject(RequestRefused("short-of-memory"))
 
     def _reject(self, rejection: RequestRefused) -> None:
         """Send an error after the pending responses, and then close the connection."""
-        self._closing = True
-        if self._arriving is not None and not self._arriving.is_complete:
-            self._arriving.fail(rejection)
-            self._arriving = None
+        self._is_closing = True
+        if self._arriving_body is not None and not self._arriving_body.is_complete:
+            self._arriving_body.fail(rejection)
+            self._arriving_body = None
         else:
             self._rejection = rejection
         self._serve_next()
 
     def _close_idle(self) -> None:
         """Close the connection between two requests, without a response."""
-        self._closing = self._skip_linger = True
+        self._is_closing = self._skip_linger = True
         self._serve_next()

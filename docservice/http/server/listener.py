@@ -32,15 +32,15 @@ class Listener(ClientListener):
         self.app = app
         self.parser_config = ParserConfig(app.header_names)
         #: The end of the headers: Date, Connection where it is needed, and the empty line.
-        self.end_keep_alive = b""
-        self.end_keep_alive_10 = b""
-        self.end_close = b""
+        self.head_end_keep_alive = b""
+        self.head_end_keep_alive_http10 = b""
+        self.head_end_close = b""
 
     def tick(self) -> None:
         """Refresh the Date header first, because checking a connection may send a response."""
         self.app.tick()
         line = f"Date: {formatdate(self.clock.wall_ms() / 1000, usegmt=True)}\r\n".encode()
-        self.end_keep_alive = line + b"\r\n"
-        self.end_keep_alive_10 = line + b"Connection: keep-alive\r\n\r\n"
-        self.end_close = line + b"Connection: close\r\n\r\n"
+        self.head_end_keep_alive = line + b"\r\n"
+        self.head_end_keep_alive_http10 = line + b"Connection: keep-alive\r\n\r\n"
+        self.head_end_close = line + b"Connection: close\r\n\r\n"
         super().tick()

@@ -34,7 +34,7 @@ OnBody = Callable[[bytes | Exception], None]
 
 
 class ArrivingBody(Protocol):
-    """A body that did not arrive together with its head (``docservice.http.server.body``)."""
+    """The interface of a request body that is still being received after the headers."""
 
     #: None if the body is sent in chunks.
     length: int | None
@@ -47,7 +47,7 @@ class ArrivingBody(Protocol):
 
 
 class Request(msgspec.Struct):
-    """A parsed request. The native core builds these too, and passes the fields in this order."""
+    """A parsed HTTP request. The native core also builds these, so the field order matters."""
 
     method: str
     #: The path and the query, exactly as they were sent.
@@ -62,7 +62,7 @@ class Request(msgspec.Struct):
 
 
 class Response(msgspec.Struct, gc=False):
-    """A response. The server adds Date and Connection, and omits the body after HEAD."""
+    """An encoded HTTP response. The server adds the Date and Connection headers."""
 
     status: int
     #: The status line and the header lines, each ending in CRLF.
@@ -71,7 +71,7 @@ class Response(msgspec.Struct, gc=False):
 
 
 class Exchange(Protocol):
-    """A request that is waiting for its response."""
+    """The application's handle on one request: it gives access to the body and the client."""
 
     request: Request
 
@@ -109,11 +109,12 @@ class Application(Protocol[R]):
     header_names: tuple[str, ...]
 
     def respond(self, exchange: Exchange, end: bytes) -> Outcome[R]:
-        """Serve a request.
+        """Serve a request. Return the response bytes, a callback-based function, or a coroutine.
 
         Args:
-            end: The header lines that the server adds, and the empty line. If this is empty, the
-                outcome must not be bytes. For an outcome of bytes, ``observe`` is not called.
+            end: The bytes that end the response headers: the server's own header lines and the
+                blank line. The application may return bytes only if ``end`` is not empty. In that
+                case the server does not call ``observe``.
         """
 
     def tick(self) -> None:

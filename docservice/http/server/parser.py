@@ -1,9 +1,9 @@
 """Parses the bytes that a connection receives into requests.
 
-Each request is parsed by one of two parsers, with the same result. The native core parses a valid
-head that arrived in one piece (``kvnode/native/http.h``). All other input goes to httptools, which
-wraps llhttp, the parser of Node.js, in its strict mode. This module adds the checks that llhttp
-leaves to its users.
+A request's *head* is its request line and headers. Each request goes through one of two parsers,
+which give the same result. The native core parses a valid head that arrived in one piece
+(``kvnode/native/http.h``). All other input goes to httptools, which wraps llhttp, the parser of
+Node.js, in its strict mode. This module adds the checks that llhttp leaves to its users.
 
 Rules
 -----
@@ -46,12 +46,12 @@ HEADER_LINES_MAX: Final = 64
 #: The size limit of a head that is still arriving.
 HEADER_BYTES_MAX: Final = 24 * 1024
 #: Ends a head, and a chunked body.
-_END: Final = b"\r\n\r\n"
+_BLANK_LINE: Final = b"\r\n\r\n"
 #: Longer numbers are rejected. llhttp treats a length of 2**64-1 as "no length", and would then
 #: read everything that follows as the body.
 _LENGTH_DIGITS_MAX: Final = 18
 #: Fields that must not be repeated.
-_SINGLETONS: Final = (
+_NON_REPEATABLE_FIELDS: Final = (
     "content-length",
     "content-location",
     "content-range",
@@ -62,7 +62,7 @@ _SINGLETONS: Final = (
     "user-agent",
 )
 #: Fields that the parser itself reads.
-_PARSER_FIELDS: Final = frozenset({*_SINGLETONS, "expect"})
+_PARSER_FIELDS: Final = frozenset({*_NON_REPEATABLE_FIELDS, "expect"})
 _METHODS: Final = frozenset(method.value.encode() for method in HTTPMethod)
 _METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
 
@@ -84,12 +84,12 @@ class ParserConfig:
         self.parse_head: Callable[[bytes, int], Parsed | None] = lambda _data, _at: None
         if native.core is not None:
             limits = TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
-            parser = native.core.HeadParser(Request, header_names, _SINGLETONS, *limits)
+            parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_FIELDS, *limits)
             self.parse_head = parser.parse
 
 
 class Parser:
-    """The parser of one connection. It appends to ``requests``.
+    """Parses one connection's input, and appends the requests to the queue ``requests``.
 
     ``close`` must be called at the end, because httptools and this object refer to each other.
     """
@@ -109,16 +109,16 @@ class Parser:
         #: The fields of the head that is arriving.
         self.headers: Headers = {}
         #: Input that waits until the queue has free space.
-        self._unparsed = b""
+        self._unparsed_input = b""
         #: How many bytes the body lacks, if the native core has parsed its head; otherwise 0.
-        self.missing = 0
+        self.missing_body_bytes = 0
         self._target = b""
-        self._line_count = 0
+        self._header_line_count = 0
         self._parser_fields: Headers = {}
         #: The head that llhttp parses in place of one with an upgrade offer.
         self._substitute_head = b""
         #: How many bytes have arrived without adding to the body, such as those of a trailer.
-        self._bytes_since_body = 0
+        self._non_body_bytes = 0
         #: The error with which a callback has rejected the request.
         self._rejection: RequestRefused | None = None
 
@@ -131,14 +131,14 @@ class Parser:
         Args:
             first: The request at the start of the input, if the caller has parsed it already.
         """
-        if self._unparsed:
-            data, self._unparsed = self._unparsed + data, b""
+        if self._unparsed_input:
+            data, self._unparsed_input = self._unparsed_input + data, b""
         at = 0 if first is None else len(data) - self._enqueue_parsed(*first)
         while at < len(data):
-            if self.missing:
+            if self.missing_body_bytes:
                 at = self._feed_body(data, at)
             elif len(self._requests) >= self._queue_max and self.body is None:
-                self._unparsed = data[at:]
+                self._unparsed_input = data[at:]
                 return
             elif self.is_between_requests and (parsed := self.parse_head(data, at)):
                 at = len(data) - self._enqueue_parsed(*parsed)
@@ -146,40 +146,47 @@ class Parser:
                 data, at = self._feed_llhttp(data, at)
 
     def expect_body(self, request: Request, length: int) -> Body:
-        """Treat the next ``length`` bytes as the body of a request that the core has parsed."""
+        """Treat the next ``length`` bytes of input as the body of a natively parsed request."""
         request.body = self.body = body = Body(self._flow, length)
-        self.missing, self.is_between_requests = length, False
+        self.missing_body_bytes, self.is_between_requests = length, False
         return body
 
     def end_body(self) -> None:
-        """Expect the next request, because the caller has received the rest of the body itself."""
-        self.body, self.missing, self.is_between_requests = None, 0, True
+        """Reset the parser for the next request, after the caller has consumed the body itself."""
+        self.body, self.missing_body_bytes, self.is_between_requests = None, 0, True
 
     def _enqueue_parsed(self, request: Request, surplus: int, missing: int) -> int:
-        """Queue a request that the core has parsed. Returns ``surplus``."""
+        """Queue a request that the native core has parsed.
+
+        ``missing`` is the number of body bytes still to arrive. Returns ``surplus``, the number of
+        input bytes that follow the request.
+        """
         if missing:
             arrived = request.body
             assert isinstance(arrived, bytes)
             self.expect_body(request, len(arrived) + missing).add(arrived)
-            self.missing = missing
+            self.missing_body_bytes = missing
         self._requests.append(request)
         return surplus
 
     def _feed_body(self, data: bytes, at: int) -> int:
-        """Add input to the body after a head that the core has parsed. Returns the next offset."""
-        part = data[at : at + self.missing]
-        self.missing -= len(part)
+        """Append input to the body of a natively parsed request. Returns the next input offset."""
+        part = data[at : at + self.missing_body_bytes]
+        self.missing_body_bytes -= len(part)
         self.on_body(part)
-        if not self.missing:
+        if not self.missing_body_bytes:
             self.on_message_complete()
         return at + len(part)
 
     def _feed_llhttp(self, data: bytes, at: int) -> tuple[bytes, int]:
-        """Parse at most one more head with httptools. Returns the input and the next offset."""
-        assert self._llhttp is not None, "a closed connection receives nothing"
-        end = data.find(_END, at) + len(_END)
-        part = data[at:end] if end >= len(_END) else data[at:]
-        self._bytes_since_body += len(part)
+        """Feed httptools the input from offset ``at`` up to the next blank line.
+
+        Returns the input and the offset at which to continue.
+        """
+        assert self._llhttp is not None, "input arrived after the parser was closed"
+        end = data.find(_BLANK_LINE, at) + len(_BLANK_LINE)
+        part = data[at:end] if end >= len(_BLANK_LINE) else data[at:]
+        self._non_body_bytes += len(part)
         try:
             self._llhttp.feed_data(part)
             at += len(part)
@@ -191,7 +198,7 @@ class Parser:
             raise self._rejection or _rejection_for_error(error, part) from None
         if self._rejection is not None:
             raise self._rejection
-        if self.body is not None and self._bytes_since_body > HEADER_BYTES_MAX:
+        if self.body is not None and self._non_body_bytes > HEADER_BYTES_MAX:
             raise RequestRefused("headers-too-large")
         return data, at
 
@@ -208,10 +215,10 @@ class Parser:
     def on_header(self, name: bytes, value: bytes) -> None:
         """Check a header field, and keep it if it is needed. Trailer fields are ignored."""
         if self.body is not None:
-            self._bytes_since_body = 0
+            self._non_body_bytes = 0
             return
-        self._line_count += 1
-        if self._line_count > HEADER_LINES_MAX:
+        self._header_line_count += 1
+        if self._header_line_count > HEADER_LINES_MAX:
             self._reject("headers-too-large")
         if len(name) + len(value) > HEADER_LINE_BYTES_MAX:
             self._reject_later("headers-too-large")
@@ -222,7 +229,7 @@ class Parser:
             return
         text = value.rstrip(b" \t").decode("utf-8", "surrogateescape")
         if is_for_parser:
-            if lower in self._parser_fields and lower in _SINGLETONS:
+            if lower in self._parser_fields and lower in _NON_REPEATABLE_FIELDS:
                 self._reject("malformed-request")
             self._parser_fields.setdefault(lower, text)
         if is_wanted:
@@ -236,7 +243,7 @@ class Parser:
         if self._rejection is not None:
             raise self._rejection
         target, fields = self._target.decode("ascii"), self._parser_fields
-        self._target, self._parser_fields, self._line_count = b"", {}, 0
+        self._target, self._parser_fields, self._header_line_count = b"", {}, 0
         if self._substitute_head:
             self._substitute_head = b""
             return
@@ -245,7 +252,7 @@ class Parser:
         chunked = bool(coding) and coding.rpartition(",")[2].strip().lower() == "chunked"
         if (
             ("host" not in fields and version == "1.1")
-            or not _is_target(method, target)
+            or not _is_valid_target(method, target)
             or (coding and not chunked)
         ):
             self._reject("malformed-request")
@@ -259,7 +266,7 @@ class Parser:
         if has_body and parser.should_upgrade():
             framing = f"Transfer-Encoding: {coding}" if chunked else f"Content-Length: {length}"
             self._substitute_head = f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode("ascii")
-        headers, self.headers, self._bytes_since_body = self.headers, {}, 0
+        headers, self.headers, self._non_body_bytes = self.headers, {}, 0
         self.body = Body(
             self._flow,
             None if chunked else int(length or 0),
@@ -270,11 +277,15 @@ class Parser:
 
     def on_body(self, part: bytes) -> None:
         assert self.body is not None
-        self._bytes_since_body = 0
+        self._non_body_bytes = 0
         self.body.add(part)
 
     def on_message_complete(self) -> None:
-        """Finish the body, unless it follows a substitute head that is yet to be parsed."""
+        """Finish the request's body.
+
+        After an upgrade offer, llhttp calls this before the body has been parsed. That call is
+        ignored.
+        """
         if not self._substitute_head:
             assert self.body is not None
             self.body.finish()
@@ -282,7 +293,10 @@ class Parser:
             self.is_between_requests = True
 
     def _reject_later(self, code: str, detail: str = "") -> None:
-        """Reject the request at the end of its head, or of the input; see rule 6."""
+        """Record an error, but keep parsing the headers before raising it.
+
+        The error response may depend on a later header, such as Origin.
+        """
         self._rejection = self._rejection or RequestRefused(code, detail)
 
     def _reject(self, code: str, detail: str = "") -> None:
@@ -328,8 +342,8 @@ def _rejection_for_error(error: HttpParserError, received: bytes) -> RequestRefu
     return RequestRefused("malformed-request")
 
 
-def _is_target(method: str, target: str) -> bool:
-    """Whether the target has a form that fits the method. CONNECT is rejected elsewhere."""
+def _is_valid_target(method: str, target: str) -> bool:
+    """Whether a request target is valid for the method: a path, a URL, or ``*`` for OPTIONS."""
     if target[0] == "/" or method == "CONNECT":
         return True
     if target == "*":

@@ -36,7 +36,7 @@ class Point(NamedTuple):
     lag_s: float | None
 
 
-def cluster_point(
+def aggregate_plot_point(
     at_s: float, parts: Sequence[tuple[Traffic, float]], lags_s: Iterable[float], node_count: int
 ) -> Point:
     """Combine the nodes' reports into one cluster-wide point for the plots.
@@ -56,7 +56,7 @@ class NodeHistory:
 
     def __init__(self) -> None:
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
-        self._previous: tuple[float, Traffic] | None = None
+        self._previous_reading: tuple[float, Traffic] | None = None
 
     def end_step(
         self, wall_ms: int, now_s: float, traffic: Traffic, lag_s: Mapping[str, float]
@@ -65,11 +65,11 @@ class NodeHistory:
 
         ``traffic`` is cumulative: it counts all requests since the node started.
         """
-        if self._previous is not None:
-            previous_s, previous_traffic = self._previous
+        if self._previous_reading is not None:
+            previous_s, previous_traffic = self._previous_reading
             number, in_step = round(wall_ms / 1000 / STEP_S), traffic.since(previous_traffic)
             self._steps.append(Step(number, now_s - previous_s, in_step, dict(lag_s)))
-        self._previous = now_s, traffic
+        self._previous_reading = now_s, traffic
 
     def steps_after(self, number: int) -> list[Step]:
         """Return the recorded intervals that follow interval ``number``, oldest first."""
@@ -82,22 +82,22 @@ class ClusterHistory:
     def __init__(self) -> None:
         #: By step number and node id: the node's region, and the step that it reported.
         self._steps: dict[int, dict[str, tuple[str, Step]]] = {}
-        self._step_points: dict[int, Point] = {}
+        self._point_by_step: dict[int, Point] = {}
         #: One point per round of polling, to cover the time since the last complete step.
         self._live_points: deque[Point] = deque(maxlen=2 * STEP_S)
 
     @property
     def points(self) -> list[Point]:
         """The points to plot: one per completed STEP_S interval, then one per poll since then."""
-        complete_s = max(self._step_points, default=0) * STEP_S
+        complete_s = max(self._point_by_step, default=0) * STEP_S
         later = (point for point in self._live_points if point.at_s > complete_s)
-        return [*self._step_points.values(), *later]
+        return [*self._point_by_step.values(), *later]
 
     def add_steps(self, node: NodeSettings, steps: Iterable[Step]) -> None:
         """Store the history intervals that a node reported, for ``update_points`` to plot."""
         for step in steps:
             self._steps.setdefault(step.number, {})[node.id] = node.region, step
-            self._step_points.pop(step.number, None)
+            self._point_by_step.pop(step.number, None)
 
     def add_live_point(self, point: Point) -> None:
         """Store a plot point from the latest poll, shown until its STEP_S interval completes."""
@@ -114,8 +114,8 @@ class ClusterHistory:
         }
         points: dict[int, Point] = {}
         for number, by_node in self._steps.items():
-            if number in self._step_points:
-                points[number] = self._step_points[number]
+            if number in self._point_by_step:
+                points[number] = self._point_by_step[number]
                 continue
             await asyncio.sleep(0)
             # Each node's watermark holds for its whole region, so the smallest lag counts.
@@ -124,5 +124,7 @@ class ClusterHistory:
                 for source, lag_s in step.lag_s.items():
                     lags_s[source, region] = min(lag_s, lags_s.get((source, region), lag_s))
             parts = [(step.traffic, step.elapsed_s) for _, step in by_node.values()]
-            points[number] = cluster_point(number * STEP_S, parts, lags_s.values(), node_count)
-        self._step_points = points
+            points[number] = aggregate_plot_point(
+                number * STEP_S, parts, lags_s.values(), node_count
+            )
+        self._point_by_step = points

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
-from kvnode.admin.console.history import ClusterHistory, cluster_point
+from kvnode.admin.console.history import ClusterHistory, aggregate_plot_point
 from kvnode.admin.console.overview import Overview, build_overview, console_origin
 from kvnode.ports import Clock
 from kvnode.security.contexts import NodeContexts
@@ -40,7 +40,7 @@ TIMEOUT_S: Final = 0.8
 LINGER_S: Final = 15.0
 EVENTS_KEPT: Final = 2_000
 #: The pause after a round is this multiple of the time that it took to combine the responses.
-_PAUSE_FACTOR: Final = 20
+_PAUSE_PER_CPU_SECOND: Final = 20
 _PAUSE_MAX_S: Final = 2.0
 
 
@@ -70,17 +70,17 @@ class ClusterMonitor:
         contexts: NodeContexts | None = None,
         locate: Callable[[NodeSettings], NodeSettings] = lambda node: node,
     ) -> None:
-        self._locate = locate
-        self._contexts = contexts
+        self._with_current_address = locate
+        self._tls_contexts = contexts
         self._settings = settings
         self._rings = rings
         self._clock = clock
         self._poller = Poller(self._members())
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._subscriber_count = 0
-        self._unsubscribed_s = 0.0
+        self._last_unsubscribed_s = 0.0
         self._task: asyncio.Task[None] | None = None
-        self._round_done = asyncio.Event()
+        self._poll_round_done = asyncio.Event()
         #: Whether the process is shutting down.
         self.stopped = False
         self.history = ClusterHistory()
@@ -99,7 +99,7 @@ class ClusterMonitor:
         that header cannot express them.
         """
         sampled = (polled.node for polled in self._poller.nodes.values() if polled.is_sampled)
-        tls = self._contexts is not None
+        tls = self._tls_contexts is not None
         return [console_origin(node, tls=tls) for node in sampled if ":" not in node.host]
 
     @property
@@ -118,11 +118,11 @@ class ClusterMonitor:
             yield
         finally:
             self._subscriber_count -= 1
-            self._unsubscribed_s = self._clock.monotonic_s()
+            self._last_unsubscribed_s = self._clock.monotonic_s()
 
     async def next_round(self) -> None:
         """Wait until the next round of polling is complete, or the process shuts down."""
-        await self._round_done.wait()
+        await self._poll_round_done.wait()
 
     async def stop(self, _: object) -> None:
         """Stop polling, and wake all subscribers."""
@@ -133,14 +133,17 @@ class ClusterMonitor:
         self._wake_subscribers()
 
     def _wake_subscribers(self) -> None:
-        round_done, self._round_done = self._round_done, asyncio.Event()
+        round_done, self._poll_round_done = self._poll_round_done, asyncio.Event()
         round_done.set()
 
     def _members(self) -> list[NodeSettings]:
         """Return the nodes of all regions, preferring the addresses in the cluster file."""
-        in_file = {node.id: node for node in self._settings.node}
+        from_cluster_file = {node.id: node for node in self._settings.node}
         members = [member for layout in self._rings.layouts.values() for member in layout.members]
-        return [self._locate(in_file.get(member.id, member)) for member in members]
+        return [
+            self._with_current_address(from_cluster_file.get(member.id, member))
+            for member in members
+        ]
 
     async def _run(self) -> None:
         monotonic_s = self._clock.monotonic_s
@@ -149,7 +152,7 @@ class ClusterMonitor:
             polled.clear()
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as client:
-            while self._subscriber_count or monotonic_s() < self._unsubscribed_s + LINGER_S:
+            while self._subscriber_count or monotonic_s() < self._last_unsubscribed_s + LINGER_S:
                 started_s = monotonic_s()
                 chosen = self._poller.rotate(started_s)
                 await asyncio.gather(*(self._poll(client, polled) for polled in chosen))
@@ -159,17 +162,19 @@ class ClusterMonitor:
                 await self.history.update_points(self.now_s, len(self._poller.nodes))
                 self._wake_subscribers()
                 left_s = INTERVAL_S - (monotonic_s() - started_s)
-                await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_FACTOR * work_s)))
+                await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_PER_CPU_SECOND * work_s)))
 
     async def _poll(self, client: aiohttp.ClientSession, polled: PolledNode) -> None:
         code: Code = "silent"
         why = f"timed out after {TIMEOUT_S:g} s"
-        origin = console_origin(polled.node, tls=self._contexts is not None)
+        origin = console_origin(polled.node, tls=self._tls_contexts is not None)
         url = origin + self._poller.request_path(polled, with_history=True)
         try:
-            tls = self._contexts.dial_nodes if self._contexts else True
+            tls = self._tls_contexts.dial_nodes if self._tls_contexts else True
             async with client.get(url, ssl=tls) as response:
-                self._record(polled, msgspec.json.decode(await response.read(), type=Snapshot))
+                self._record_snapshot(
+                    polled, msgspec.json.decode(await response.read(), type=Snapshot)
+                )
                 return
         except aiohttp.ClientConnectorError:
             code = "down"
@@ -180,7 +185,7 @@ class ClusterMonitor:
             why = str(error)
         polled.clear(make_finding(code, polled.node.id, why=why))
 
-    def _record(self, polled: PolledNode, snapshot: Snapshot) -> None:
+    def _record_snapshot(self, polled: PolledNode, snapshot: Snapshot) -> None:
         """Store a node's snapshot. Raises ValueError, storing nothing, if an event is malformed."""
         self._events += [_parse_event(line, polled.node.id) for line in snapshot.events]
         polled.record(snapshot, self._clock.monotonic_s())
@@ -188,7 +193,7 @@ class ClusterMonitor:
 
     def _update_overview(self) -> None:
         """Rebuild the overview after a round of polling, and add a point to the plots."""
-        poller, now_s, tls = self._poller, self._clock.monotonic_s(), self._contexts is not None
+        poller, now_s, tls = self._poller, self._clock.monotonic_s(), self._tls_contexts is not None
         poller.set_nodes(self._members())
         self.overview = build_overview(self._settings, self._rings, poller, now_s, tls=tls)
         parts = [
@@ -197,7 +202,9 @@ class ClusterMonitor:
             if polled.interval_traffic is not None
         ]
         lags_s = [pair.lag_s for pair in self.overview.pairs if pair.lag_s is not None]
-        self.history.add_live_point(cluster_point(self.now_s, parts, lags_s, len(poller.nodes)))
+        self.history.add_live_point(
+            aggregate_plot_point(self.now_s, parts, lags_s, len(poller.nodes))
+        )
 
 
 def _parse_event(line: LogLine, default_node: str) -> Event:

@@ -5,7 +5,7 @@ Rules
 1. The page is sent fully rendered. Its Content-Security-Policy allows scripts, styles and images
    only from this origin, and none inline. The page may also connect to other nodes, for failover.
 2. Once a second, ``/ui/live`` sends the sections whose HTML has changed, as server-sent events. A
-   client that reads nothing for STALLED_S is disconnected, and its browser reconnects.
+   client that reads nothing for READER_STALL_TIMEOUT_S is disconnected, and its browser reconnects.
 3. Document requests go through the node's own HTTP API, like those of any client.
    ``kvnode.admin.listener`` rejects cross-site requests and form submissions.
 4. In a secure cluster, operators sign in with a token. ``kvnode.admin.operators`` defines the
@@ -30,7 +30,7 @@ from kvnode.admin.console.history import STEP_S, NodeHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_inspection, render_sections
-from kvnode.admin.events import STALLED_S, EventRing, Streams
+from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRing, Streams
 from kvnode.admin.listener import OPERATOR
 from kvnode.admin.operators import COOKIE, SIGN_IN, AuthError, Operators
 from kvnode.admin.traces import TraceViews, trace_view
@@ -44,34 +44,36 @@ from kvnode.views.rates import Traffic
 
 READERS_MAX: Final = 16
 #: This many digits of a cluster's id are enough to tell clusters apart.
-_CLUSTER_DIGITS: Final = 8
+_SHORT_CLUSTER_ID_DIGITS: Final = 8
 #: How much earlier than planned a timer may fire, measured on the wall clock.
-_TIMER_EARLY_S: Final = 0.5
+_EARLY_WAKE_TOLERANCE_S: Final = 0.5
 _STEP_NUMBER: Final = re.compile(r"[0-9]{1,15}")
 #: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
 _DOCUMENT_TIMEOUT_S: Final = 15.0
 #: JSON writes a control character as six bytes, which is more than base64 needs.
-_JSON_BYTES_PER_BYTE: Final = 6
+_JSON_EXPANSION_MAX: Final = 6
 #: Allowance for the other fields of a create.
-_ENVELOPE_BYTES: Final = 4_096
+_CREATE_OVERHEAD_BYTES: Final = 4_096
 #: The origins of other consoles are appended, because the page may connect to them; see rule 1.
-_POLICY: Final = (
+_CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self'"
 )
 _HEADERS: Final = {
-    "Content-Security-Policy": _POLICY,
+    "Content-Security-Policy": _CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     # Without any referrer, browsers would also hide which origin has sent a form.
     "Referrer-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-_POLICY_WITH_FORMS: Final = _POLICY.replace("form-action 'none'", "form-action 'self'")
+_POLICY_WITH_FORMS: Final = _CONTENT_SECURITY_POLICY.replace(
+    "form-action 'none'", "form-action 'self'"
+)
 _HEADERS_WITH_FORMS: Final = {**_HEADERS, "Content-Security-Policy": _POLICY_WITH_FORMS}
 SIGN_OUT: Final = "/ui/sign-out"
 #: The deadline for receiving the sign-in form. Anyone can post it, and connections are limited.
-FORM_WITHIN_S = 3.0
+SIGN_IN_TIMEOUT_S = 3.0
 _SIGN_OUT_FORM: Final = f'<form method="post" action="{SIGN_OUT}"><button>Sign out</button></form>'
 #: Only secure clusters have tenants.
 _TENANT_FIELD: Final = (
@@ -109,7 +111,7 @@ class SignIn:
 
     async def _sign_in(self, request: web.Request) -> web.Response:
         try:
-            async with asyncio.timeout(FORM_WITHIN_S):
+            async with asyncio.timeout(SIGN_IN_TIMEOUT_S):
                 form = await request.post()
         except TimeoutError:
             raise web.HTTPRequestTimeout(text="The sign-in form timed out. Try again.\n") from None
@@ -143,19 +145,19 @@ class Console:
         operators: Operators | None = None,
     ) -> None:
         self._node = node
-        self._traffic = traffic
+        self._read_traffic = traffic
         self._events = events
         self._traces = traces
-        self._style = style
+        self._command_style = style
         self._operators = operators
-        self._short_cluster_id = node.settings.cluster_id[:_CLUSTER_DIGITS]
+        self._short_cluster_id = node.settings.cluster_id[:_SHORT_CLUSTER_ID_DIGITS]
         self._history = NodeHistory()
         contexts = node.certificates.contexts if node.certificates else None
         self._monitor = ClusterMonitor(
             node.settings, node.rings, node.clock, contexts, node.access.placed
         )
         #: The latest overview, and its rendered sections. All open pages share them.
-        self._rendered: tuple[Overview | None, dict[str, str]] = None, {}
+        self._rendered_cache: tuple[Overview | None, dict[str, str]] = None, {}
         package = files("kvnode.admin.console")
         self._page = package.joinpath("page.html").read_text(encoding="utf-8")
         self._files = {
@@ -190,11 +192,11 @@ class Console:
             wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
             regions = reports.regions(self._node).regions
             lags = {name: view.lag_s for name, view in regions.items() if view.lag_s is not None}
-            self._history.end_step(wall_ms, now_s, self._traffic(), lags)
+            self._history.end_step(wall_ms, now_s, self._read_traffic(), lags)
             left_s = STEP_S - wall_ms / 1000 % STEP_S
             # The timer's clock may be faster than the wall clock. If it fired a little early, the
             # step counts as over, and the next sleep covers the rest of it too.
-            await asyncio.sleep(left_s if left_s > _TIMER_EARLY_S else left_s + STEP_S)
+            await asyncio.sleep(left_s if left_s > _EARLY_WAKE_TOLERANCE_S else left_s + STEP_S)
 
     async def _redirect(self, _: web.Request) -> web.Response:
         raise web.HTTPFound("/ui")
@@ -220,7 +222,7 @@ class Console:
         has_session = COOKIE in request.cookies
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
         page = page.replace("<!-- tenant -->", _TENANT_FIELD if self._operators else "")
-        policy = _POLICY_WITH_FORMS if has_session else _POLICY
+        policy = _POLICY_WITH_FORMS if has_session else _CONTENT_SECURITY_POLICY
         policy = " ".join([policy, *self._monitor.failover_origins])
         headers = {**_HEADERS, "Content-Security-Policy": policy}
         return web.Response(text=page, content_type="text/html", headers=headers)
@@ -235,7 +237,7 @@ class Console:
 
     async def _send_snapshot(self, request: web.Request) -> web.Response:
         after, brief = request.query.get("after"), "brief" in request.query
-        fields = snapshot(self._node, self._traffic(), self._events, after, brief=brief)
+        fields = snapshot(self._node, self._read_traffic(), self._events, after, brief=brief)
         if match := _STEP_NUMBER.fullmatch(request.query.get("step", "")):
             fields["steps"] = self._history.steps_after(int(match[0]))
         body = msgspec.json.encode(fields)
@@ -243,9 +245,9 @@ class Console:
 
     def _sections(self) -> dict[str, str]:
         overview = self._monitor.overview
-        if self._rendered[0] is not overview:
-            self._rendered = overview, render_sections(self._monitor, self._style)
-        return self._rendered[1]
+        if self._rendered_cache[0] is not overview:
+            self._rendered_cache = overview, render_sections(self._monitor, self._command_style)
+        return self._rendered_cache[1]
 
     async def _stream_updates(self, _: web.Request, response: web.StreamResponse) -> None:
         """Stream changed page sections until the browser disconnects or stalls, or shutdown."""
@@ -255,7 +257,7 @@ class Console:
                 current = self._sections()
                 changed = {name: html for name, html in current.items() if sent.get(name) != html}
                 sent = current
-                async with asyncio.timeout(STALLED_S):
+                async with asyncio.timeout(READER_STALL_TIMEOUT_S):
                     await response.write(f"data: {json.dumps(changed)}\n\n".encode())
                 await self._monitor.next_round()
 
@@ -267,7 +269,7 @@ class Console:
             # The next round of polling fetches all events up to now.
             await self._monitor.next_round()
         replicas = await reports.owners(self._node, request.query.get("tenant", ""), document_id)
-        traces = await self._traces.listed({"document": format_document_id(document_id)})
+        traces = await self._traces.list_traces({"document": format_document_id(document_id)})
         html = render_inspection(replicas, traces.traces[::-1], self._monitor.events)
         return web.Response(text=html, content_type="text/html", headers=_HEADERS)
 
@@ -288,7 +290,7 @@ class Console:
         tls = aiohttp.Fingerprint(certificates.fingerprint) if certificates else True
         timeout = aiohttp.ClientTimeout(total=_DOCUMENT_TIMEOUT_S)
         content_bytes_max = self._node.settings.documents.content_bytes_max
-        body_bytes_max = _JSON_BYTES_PER_BYTE * content_bytes_max + _ENVELOPE_BYTES
+        body_bytes_max = _JSON_EXPANSION_MAX * content_bytes_max + _CREATE_OVERHEAD_BYTES
         body = await request.clone(client_max_size=body_bytes_max).read()
         try:
             async with (

@@ -14,10 +14,10 @@ from kvnode.views.rates import Rates
 MISSING_VALUE: Final = "—"
 _HEIGHT: Final = 100
 #: A curve is interrupted where nothing was measured for longer than this.
-_GAP_S: Final = 2.5 * STEP_S
+_LINE_GAP_MAX_S: Final = 2.5 * STEP_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
-_SPANS_S: Final = (180, 600, 1800, 3600)
+_TIME_RANGES_S: Final = (180, 600, 1800, 3600)
 #: Pairs of time and value, oldest first. A value is None where nothing was measured.
 Curve = Sequence[tuple[float, float | None]]
 
@@ -58,7 +58,7 @@ def _plot(
         for value in [curve[-1][1] if curve else None]
     )
     age_s = max((now_s - at_s for curve in curves.values() for at_s, _ in curve[:1]), default=0.0)
-    span_s = next((span_s for span_s in _SPANS_S if span_s >= age_s), _SPANS_S[-1])
+    span_s = next((span_s for span_s in _TIME_RANGES_S if span_s >= age_s), _TIME_RANGES_S[-1])
     svg = render_svg(curves, now_s=now_s, span_s=span_s, top=top)
     return (
         f'<figcaption><span class="title">{title}</span><span class="values">{latest}</span>'
@@ -84,7 +84,7 @@ def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top:
             x = span_s - (now_s - at_s)
             if value is not None and x >= 0:
                 # The first point after a gap is drawn as a dot, because a line needs two points.
-                pen, dot = ("L", "") if at_s - previous_s <= _GAP_S else ("M", "h.1")
+                pen, dot = ("L", "") if at_s - previous_s <= _LINE_GAP_MAX_S else ("M", "h.1")
                 path += f"{pen}{x:.1f} {_HEIGHT * (1 - min(value / top, 1)):.1f}{dot}"
                 previous_s = at_s
         paths.append(f'<path class="line {name}" d="{path}"/>')

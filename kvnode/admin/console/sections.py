@@ -59,7 +59,7 @@ def render_headline(overview: Overview) -> str:
     """Render the page's headline: the most severe problem, or that all nodes are healthy."""
     problems = group_findings(overview.problems)
     if not problems:
-        return f'<span class="dot well"></span>{_all_healthy(overview)}'
+        return f'<span class="dot well"></span>{_all_healthy_text(overview)}'
     more = f"; {len(problems) - 1} more" if len(problems) > 1 else ""
     severity = problems[0].severity.value
     return f'<span class="dot {severity}"></span>{escape(describe(problems[0]).found)}{more}'
@@ -72,10 +72,10 @@ def render_screen_reader_status(overview: Overview) -> str:
     """
     problems = group_findings(overview.problems)
     texts = (f"{finding.severity.value}: {describe(finding).about}" for finding in problems)
-    return escape("; ".join(texts)) or _all_healthy(overview)
+    return escape("; ".join(texts)) or _all_healthy_text(overview)
 
 
-def _all_healthy(overview: Overview) -> str:
+def _all_healthy_text(overview: Overview) -> str:
     changes = [describe(finding).found for finding in overview.findings if finding.code == "layout"]
     node_count = sum(map(len, overview.regions.values()))
     return escape("; ".join([f"All {node_count} nodes are healthy", *changes]))
@@ -107,18 +107,18 @@ def render_nodes(overview: Overview) -> str:
             node for node in nodes if node.problem or node.view.state is not NodeState.READY
         ]
         if tiled := unhealthy[:ROWS_MAX] if is_large else nodes:
-            html += f'<ul class="tiles">{"".join(map(_tile, tiled))}</ul>'
+            html += f'<ul class="tiles">{"".join(map(_node_tile, tiled))}</ul>'
         if is_large:
             html += '<ul class="crowd">'
             for zone in dict.fromkeys(node.view.node.zone for node in nodes):
-                items = [_compact_item(node) for node in nodes if node.view.node.zone == zone]
+                items = [_compact_node_item(node) for node in nodes if node.view.node.zone == zone]
                 html += f'<li class="zone">{escape(zone)}</li>{"".join(items)}'
             html += "</ul>"
         html += "</section>"
     return html
 
 
-def _compact_item(summary: NodeSummary) -> str:
+def _compact_node_item(summary: NodeSummary) -> str:
     state = "" if summary.view.state is NodeState.READY else f" {summary.view.state.value}"
     return f'<li class="node {_state_classes(summary)}">{_console_link(summary)}{state}</li>'
 
@@ -134,7 +134,7 @@ def _console_link(summary: NodeSummary) -> str:
     return f'<a href="{escape(summary.origin)}/ui"{failover}>{escape(summary.view.node.id)}</a>'
 
 
-def _tile(summary: NodeSummary) -> str:
+def _node_tile(summary: NodeSummary) -> str:
     node, snapshot, rates = summary.view.node, summary.snapshot, summary.rates
     facts = [("zone", node.zone)]
     if snapshot is not None:

@@ -14,8 +14,8 @@ from prometheus_client.registry import Collector
 
 _Label = TypeVar("_Label", bound=str)
 _Value = TypeVar("_Value")
-_Two = tuple[str, str]
-_Three = tuple[str, str, str]
+_TwoLabels = tuple[str, str]
+_ThreeLabels = tuple[str, str, str]
 
 
 class Buckets(NamedTuple):
@@ -41,7 +41,9 @@ def gauge(name: str, help_text: str, value: float) -> Metric: ...
 @overload
 def gauge(name: str, help_text: str, value: Mapping[_Label, float], *, by: str) -> Metric: ...
 @overload
-def gauge(name: str, help_text: str, value: Mapping[_Two, float], *, by: _Two) -> Metric: ...
+def gauge(
+    name: str, help_text: str, value: Mapping[_TwoLabels, float], *, by: _TwoLabels
+) -> Metric: ...
 def gauge(
     name: str, help_text: str, value: float | Mapping[Any, float], *, by: str | Sequence[str] = ()
 ) -> Metric:
@@ -57,9 +59,13 @@ def counter(name: str, help_text: str, value: float) -> Metric: ...
 @overload
 def counter(name: str, help_text: str, value: Mapping[_Label, float], *, by: str) -> Metric: ...
 @overload
-def counter(name: str, help_text: str, value: Mapping[_Two, float], *, by: _Two) -> Metric: ...
+def counter(
+    name: str, help_text: str, value: Mapping[_TwoLabels, float], *, by: _TwoLabels
+) -> Metric: ...
 @overload
-def counter(name: str, help_text: str, value: Mapping[_Three, float], *, by: _Three) -> Metric: ...
+def counter(
+    name: str, help_text: str, value: Mapping[_ThreeLabels, float], *, by: _ThreeLabels
+) -> Metric: ...
 def counter(
     name: str, help_text: str, value: float | Mapping[Any, float], *, by: str | Sequence[str] = ()
 ) -> Metric:
@@ -71,7 +77,7 @@ def counter(
 
 
 def summary(
-    name: str, help_text: str, value: Mapping[_Two, tuple[int, float]], *, by: _Two
+    name: str, help_text: str, value: Mapping[_TwoLabels, tuple[int, float]], *, by: _TwoLabels
 ) -> Metric:
     """Build a summary without quantiles, from the count and the sum of each series."""
     family = core.SummaryMetricFamily(name, help_text, labels=by)

@@ -4,8 +4,8 @@ Prometheus stores one series for each label value, so per-peer labels must be li
 PEERS_MAX peers, each peer has its own series.
 
 In a larger cluster, a gauge keeps separate series for the peers with the worst values, and combines
-the others under the label OTHERS. A counter combines all peers under the label ALL, because a
-changing selection of peers could make it decrease.
+the others under the label OTHER_PEERS. A counter combines all peers under the label ALL_PEERS,
+because a changing selection of peers could make it decrease.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,8 +26,8 @@ from kvnode.topology.ids import NodeId
 
 PEERS_MAX: Final = 30
 #: These label values cannot collide with a node id, which has no parentheses.
-OTHERS: Final = "(others)"
-ALL: Final = "(all)"
+OTHER_PEERS: Final = "(others)"
+ALL_PEERS: Final = "(all)"
 
 
 def node_metrics(node: Node) -> Iterator[Metric]:
@@ -131,11 +131,13 @@ def _hint_metrics(node: Node) -> Iterator[Metric]:
     for peer, held in hints.targets():
         if peer in counts:
             counts[peer], sizes_bytes[peer] = held.count, held.size_bytes
-    yield gauge("stele_hints_pending", "Hints held for a peer.", top_peers(counts, sum), by="peer")
+    yield gauge(
+        "stele_hints_pending", "Hints held for a peer.", limit_peer_series(counts, sum), by="peer"
+    )
     yield gauge(
         "stele_hints_pending_bytes",
         "Size of the hints held for a peer.",
-        top_peers(sizes_bytes, sum),
+        limit_peer_series(sizes_bytes, sum),
         by="peer",
     )
     yield counter("stele_hints_created", "Writes stored as hints for a replica.", hints.created)
@@ -172,7 +174,7 @@ def _antientropy_metrics(node: Node) -> Iterator[Metric]:
         "stele_antientropy_last_complete_timestamp_seconds",
         "Start time of the last anti-entropy round that brought a peer in sync (0 = none yet).",
         # The peers with the oldest rounds matter most.
-        top_peers(complete_s, min, lambda at_s: 1 / at_s if at_s else 0),
+        limit_peer_series(complete_s, min, lambda at_s: 1 / at_s if at_s else 0),
         by="peer",
     )
 
@@ -351,7 +353,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_clock_skew_seconds",
         "How far a peer's clock is ahead of this node's clock (negative = behind).",
-        top_peers(ahead_s, lambda skews_s: max(skews_s, key=abs)),
+        limit_peer_series(ahead_s, lambda skews_s: max(skews_s, key=abs)),
         by="peer",
     )
     budget = node.background.budget
@@ -363,7 +365,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     )
 
 
-def top_peers(
+def limit_peer_series(
     values: Mapping[NodeId, float],
     aggregate: Callable[[Iterable[float]], float],
     weight: Callable[[float], float] = abs,
@@ -379,7 +381,7 @@ def top_peers(
     heaviest = nlargest(PEERS_MAX, values, key=lambda peer: weight(values[peer]))
     shown = {str(peer): values[peer] for peer in heaviest if weight(values[peer])}
     rest = (value for peer, value in values.items() if peer not in shown)
-    return {**shown, OTHERS: aggregate(rest)}
+    return {**shown, OTHER_PEERS: aggregate(rest)}
 
 
 def rpc_durations(
@@ -387,11 +389,11 @@ def rpc_durations(
 ) -> dict[tuple[str, str], tuple[int, float]]:
     """Return the number and total duration of completed RPCs, by operation and peer.
 
-    With more than PEERS_MAX peers, all peers are combined under the label ALL.
+    With more than PEERS_MAX peers, all peers are combined under the label ALL_PEERS.
     """
     totals: dict[tuple[str, str], tuple[int, float]] = {}
     for peer, operations in by_peer.items():
-        peer_label = peer if len(by_peer) <= PEERS_MAX else ALL
+        peer_label = peer if len(by_peer) <= PEERS_MAX else ALL_PEERS
         for op, responses in operations.items():
             labels = op.name.lower(), peer_label
             count, total_s = totals.get(labels, (0, 0.0))

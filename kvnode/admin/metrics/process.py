@@ -20,11 +20,11 @@ def process_metrics(
     certificates: Certificates | None,
 ) -> Iterator[Metric]:
     """Yield the metrics of a node or document service that do not concern stored data."""
-    yield counter("stele_events", "Log events since the process started.", events.newest)
+    yield counter("stele_events", "Log events since the process started.", events.newest_number)
     yield counter(
         "stele_event_readers_dropped",
         "Readers of /admin/events that were disconnected for being too slow.",
-        events.dropped_readers,
+        events.dropped_reader_count,
     )
     yield from _capacity_metrics(capacity)
     if certificates is not None:

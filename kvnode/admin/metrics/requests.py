@@ -17,8 +17,8 @@ from kvnode.views.rates import Traffic
 #: The upper bounds of histogram buckets, in seconds.
 BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 REQUEST_BOUNDS_S: Final = (*BOUNDS_S, 10.0)
-_HTTP_DURATION: Final = "http_server_request_duration_seconds"
-_PENDING_MAX: Final = 256
+_HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
+_UNBUCKETED_MAX: Final = 256
 _EACH_QUORUM: Final = "each_quorum"
 _DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
 #: These statuses count as errors of the node: it was overloaded, or it failed.
@@ -28,31 +28,37 @@ _ERROR_STATUS_PREFIXES: Final = ("429", "5")
 class DurationHistogram:
     """Durations and outcomes of requests of one kind, such as reads at one consistency level."""
 
-    __slots__ = ("_counts", "_failures", "_pending_s", "_total_s", "bounds_s")
+    __slots__ = (
+        "_counts",
+        "_failure_count_by_code",
+        "_total_s",
+        "_unbucketed_durations_s",
+        "bounds_s",
+    )
 
     def __init__(self, bounds_s: tuple[float, ...] = BOUNDS_S) -> None:
         self.bounds_s = bounds_s
         self._counts = [0] * (len(bounds_s) + 1)
         self._total_s = 0.0
-        self._failures: dict[str, int] = {}
+        self._failure_count_by_code: dict[str, int] = {}
         #: Durations that are not in the buckets yet. Bucketing them in batches is much cheaper.
-        self._pending_s: list[float] = []
+        self._unbucketed_durations_s: list[float] = []
 
     def add(self, duration_s: float) -> None:
         """Record the duration of a completed request."""
-        self._pending_s.append(duration_s)
-        if len(self._pending_s) > _PENDING_MAX:
+        self._unbucketed_durations_s.append(duration_s)
+        if len(self._unbucketed_durations_s) > _UNBUCKETED_MAX:
             self._flush()
 
     def add_all(self, durations_s: Sequence[float]) -> None:
         """Record the durations of several completed requests."""
-        self._pending_s += durations_s
-        if len(self._pending_s) > _PENDING_MAX:
+        self._unbucketed_durations_s += durations_s
+        if len(self._unbucketed_durations_s) > _UNBUCKETED_MAX:
             self._flush()
 
     def add_failure(self, duration_s: float, code: str) -> None:
         """Record the duration and the error code of a failed request."""
-        self._failures[code] = self._failures.get(code, 0) + 1
+        self._failure_count_by_code[code] = self._failure_count_by_code.get(code, 0) + 1
         self.add(duration_s)
 
     @property
@@ -70,13 +76,16 @@ class DurationHistogram:
     @property
     def outcomes(self) -> dict[str, int]:
         """The number of requests by error code. Successful requests are under ``ok``."""
-        return {"ok": sum(self.counts) - sum(self._failures.values()), **self._failures}
+        return {
+            "ok": sum(self.counts) - sum(self._failure_count_by_code.values()),
+            **self._failure_count_by_code,
+        }
 
     def _flush(self) -> None:
-        ordered, below = sorted(self._pending_s), 0
+        ordered, below = sorted(self._unbucketed_durations_s), 0
         if not ordered:
             return
-        self._pending_s.clear()
+        self._unbucketed_durations_s.clear()
         self._total_s += sum(ordered)
         for index, bound_s in enumerate((*self.bounds_s, inf)):
             up_to = bisect_right(ordered, bound_s, below)
@@ -99,7 +108,7 @@ class HttpMetrics(Collector):
         self._wall_ms = clock.wall_ms
         #: By method, route and status: the histogram, and the time at which it was created.
         self._series: dict[tuple[str, str, int], tuple[DurationHistogram, int]] = {}
-        self._native_count = 0
+        self._native_request_count = 0
         registry.register(self)
 
     def observe(
@@ -108,7 +117,7 @@ class HttpMetrics(Collector):
         """Count a request. ``method`` and ``route`` must be from a small fixed set."""
         labels = method, route, status
         (self._series.get(labels) or self._new_series(labels))[0].add(seconds)
-        self._native_count += native
+        self._native_request_count += native
 
     def observe_native(
         self, method: str, route: str, status: int, durations_s: Sequence[float]
@@ -116,7 +125,7 @@ class HttpMetrics(Collector):
         """Count several requests that the native core has served."""
         labels = method, route, status
         (self._series.get(labels) or self._new_series(labels))[0].add_all(durations_s)
-        self._native_count += len(durations_s)
+        self._native_request_count += len(durations_s)
 
     def _new_series(self, labels: tuple[str, str, int]) -> tuple[DurationHistogram, int]:
         series = self._series[labels] = DurationHistogram(REQUEST_BOUNDS_S), self._wall_ms()
@@ -153,7 +162,7 @@ class HttpMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         names = ("http_request_method", "http_route", "http_response_status_code")
         family = HistogramMetricFamily(
-            _HTTP_DURATION,
+            _HTTP_DURATION_METRIC,
             "Time from reading a request's headers to writing its response.",
             labels=names,
         )
@@ -161,9 +170,9 @@ class HttpMetrics(Collector):
             values = tuple(map(str, labels))
             family.add_metric(values, *merge_histograms([durations]))
             by_name = dict(zip(names, values, strict=True))
-            family.add_sample(f"{_HTTP_DURATION}_created", by_name, created_ms / 1000)
+            family.add_sample(f"{_HTTP_DURATION_METRIC}_created", by_name, created_ms / 1000)
         yield family
-        native = self._native_count
+        native = self._native_request_count
         yield counter(
             "stele_document_requests",
             "Document requests, by whether the native core or Python read or built the documents.",

@@ -53,7 +53,7 @@ from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.membership.checkin import LEASE_SHARE, CheckIn
+from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.dismissal import Dismissal
 from kvnode.services.membership.gossip import Gossip
@@ -77,11 +77,11 @@ from kvnode.tracing import Tracer
 #: wait, a cluster that has just started would fail requests that need all replicas.
 CONNECT_GRACE_S: Final = 2.0
 #: How long a stopping node keeps delivering hints.
-HINT_FLUSH_S: Final = 2.0
-DISK_INTERVAL_S: Final = 1.0
-DISMISSAL_INTERVAL_S: Final = 0.5
+HINT_FLUSH_TIMEOUT_S: Final = 2.0
+DISK_CHECK_INTERVAL_S: Final = 1.0
+DISMISSAL_CHECK_INTERVAL_S: Final = 0.5
 #: How often the read order of replicas is updated from the measured latencies.
-PLACEMENT_INTERVAL_S: Final = 5.0
+PLACEMENT_REFRESH_INTERVAL_S: Final = 5.0
 
 
 class Node:
@@ -139,8 +139,8 @@ class Node:
         #: Whether this node has ever been connected to all peers of its region at once. After that,
         #: a peer without a connection is down. Before that, it may just be slow to start.
         self.has_reached_all_peers = False
-        self._services: asyncio.Task[None] | None = None
-        self._started_s = -inf
+        self._services_task: asyncio.Task[None] | None = None
+        self._started_at_s = -inf
 
     @property
     def signer(self) -> Signer:
@@ -167,7 +167,7 @@ class Node:
 
     @property
     def uptime_s(self) -> float:
-        return self.clock.monotonic_s() - self._started_s
+        return self.clock.monotonic_s() - self._started_at_s
 
     async def start(self) -> None:
         """Start all components, and return once peers can connect to this node.
@@ -194,7 +194,7 @@ class Node:
         self.replica.outbox.restore(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
         self.dismissal.check_replaced()
-        self._started_s = self.clock.monotonic_s()
+        self._started_at_s = self.clock.monotonic_s()
         await self.transport.listen(self.listen, self.own.rpc_port)
         self.transport.dial_all()
         services: list[Service] = [
@@ -204,16 +204,16 @@ class Node:
             self.layouts,
             self.layout_changes,
             *self.background.services(),
-            Periodic("disk", DISK_INTERVAL_S, self._check_disk),
-            Periodic("dismissal", DISMISSAL_INTERVAL_S, self.dismissal.exit_if_dismissed),
-            Periodic("placement", PLACEMENT_INTERVAL_S, self.placement.refresh),
+            Periodic("disk", DISK_CHECK_INTERVAL_S, self._check_disk),
+            Periodic("dismissal", DISMISSAL_CHECK_INTERVAL_S, self.dismissal.exit_if_dismissed),
+            Periodic("placement", PLACEMENT_REFRESH_INTERVAL_S, self.placement.refresh),
         ]
         if self.certificates is not None:
             services.append(
                 Periodic("certificates", CHECK_INTERVAL_S, self.certificates.reload_if_changed)
             )
         self._check_disk()
-        self._services = asyncio.get_running_loop().create_task(
+        self._services_task = asyncio.get_running_loop().create_task(
             self._runner.run(services, self.background.budget), name="services"
         )
         if self._release:
@@ -223,8 +223,8 @@ class Node:
 
     async def run(self) -> None:
         """Wait until the services have stopped, and raise the error of any service that failed."""
-        assert self._services is not None, "start first"
-        await self._services
+        assert self._services_task is not None, "call start() before run()"
+        await self._services_task
 
     def request_stop(self) -> None:
         """Signal all services to stop. ``run`` returns once their current work has finished."""
@@ -234,12 +234,12 @@ class Node:
     async def stop(self) -> None:
         """Stop the services, deliver hints for a short time, and close connections and storage."""
         self.request_stop()
-        if self._services is not None:
-            await asyncio.gather(self._services, return_exceptions=True)
+        if self._services_task is not None:
+            await asyncio.gather(self._services_task, return_exceptions=True)
             await self.background.flush_hints(
-                HINT_FLUSH_S, self.peers if self.dismissal.reason else []
+                HINT_FLUSH_TIMEOUT_S, self.peers if self.dismissal.reason else []
             )
-            await self._requests.close()
+            await self._open_requests.close()
             await self.transport.close()
         await self._engine.close()
         self.log.info("node.stopped")
@@ -310,7 +310,7 @@ class Node:
         self.access.confirmed_s = lambda: self.replica.clock_guard.confirmed_ms() / 1000
         self.gossip = Gossip(context, self.placement.refresh, self.clocks.observe)
         self.access_sync = AccessSync(context, self.access)
-        self.access.changed.append(self._update_moved_addresses)
+        self.access.changed.append(self._apply_address_overrides)
         self.upgrade = Upgrade(context)
         ledger = RepairLedger(context)
         self.region_links = RegionLinks(context, fence_all=ledger.fence_all)
@@ -320,7 +320,7 @@ class Node:
         self.checkin = CheckIn(
             context,
             raise_incarnation=raise_incarnation,
-            lease_s=LEASE_SHARE * self.settings.lifecycle.tombstone_retention_s,
+            lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
             grace_s=CONNECT_GRACE_S,
         )
         self.layouts = LayoutProtocol(
@@ -345,8 +345,8 @@ class Node:
         )
 
     def _new_dispatch(self) -> Dispatch:
-        self._requests = OpenRequests()
-        coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._requests)
+        self._open_requests = OpenRequests()
+        coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._open_requests)
         components = (
             *(ReplicaHandlers(self.replica), TreeReader(self.replica), coordinated),
             *(self.gossip, self.checkin, self.region_links, self.access_sync, self.layouts),
@@ -370,7 +370,7 @@ class Node:
             entropy=self.entropy,
             on_request=self._on_request,
             on_peer_change=self._on_peer_change,
-            on_linked=self._on_linked,
+            on_linked=self._on_handshake_completed,
             may_talk=lambda peer: self.region_links.may_talk(peer) and self.layouts.may_talk(peer),
             on_refused=lambda peer, why: self.log.warning(
                 "peer.refused", peer=peer or "unknown", reason=why
@@ -392,7 +392,7 @@ class Node:
             replica=self.replica,
             transport=self.transport,
             merges=self.coordinator.context.merges,
-            asker=Requester(self.transport, self.clock),
+            requester=Requester(self.transport, self.clock),
             budget=create_budget(self.settings),
             jobs=self.jobs,
             tracer=self.tracer,
@@ -400,7 +400,7 @@ class Node:
             entropy=self.entropy,
             log=self.log,
             is_up=self.is_up,
-            is_absent=self._is_absent,
+            is_absent=self._is_down_beyond_retention,
             allow_writes=self._allow_writes,
         )
 
@@ -419,7 +419,7 @@ class Node:
             return False
         return self.rings.region_of[node] != self.region or node in self.gossip.membership.up
 
-    def _is_absent(self, node: NodeId) -> bool:
+    def _is_down_beyond_retention(self, node: NodeId) -> bool:
         """Return whether a node has been unreachable for longer than the tombstone retention."""
         if self.transport.connected(node):
             return False
@@ -435,7 +435,7 @@ class Node:
     def _on_unresponsive(self, peer: NodeId) -> None:
         self.gossip.peer_unresponsive(peer)
 
-    def _on_linked(self, peer: NodeId, versions: list[Version]) -> None:
+    def _on_handshake_completed(self, peer: NodeId, versions: list[Version]) -> None:
         self.upgrade.peer_linked(peer)
         self.region_links.peer_linked(peer)
         self.layouts.peer_linked(peer, versions)
@@ -489,15 +489,15 @@ class Node:
         nodes = [*(member for layout in layouts for member in layout.members), *self.settings.node]
         return {
             node.node_id: (node.host, node.rpc_port) for node in nodes
-        } | self._moved_addresses()
+        } | self._address_overrides()
 
-    def _moved_addresses(self) -> dict[NodeId, tuple[str, int]]:
+    def _address_overrides(self) -> dict[NodeId, tuple[str, int]]:
         """Return the addresses that operators have set, for nodes whose region is known."""
         moved = self.access.rpc_addresses.items()
         return {node: address for node, address in moved if node in self.rings.region_of}
 
-    def _update_moved_addresses(self) -> None:
-        self.transport.add_addresses(self._moved_addresses(), corrected=True)
+    def _apply_address_overrides(self) -> None:
+        self.transport.add_addresses(self._address_overrides(), corrected=True)
 
     def _is_transfer_done(self) -> bool:
         # The layout protocol and the transfer wait for each other, and the transfer is built later.

@@ -35,7 +35,7 @@ from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, BackupError, Stor
 from cluster.backup.writing import commit_file, earliest, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, tail_of
-from kvnode.services.backup.lines import record_of
+from kvnode.services.backup.lines import line_to_record
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, Line, TreeRange
 
 _REVISION: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
@@ -266,7 +266,7 @@ def _digests_to_keep(newest: Line) -> frozenset[int] | None:
 
 def _digest(line: Line) -> int:
     try:
-        return digest_of(*record_of(line))
+        return digest_of(*line_to_record(line))
     except ValueError as error:
         raise BackupError(
             f"the backup has an invalid line: {error}. Check it with `stele backup verify`."

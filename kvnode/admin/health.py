@@ -130,7 +130,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     orphans, quarantined = (
         replica.quarantine.counts[state] for state in (State.ORPHAN, State.ASKED)
     )
-    lag_s, contradicted = background.budget.lag_s, background.verification.contradicted_count
+    lag_s, contradicted = background.budget.lag_s, background.verification.surviving_copy_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: Code = "damage" if healed >= corrupt else "damage-left"
     why = certificates.provider_warning() if certificates else ""

@@ -17,7 +17,7 @@ from kvnode.codec import decode
 from kvnode.errors import KeyDeleted, Refused, StoreError
 from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
-from kvnode.services.backup.lines import record_of
+from kvnode.services.backup.lines import line_to_record
 from kvnode.store import WriteOptions, stored_in
 from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
 from kvnode.views.backup import Line, RecordsRequest, Rows
@@ -86,7 +86,7 @@ async def _fetch_deleted_content(
     if not rows.rows:
         why = "never existed, or was deleted and purged" if rows.absent else "is unknown"
         raise Refused(f"{id_text} {why}: no responding replica has a record of it")
-    record = decode(*record_of(msgspec.json.decode(rows.rows[0].line, type=Line)))
+    record = decode(*line_to_record(msgspec.json.decode(rows.rows[0].line, type=Line)))
     if record.tombstone is not None and record.tombstone.erased:
         raise Refused(f"{id_text} cannot be recovered: its content was erased")
     if record.create is None:

@@ -57,7 +57,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         warnings=health.failure_texts(checks, health.Weight.WARNING),
         refused={peer: refusal.reason for peer, refusal in refused.items()},
         refused_codes={peer: refusal.code.value for peer, refusal in refused.items()},
-        returned=node.access_sync.returning_hosts,
+        returned=node.access_sync.reconnecting_replaced_hosts,
         late=problems[health.LAG],
         provider=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
@@ -85,7 +85,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         },
         gone=region_view.gone,
         unaware=region_view.unaware,
-        background_pace=round(node.background.budget.pace, 3),
+        background_pace=round(node.background.budget.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
         copied_ms=node.replica.incarnations.copied_ms,
         backup_age_s=(
@@ -148,7 +148,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
         verified=background.verification.verified_count,
-        contradicted=background.verification.contradicted_count,
+        contradicted=background.verification.surviving_copy_count,
         vetoes=[
             nodes.VetoView(partition, veto.node, veto.reason, age_s(veto.since_ms))
             for partition, veto in list(vetoes.items())[:_LIST_ENTRIES_MAX]

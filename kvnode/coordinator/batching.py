@@ -9,7 +9,7 @@ Rules
    batch gets the earliest of their deadlines.
 2. A batch has at most TOGETHER_MAX items, and no id twice. A repeated id starts the next batch.
 3. A batch starts in the next iteration of the event loop. Under recent concurrent load it waits
-   PAUSE_S instead, because clients that got their responses together send their next requests
+   BATCH_DELAY_S instead, because clients that got their responses together send their next requests
    together. The delay is regained later, because the disk commit of a batch does not wait for
    further writes (``kvnode.storage.commit``).
 4. Items with different owners start together, and so share messages and commits. But each group is
@@ -27,12 +27,13 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 #: The event loop's timers have a resolution of one millisecond.
-PAUSE_S: Final = 0.002
-#: A batch of this size indicates concurrent load, which is then expected to last for _RECENT_S.
-_CONCURRENT: Final = 3
-_RECENT_S: Final = 0.02
+BATCH_DELAY_S: Final = 0.002
+#: A batch of this size indicates concurrent load, which is then expected to last for
+#: _CONCURRENT_LOAD_WINDOW_S.
+_CONCURRENT_LOAD_BATCH_SIZE: Final = 3
+_CONCURRENT_LOAD_WINDOW_S: Final = 0.02
 #: Timeouts are compared in steps of 10 ms.
-_STEPS_PER_S: Final = 100
+_TIMEOUT_STEPS_PER_S: Final = 100
 #: Beyond this many kinds of batches, all queues are evicted. Their items are still written.
 _QUEUES_MAX: Final = 256
 
@@ -41,13 +42,13 @@ class _Queue:
     """The items that wait for the next batch with the same writer, options and timeout."""
 
     __slots__ = (
-        "busy_until_s",
         "callbacks",
         "deadline_s",
         "groups",
         "items",
         "options",
         "timer",
+        "under_load_until_s",
         "write",
     )
 
@@ -58,7 +59,7 @@ class _Queue:
         #: The group of each item by its id, in the items' order. Empty if the items have no ids.
         self.groups: dict[bytes, Hashable] = {}
         self.deadline_s = 0.0
-        self.busy_until_s = 0.0
+        self.under_load_until_s = 0.0
         self.timer: asyncio.Handle | None = None
 
 
@@ -86,14 +87,14 @@ class Batcher:
             group: Identifies the owners of an item that has an id (``WritePlan.group``).
         """
         now_s = self._now_s()
-        kind = write, options, round((deadline_s - now_s) * _STEPS_PER_S)
+        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_STEPS_PER_S)
         queue = self._queues.get(kind)
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
             queue = self._queues[kind] = _Queue(write, options)
         if not 0 < len(queue.items) < TOGETHER_MAX or document_id in queue.groups:
-            self._open(queue, now_s, deadline_s)
+            self._schedule_next_batch(queue, now_s, deadline_s)
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s
         queue.items.append(item)
@@ -101,24 +102,24 @@ class Batcher:
         if document_id is not None:
             queue.groups[document_id] = group
 
-    def _open(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
+    def _schedule_next_batch(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
         """Write any items that are waiting in a queue, and schedule the queue's next batch."""
         # A callback that is called at once may add another item.
         while queue.items:
             self._flush(queue)
         queue.deadline_s = deadline_s
-        if now_s < queue.busy_until_s:
-            queue.timer = self._loop.call_later(PAUSE_S, self._flush, queue)
+        if now_s < queue.under_load_until_s:
+            queue.timer = self._loop.call_later(BATCH_DELAY_S, self._flush, queue)
         else:
             queue.timer = self._loop.call_soon(self._flush, queue)
 
     def _flush(self, queue: _Queue) -> None:
-        assert queue.timer is not None, "an item is waiting"
+        assert queue.timer is not None, "a queue with waiting items must have a timer"
         queue.timer.cancel()
         items, callbacks, groups = queue.items, queue.callbacks, queue.groups
         queue.items, queue.callbacks, queue.groups = [], [], {}
-        if len(items) >= _CONCURRENT:
-            queue.busy_until_s = self._now_s() + _RECENT_S
+        if len(items) >= _CONCURRENT_LOAD_BATCH_SIZE:
+            queue.under_load_until_s = self._now_s() + _CONCURRENT_LOAD_WINDOW_S
         write, options, deadline_s = queue.write, queue.options, queue.deadline_s
         if len(groups) <= 1 or len({*groups.values()}) == 1:
             write_now(write, items, options, deadline_s, callbacks)

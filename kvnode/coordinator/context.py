@@ -66,7 +66,7 @@ class RequestContext:
         self.peers = transport
         self.counts = Counts()
         #: Until when elections expect a primary not to vote (``kvnode.coordinator.idempotency``).
-        self.abstention_until_s = -inf
+        self.voter_unavailable_until_s = -inf
 
     def straggler_deadline_s(self, deadline_s: float) -> float:
         """Return the time until which a request waits for slow nodes once it has its quorum.
@@ -77,7 +77,7 @@ class RequestContext:
         now_s = self.clock.monotonic_s()
         return min(now_s + PROBE_RESPONSE_S, attempt_deadline_s(now_s, deadline_s))
 
-    def merge_here(
+    def merge_locally(
         self, flat: Sequence[bytes], target: Target, sender: Sender, span: OpenSpan | None
     ) -> Exceptions:
         """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.

@@ -20,7 +20,7 @@ from kvnode.coordinator.keyed import KeyedCreates
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import EachRegion, OtherRegions
 from kvnode.coordinator.take import take
-from kvnode.coordinator.timestamps import require_clock_independent, wrong_clock
+from kvnode.coordinator.timestamps import require_clock_independent, wrong_clock_error
 from kvnode.coordinator.writes import Writes
 from kvnode.errors import (
     CorruptRecord,
@@ -71,7 +71,7 @@ class Coordinator:
         self.each_region = EachRegion(context)
         self._entropy = entropy
         self.writes = Writes(context, self.each_region)
-        self._keyed = KeyedCreates(
+        self._keyed_creates = KeyedCreates(
             context, self.writes, self.each_region, self.read, self._look_up_locally
         )
         self._format = context.replica.format
@@ -116,7 +116,7 @@ class Coordinator:
         if document_id is not None:
             plan = self.writes.plan_of(document_id, sloppy=options.sloppy)
             group = plan.group
-            if options.keyed and self._keyed.needs_election(options):
+            if options.keyed and self._keyed_creates.needs_election(options):
                 can_share = can_share and allows_fast_election(plan)
         if can_share:
             self._batcher.add(write, item, document_id, options, deadline_s, done, group)
@@ -132,20 +132,22 @@ class Coordinator:
         context, records = self.context, EncodedRecords.of(records)
         guard = context.clock_guard
         if guard.is_wrong or context.replica.disk_low:
-            return [wrong_clock(guard) if guard.is_wrong else self._no_space()] * len(records)
+            return [wrong_clock_error(guard) if guard.is_wrong else self._disk_low_error()] * len(
+                records
+            )
         if not self._format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
             return await asyncio.gather(
-                *(self._create_if_allowed(*pair, options, deadline_s) for pair in records)
+                *(self._create_if_format_enabled(*pair, options, deadline_s) for pair in records)
             )
         if options.keyed:
-            return await self._keyed.create(records, options, deadline_s)
+            return await self._keyed_creates.create(records, options, deadline_s)
         if options.each_region:
             return await asyncio.gather(
                 *(self._create_in_each_region(*pair, options, deadline_s) for pair in records)
             )
         return await self.writes.start(records, options, deadline_s)
 
-    async def _create_if_allowed(
+    async def _create_if_format_enabled(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
         """Create one document, or return an error if it needs a format that is not enabled yet.
@@ -183,7 +185,9 @@ class Coordinator:
                 return fetched
         other_regions = self.other_regions
         if seen is not None and other_regions is not None and other_regions.regions:
-            return await other_regions.read_seen(document_id, options, self.read_here, deadline_s)
+            return await other_regions.read_for_session(
+                document_id, options, self.read_here, deadline_s
+            )
         fetched = await self.read_here(document_id, options, deadline_s)
         if fetched.record is None and other_regions is not None:
             regions = other_regions.possible_origins(document_id)
@@ -263,7 +267,7 @@ class Coordinator:
         if not self._format.allows_v2 and record.tombstone and record.tombstone.erased:
             self._format.require_v2("an erasing delete")
         if self.context.replica.disk_low and self.context.replica.out_of_space:
-            raise self._no_space()
+            raise self._disk_low_error()
         if options.each_region:
             return await self.writes.put(document_id, record, options, deadline_s)
         deletion = document_id, record
@@ -286,9 +290,9 @@ class Coordinator:
         self._format.require_v2("take")
         context.clock_guard.wall_ms()
         if context.clock_guard.is_wrong:
-            raise wrong_clock(context.clock_guard)
+            raise wrong_clock_error(context.clock_guard)
         if context.replica.out_of_space:
-            raise self._no_space()
+            raise self._disk_low_error()
         # The take itself finds out how many owners respond, and one tombstone is enough to lose.
         rejection = self.writes.rejection(self.writes.plan_of(document_id, sloppy=False), 0)
         if rejection is not None:
@@ -298,12 +302,17 @@ class Coordinator:
         )
 
     def store_shipped(
-        self, document_id: bytes, encoded: bytes, deadline_s: float, *, late_counts: bool = True
+        self,
+        document_id: bytes,
+        encoded: bytes,
+        deadline_s: float,
+        *,
+        count_quarantined: bool = True,
     ) -> "asyncio.Future[Sequence[Result]]":
         """Store a record from another region on a majority of its owners here, without hints.
 
         Args:
-            late_counts: Whether a copy in quarantine counts as stored
+            count_quarantined: Whether a copy in quarantine counts as stored
                 (``kvnode.coordinator.write``, rule 6).
         """
         try:
@@ -313,10 +322,14 @@ class Coordinator:
             return self.writes.rejected(1, error)
         records = EncodedRecords([document_id, encoded])
         return self.writes.start(
-            records, self._strict_majority, deadline_s, shipped=True, late_counts=late_counts
+            records,
+            self._strict_majority,
+            deadline_s,
+            shipped=True,
+            count_quarantined=count_quarantined,
         )
 
-    def _no_space(self) -> DiskLow:
+    def _disk_low_error(self) -> DiskLow:
         state = "full" if self.context.replica.out_of_space else "nearly full"
         return DiskLow(
             f"the disk of node {self.context.node} is {state}: remove other files from it, or "

@@ -63,12 +63,12 @@ class FastElection:
         self._records = records
         self._plan = plan
         self._options = options
-        self._until_s = deadline_s
+        self._write_deadline_s = deadline_s
         self._may_continue = may_continue
         #: A full election does not need this node's disk, so a slow one is not awaited for longer.
         self.deadline_s = context.straggler_deadline_s(deadline_s)
-        self._sweep_number = context.sweep.add(self)
-        self._is_over = False
+        self._timeout_handle = context.sweep.add(self)
+        self._is_finished = False
         self._write: Write | None = None
         #: Whether peers may have stored the records; see rule 4.
         self.was_sent = False
@@ -94,40 +94,51 @@ class FastElection:
         self._finish(None)
 
     def _send(self) -> None:
-        if self._is_over or not self._may_continue():
+        if self._is_finished or not self._may_continue():
             self._finish(None)
             return
         self.was_sent, peers = True, self._plan.peers
         self._context.merges.send(
-            peers, self._records.flat, self._until_s, self, awaited=len(peers), op=Op.VOTE_MERGE
+            peers,
+            self._records.flat,
+            self._write_deadline_s,
+            self,
+            awaited=len(peers),
+            op=Op.VOTE_MERGE,
         )
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:
         """Handle a peer's response, or its failure (``kvnode.rpc.merges``)."""
         if self._write is not None:
-            self._pass_on(self._write, target, exceptions)
-        elif self._is_over or exceptions or not self._may_continue():
+            self._forward_response_to_write(self._write, target, exceptions)
+        elif self._is_finished or exceptions or not self._may_continue():
             self._finish(None)
         else:
-            write = Write(self._context, self._records, self._plan, self._options, self._until_s)
+            write = Write(
+                self._context, self._records, self._plan, self._options, self._write_deadline_s
+            )
             self._write = write
             write.start(already_sent=True)
             write.on_sent(target, exceptions)
             self._finish(write.results)
 
-    def _pass_on(self, write: Write, target: Target, exceptions: Exceptions) -> None:
+    def _forward_response_to_write(
+        self, write: Write, target: Target, exceptions: Exceptions
+    ) -> None:
         if any(
             isinstance(held, Lost) and held.code == Contested.code for held in exceptions.values()
         ):
             # The bodies have won without this peer's vote, and it needs their records all the same.
-            self._context.merges.send([target], self._records.flat, self._until_s, write, awaited=1)
+            self._context.merges.send(
+                [target], self._records.flat, self._write_deadline_s, write, awaited=1
+            )
         else:
             write.on_sent(target, exceptions)
 
     def _finish(self, results: "asyncio.Future[Sequence[Result]] | None") -> None:
-        if not self._is_over:
-            self._is_over = True
-            self._context.sweep.pop(self._sweep_number)
+        if not self._is_finished:
+            self._is_finished = True
+            self._context.sweep.pop(self._timeout_handle)
             # The caller may have been cancelled.
             if not self.outcome.done():
                 self.outcome.set_result(results)

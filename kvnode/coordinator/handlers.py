@@ -42,7 +42,9 @@ async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
     )
 
 
-async def _read_here(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+async def _read_in_this_region(
+    coordinator: Coordinator, fields: Fields, deadline_s: float
+) -> Answer:
     return await _respond_to_read(coordinator.read_here, fields, deadline_s)
 
 
@@ -51,7 +53,7 @@ async def _respond_to_read(
 ) -> Answer:
     document_id, required, sloppy, seen_create = fields
     options = ReadOptions(
-        _check_quorum(required), bool(sloppy), each_region, _parse_seen(seen_create)
+        _check_quorum(required), bool(sloppy), each_region, _parse_session_state(seen_create)
     )
     return fetched_to_wire(document_id, await read(document_id, options, deadline_s))
 
@@ -71,23 +73,25 @@ async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
     document_id, encoded = fields
     record = decode(document_id, encoded)
     if record.tombstone is None or not record.tombstone.erased:
-        raise ValueError("not an erasing tombstone")
+        raise ValueError("the record in TAKE must be a tombstone with the erased flag set")
     return taken_to_wire(document_id, await coordinator.take(document_id, record, deadline_s))
 
 
-async def _write_here(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+async def _write_in_this_region(
+    coordinator: Coordinator, fields: Fields, deadline_s: float
+) -> Answer:
     document_id, encoded = fields
-    write = coordinator.store_shipped(document_id, encoded, deadline_s, late_counts=False)
+    write = coordinator.store_shipped(document_id, encoded, deadline_s, count_quarantined=False)
     return stored_to_wire(document_id, stored_in(await write))
 
 
 def _check_quorum(required: object) -> int:
     if not isinstance(required, int):
-        raise TypeError("the quorum is not an integer")
+        raise TypeError(f"the quorum must be an integer, not {type(required).__name__}")
     return required
 
 
-def _parse_seen(seen_create: object) -> SeenCreate | None:
+def _parse_session_state(seen_create: object) -> SeenCreate | None:
     if seen_create is None:
         return None
     fields = tuple[int, bytes, bytes]
@@ -97,10 +101,10 @@ def _parse_seen(seen_create: object) -> SeenCreate | None:
 _OPERATIONS: Final[Mapping[int, Operation]] = {
     Op.CREATE: _create,
     Op.READ: _read,
-    Op.READ_HERE: _read_here,
+    Op.READ_HERE: _read_in_this_region,
     Op.DELETE: _delete,
     Op.TAKE: _take,
-    Op.WRITE_HERE: _write_here,
+    Op.WRITE_HERE: _write_in_this_region,
 }
 
 
@@ -120,13 +124,16 @@ class CoordinatorHandlers:
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            **{op: partial(self._start, operation) for op, operation in _OPERATIONS.items()},
+            **{
+                op: partial(self._start_operation, operation)
+                for op, operation in _OPERATIONS.items()
+            },
             **self._coordinator.context.reservations.handlers(),
-            Op.SHIP: self._ship,
-            Op.WATERMARK: self._watermark,
+            Op.SHIP: self._handle_shipped_batch,
+            Op.WATERMARK: self._handle_watermark,
         }
 
-    def _start(
+    def _start_operation(
         self,
         operation: Operation,
         connection: Responder,
@@ -140,7 +147,7 @@ class CoordinatorHandlers:
         size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
         self._requests.start(connection, request_id, pending, size_bytes)
 
-    def _ship(
+    def _handle_shipped_batch(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
         """Store a batch from another region, and respond once each record is on a majority."""
@@ -158,10 +165,12 @@ class CoordinatorHandlers:
             stored_in(results)
         return [], 0
 
-    def _watermark(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_watermark(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         """Record the time up to which a node of another region has replicated its writes here."""
         peer, watermark_ms = fields
         if not isinstance(watermark_ms, int):
-            raise TypeError("the watermark is not an integer")
+            raise TypeError(f"the watermark must be an integer, not {type(watermark_ms).__name__}")
         self._watermarks.take(NodeId(peer), watermark_ms)
         connection.reply(request_id, [self._coordinator.clock.wall_ms()], 9)

@@ -47,14 +47,16 @@ from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
 
 #: How long a primary that has failed to vote is expected to keep failing.
-_ABSTENTION_S: Final = 10.0
+_VOTER_UNAVAILABLE_S: Final = 10.0
 #: The first polling delay while waiting for the winning body. It doubles with each poll.
-_PAUSE_S: Final = 0.005
+_INITIAL_POLL_DELAY_S: Final = 0.005
 #: The longest total wait for the winning body.
 _WINNER_TIMEOUT_S: Final = 1.5
 
 
-def judge(fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False) -> Verdict:
+def election_verdict(
+    fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False
+) -> Verdict:
     """Return whether the body with this fingerprint has won, given the votes received so far.
 
     Args:
@@ -87,7 +89,7 @@ async def hold_election(
     partition = partition_of(document_id, ring.partitions)
     voters, is_moving = ring.voters(partition), partition in ring.moves
     if is_moving or not _can_all_vote(context, voters):
-        await _wait_for_turn(context, voters, document_id, fingerprint, deadline_s)
+        await _request_first_vote(context, voters, document_id, fingerprint, deadline_s)
     votes: list[bytes] = []
     open_count = len(voters)
     result: asyncio.Future[Record | None] = context.loop.create_future()
@@ -96,23 +98,23 @@ async def hold_election(
         nonlocal open_count
         open_count -= 1
         if isinstance(outcome, Lost):
-            context.abstention_until_s = context.clock.monotonic_s() + _ABSTENTION_S
+            context.voter_unavailable_until_s = context.clock.monotonic_s() + _VOTER_UNAVAILABLE_S
         if result.done():
             return
         vote = _parse_vote(outcome, document_id)
         if vote is not None:
             voted, held = vote
             votes.append(voted)
-            verdict = judge(fingerprint, votes, len(voters), moving=is_moving)
+            verdict = election_verdict(fingerprint, votes, len(voters), moving=is_moving)
             if held is not None or verdict is Verdict.REACHED:
                 result.set_result(held)
             elif verdict is Verdict.LOST:
                 context.counts.key_conflicts += 1
                 result.set_exception(KeyReused("this key was used with another body"))
         if open_count == 0:
-            leave_open("too few replicas could vote")
+            fail_as_undecided("too few replicas could vote")
 
-    def leave_open(why: str) -> None:
+    def fail_as_undecided(why: str) -> None:
         if not result.done():
             detail = f"{len(votes)} of {len(voters)} replicas voted on this key's body: {why}"
             required = len(voters) // 2 + 1
@@ -121,7 +123,7 @@ async def hold_election(
     for node in voters:
         _request_vote(context, node, document_id, fingerprint, deadline_s, on_outcome)
     left_s = deadline_s - context.clock.monotonic_s()
-    timer = context.loop.call_later(left_s, leave_open, "no answer in time")
+    timer = context.loop.call_later(left_s, fail_as_undecided, "no answer in time")
     try:
         return await result
     finally:
@@ -130,10 +132,10 @@ async def hold_election(
 
 def _can_all_vote(context: RequestContext, voters: tuple[NodeId, ...]) -> bool:
     are_connected = all(node == context.node or context.peers.connected(node) for node in voters)
-    return are_connected and context.clock.monotonic_s() >= context.abstention_until_s
+    return are_connected and context.clock.monotonic_s() >= context.voter_unavailable_until_s
 
 
-async def _wait_for_turn(
+async def _request_first_vote(
     context: RequestContext,
     voters: tuple[NodeId, ...],
     document_id: bytes,
@@ -144,7 +146,7 @@ async def _wait_for_turn(
 
     If that replica has voted for another body, wait briefly for that body to be stored (rule 5).
     """
-    now_s, pause_s = context.clock.monotonic_s, _PAUSE_S
+    now_s, pause_s = context.clock.monotonic_s, _INITIAL_POLL_DELAY_S
     until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)
     winner_due_s = None
     while remaining and now_s() < until_s:

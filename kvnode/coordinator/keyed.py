@@ -82,7 +82,7 @@ class KeyedCreates:
         ids, in_flight = records.ids, self._in_flight
         if not in_flight.keys().isdisjoint(ids):
             earlier = [in_flight[document_id] for document_id in ids if document_id in in_flight]
-            await self._await_earlier(earlier, deadline_s)
+            await self._wait_for_earlier_creates(earlier, deadline_s)
             ids = [document_id for document_id in ids if document_id not in in_flight]
         done: asyncio.Future[None] = self._context.loop.create_future()
         in_flight.update(dict.fromkeys(ids, done))
@@ -93,7 +93,7 @@ class KeyedCreates:
                 in_flight.pop(document_id, None)
             done.set_result(None)
 
-    async def _await_earlier(
+    async def _wait_for_earlier_creates(
         self, creates: Sequence["asyncio.Future[None]"], deadline_s: float
     ) -> None:
         """Wait until the given creates have finished and are durable on this node.
@@ -121,18 +121,18 @@ class KeyedCreates:
                 results = await write
             elif election is not None and election.was_sent:
                 create = self._create_after_fast_election
-        elif all(map(self._is_unused_here, records.ids)):
+        elif all(map(self._is_key_unused_locally, records.ids)):
             results = await self._writes.start(records, options, deadline_s)
         if results is None:
             return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
         if isinstance(results, UniformResults):
             return results
         return [
-            self._checked(result, record)
+            self._result_or_key_conflict(result, record)
             for (_, record), result in zip(records, results, strict=True)
         ]
 
-    def _is_unused_here(self, document_id: bytes) -> bool:
+    def _is_key_unused_locally(self, document_id: bytes) -> bool:
         """Return whether the local replica may serve a document id, and has no record for it."""
         is_authoritative, held = self._look_up_locally(document_id)
         return is_authoritative and held is None
@@ -145,14 +145,16 @@ class KeyedCreates:
         A traced create always uses a full election, so that its trace shows each vote.
         """
         plan = self._writes.plan_of(records.flat[0], sloppy=options.sloppy)
-        is_possible = partial(self._can_elect_fast, records.flat[0], plan, options)
+        is_possible = partial(self._can_use_fast_election, records.flat[0], plan, options)
         if CURRENT.get() is not None or not allows_fast_election(plan) or not is_possible():
             return None
         election = FastElection(self._context, records, plan, options, deadline_s, is_possible)
         election.start()
         return election
 
-    def _can_elect_fast(self, document_id: bytes, plan: WritePlan, options: WriteOptions) -> bool:
+    def _can_use_fast_election(
+        self, document_id: bytes, plan: WritePlan, options: WriteOptions
+    ) -> bool:
         context, writes = self._context, self._writes
         for peer in plan.peers:
             if not context.peers.supports(peer.node, VOTE_MERGE_FEATURE):
@@ -160,7 +162,7 @@ class KeyedCreates:
         return (
             writes.plan_of(document_id, sloppy=options.sloppy) is plan
             and not context.clock_guard.is_suspect
-            and context.clock.monotonic_s() >= context.abstention_until_s
+            and context.clock.monotonic_s() >= context.voter_unavailable_until_s
             and writes.rejection(plan, options.quorum) is None
         )
 
@@ -172,11 +174,11 @@ class KeyedCreates:
             existing = await self._look_up(document_id, deadline_s)
             if existing is None:
                 return await self._create_new(document_id, record, options, deadline_s)
-            self._check(existing, record)
+            self._require_same_document(existing, record)
             self._context.counts.replays += 1
             # The earlier write may have reached fewer than W replicas, so it is stored again.
             stored = await self._writes.put(document_id, existing, options, deadline_s)
-            self._check(stored.record, existing)
+            self._require_same_document(stored.record, existing)
         except StoreError as error:
             return error
         return replace(stored, replayed=True)
@@ -200,7 +202,7 @@ class KeyedCreates:
         if self.needs_election(options):
             record = await self._elect(document_id, record, options, deadline_s)
         stored = await self._writes.put(document_id, record, options, deadline_s)
-        self._check(stored.record, record)
+        self._require_same_document(stored.record, record)
         return stored
 
     async def _look_up(self, document_id: bytes, deadline_s: float) -> Record | None:
@@ -235,19 +237,19 @@ class KeyedCreates:
             held = await hold_election(context, ring, document_id, fingerprint, deadline_s)
         if held is None:
             return record
-        self._check(held, record)
+        self._require_same_document(held, record)
         return held
 
-    def _checked(self, result: Result, wanted: Record) -> Result:
+    def _result_or_key_conflict(self, result: Result, wanted: Record) -> Result:
         """Return a write's result, or an error if a replica has another document for the key."""
         if isinstance(result, Stored):
             try:
-                self._check(result.record, wanted)
+                self._require_same_document(result.record, wanted)
             except StoreError as error:
                 return error
         return result
 
-    def _check(self, held: Record, wanted: Record) -> None:
+    def _require_same_document(self, held: Record, wanted: Record) -> None:
         """Raise KeyReused or KeyDeleted if the key's record does not match the wanted document."""
         assert wanted.create is not None
         try:

@@ -24,11 +24,11 @@ from kvnode.topology.ring import Ring, Target, fallback_nodes, preference_list, 
 
 HEDGE_QUANTILE: Final = 0.95
 #: The estimate for a peer that was never measured.
-FIRST_S: Final = 0.02
+INITIAL_LATENCY_ESTIMATE_S: Final = 0.02
 #: The shortest wait before a hedged request. A shorter delay may be caused by this process itself.
 HEDGE_DELAY_MIN_S: Final = 0.005
 #: A step, as a share of the estimate.
-_STEP: Final = 0.05
+_ESTIMATE_STEP_FRACTION: Final = 0.05
 _ESTIMATE_MIN_S: Final = 1e-5
 
 
@@ -41,8 +41,8 @@ class Latencies:
 
     def add(self, node: NodeId, sample_s: float) -> None:
         """Update a peer's estimate with one response time."""
-        estimate_s = self.estimate_s.get(node, FIRST_S)
-        step_s = _STEP * estimate_s
+        estimate_s = self.estimate_s.get(node, INITIAL_LATENCY_ESTIMATE_S)
+        step_s = _ESTIMATE_STEP_FRACTION * estimate_s
         if sample_s > estimate_s:
             estimate_s += step_s * HEDGE_QUANTILE
         else:
@@ -51,7 +51,7 @@ class Latencies:
 
     def hedge_delay_s(self, node: NodeId) -> float:
         """Return the 95th percentile of a peer's response times, at least HEDGE_DELAY_MIN_S."""
-        return max(HEDGE_DELAY_MIN_S, self.estimate_s.get(node, FIRST_S))
+        return max(HEDGE_DELAY_MIN_S, self.estimate_s.get(node, INITIAL_LATENCY_ESTIMATE_S))
 
 
 class WritePlan(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     #: Primaries that are up and, for a sloppy quorum, fallback nodes for those that are down.
     targets: tuple[Target, ...]
     #: Primaries that are down and have no fallback node. The coordinator keeps their hints.
-    uncovered: tuple[NodeId, ...]
+    down_without_fallback: tuple[NodeId, ...]
     #: Fallback nodes that are up and not yet targets. They replace targets that fail.
     fallbacks: tuple[NodeId, ...]
     #: How many acknowledgements are required beyond W while owners change
@@ -77,7 +77,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     group: Hashable = None
 
     @property
-    def countable(self) -> int:
+    def quorum_target_count(self) -> int:
         """The number of targets whose acknowledgements count toward the write quorum."""
         if not self.filling:
             return len(self.targets)
@@ -104,12 +104,12 @@ class Placement:
         self.self_node = self_node
         self._is_up = is_up
         self._latency_s = latency_s
-        self._up: frozenset[NodeId] = frozenset()
+        self._live_nodes: frozenset[NodeId] = frozenset()
         #: Cached plans, by partition and by whether the quorum is sloppy.
-        self._writes: dict[tuple[int, bool], WritePlan] = {}
-        self._reads: dict[tuple[int, bool], tuple[Target, ...]] = {}
+        self._write_plans: dict[tuple[int, bool], WritePlan] = {}
+        self._read_plans: dict[tuple[int, bool], tuple[Target, ...]] = {}
         #: Cached results of ``quorum_share``, which load balancers' health checks poll.
-        self._quorum_shares: dict[int, float] = {}
+        self._quorum_share_cache: dict[int, float] = {}
         self.adopt(ring, zones)
 
     def adopt(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
@@ -117,36 +117,36 @@ class Placement:
         self.ring = ring
         self._zones = zones
         owned = frozenset(ring.partitions_of(self.self_node) if self.self_node else ())
-        self._owned = [partition in owned for partition in range(ring.partitions)]
+        self._owns_partition = [partition in owned for partition in range(ring.partitions)]
         every = [PartitionId(partition) for partition in range(ring.partitions)]
         #: By partition, whether reads query this node.
         self.serves_reads = [self.self_node in ring.readers(partition) for partition in every]
         #: The partitions for which this node serves reads.
         self.readable_partitions = tuple(compress(every, self.serves_reads))
         self._fallbacks: dict[int, tuple[NodeId, ...]] = {}
-        self._set_up(self._all_up())
+        self._set_live_nodes(self._find_live_nodes())
 
     def refresh(self) -> None:
         """Drop the plans that are out of date because peers or latencies have changed."""
-        up = self._all_up()
-        if up != self._up:
-            self._set_up(up)
-        self._reads.clear()
+        up = self._find_live_nodes()
+        if up != self._live_nodes:
+            self._set_live_nodes(up)
+        self._read_plans.clear()
 
     def peer_changed(self, node: NodeId) -> None:
         """Drop all plans if the given node has gone up or down."""
-        if node in self._zones and self._is_up(node) != (node in self._up):
-            self._set_up(self._up ^ {node})
+        if node in self._zones and self._is_up(node) != (node in self._live_nodes):
+            self._set_live_nodes(self._live_nodes ^ {node})
 
-    def _all_up(self) -> frozenset[NodeId]:
+    def _find_live_nodes(self) -> frozenset[NodeId]:
         return frozenset(node for node in self._zones if self._is_up(node))
 
-    def _set_up(self, up: frozenset[NodeId]) -> None:
+    def _set_live_nodes(self, up: frozenset[NodeId]) -> None:
         """Record which nodes are up, and drop all cached plans."""
-        self._up = up
-        self._quorum_shares.clear()
-        self._writes.clear()
-        self._reads.clear()
+        self._live_nodes = up
+        self._quorum_share_cache.clear()
+        self._write_plans.clear()
+        self._read_plans.clear()
 
     def is_fully_replicated(self, copies: int) -> bool:
         """Return whether every node owns every partition, so that all writes share targets."""
@@ -154,13 +154,13 @@ class Placement:
 
     def owns(self, partition: int) -> bool:
         """Whether this node is a primary of the partition."""
-        return self._owned[partition]
+        return self._owns_partition[partition]
 
     def write_plan(self, partition: PartitionId, *, sloppy: bool) -> WritePlan:
         """Return the nodes that a write to a partition is sent to."""
-        plan = self._writes.get((partition, sloppy))
+        plan = self._write_plans.get((partition, sloppy))
         if plan is None:
-            plan = self._writes[partition, sloppy] = self._plan_write(partition, sloppy=sloppy)
+            plan = self._write_plans[partition, sloppy] = self._plan_write(partition, sloppy=sloppy)
         return plan
 
     def read_plan(self, partition: PartitionId, *, sloppy: bool) -> tuple[Target, ...]:
@@ -169,28 +169,28 @@ class Placement:
         With ``sloppy``, fallback nodes for primaries that are down follow the readers that are up,
         because they may hold hints.
         """
-        order = self._reads.get((partition, sloppy))
+        order = self._read_plans.get((partition, sloppy))
         if order is None:
             readers = self.ring.readers(partition)
             reachable = preference_list(
-                readers, self._fallbacks_of(partition), self._up, sloppy=sloppy
+                readers, self._fallbacks_of(partition), self._live_nodes, sloppy=sloppy
             )
             near = read_order(reachable, self.self_node, self._zones, self._latency_s)
-            far = tuple(Target(node) for node in readers if node not in self._up)
-            order = self._reads[partition, sloppy] = near + far
+            far = tuple(Target(node) for node in readers if node not in self._live_nodes)
+            order = self._read_plans[partition, sloppy] = near + far
         return order
 
     def quorum_share(self, required: int) -> float:
         """The share of partitions that have at least ``required`` primaries up."""
-        share = self._quorum_shares.get(required)
+        share = self._quorum_share_cache.get(required)
         if share is None:
-            share = self.ring.quorum_share(required, self._up.__contains__)
-            self._quorum_shares[required] = share
+            share = self.ring.quorum_share(required, self._live_nodes.__contains__)
+            self._quorum_share_cache[required] = share
         return share
 
     def under_replicated(self) -> int:
         """The number of partitions that have a primary down."""
-        return self.ring.under_replicated(self._up.__contains__)
+        return self.ring.under_replicated(self._live_nodes.__contains__)
 
     def _fallbacks_of(self, partition: PartitionId) -> tuple[NodeId, ...]:
         found = self._fallbacks.get(partition)
@@ -201,19 +201,21 @@ class Placement:
     def _plan_write(self, partition: PartitionId, *, sloppy: bool) -> WritePlan:
         primaries = self.ring.primaries(partition)
         others = self._fallbacks_of(partition)
-        targets = preference_list(primaries, others, self._up, sloppy=sloppy)
+        targets = preference_list(primaries, others, self._live_nodes, sloppy=sloppy)
         used = [target.node for target in targets]
         served = [target.hint_for or target.node for target in targets]
         # This node comes first, because its own copy costs no hop and completes a write with W=1.
         targets = tuple(sorted(targets, key=lambda target: target.node != self.self_node))
-        is_healthy = self._up.issuperset(primaries) and partition not in self.ring.moves
+        is_healthy = self._live_nodes.issuperset(primaries) and partition not in self.ring.moves
         is_local = is_healthy and self.self_node in primaries
         # Otherwise the fallback nodes or the move make the plan specific to its partition.
         is_shared = is_healthy or self.is_fully_replicated(len(primaries))
         return WritePlan(
             targets=targets,
-            uncovered=tuple(node for node in primaries if node not in served),
-            fallbacks=tuple(node for node in others if node in self._up and node not in used)
+            down_without_fallback=tuple(node for node in primaries if node not in served),
+            fallbacks=tuple(
+                node for node in others if node in self._live_nodes and node not in used
+            )
             if sloppy
             else (),
             extra_acks=self.ring.extra_acks(partition),

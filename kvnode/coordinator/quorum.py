@@ -79,16 +79,16 @@ class ReadTally:
     """Counts responses toward R.
 
     ``open_count`` is the number of nodes that can still respond, including those not queried yet.
-    The caller sets ``had_time`` once a healthy node would have responded.
+    The caller sets ``straggler_wait_expired`` once a healthy node would have responded.
     """
 
-    def __init__(self, required: int, copies: int, askable: int) -> None:
+    def __init__(self, required: int, copies: int, queryable_count: int) -> None:
         self.required = required
-        self.absent_required = max(required, copies // 2 + 1)
-        self.open_count = askable
+        self.absent_responses_required = max(required, copies // 2 + 1)
+        self.open_count = queryable_count
         self.found = 0
         self.absent = 0
-        self.had_time = False
+        self.straggler_wait_expired = False
 
     def find(self) -> None:
         """Count a replica or a fallback node that has a record."""
@@ -111,8 +111,8 @@ class ReadTally:
         if self.found:
             reached = answered >= self.required
         else:
-            enough = self.absent >= self.absent_required
-            reached = enough and (self.had_time or not self.open_count)
+            enough = self.absent >= self.absent_responses_required
+            reached = enough and (self.straggler_wait_expired or not self.open_count)
         if reached:
             return Verdict.REACHED
         if not self.open_count or answered + self.open_count < self.required:

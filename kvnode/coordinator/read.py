@@ -123,7 +123,7 @@ class Read:
             self._context.counts.hedged_reads += 1
             self._query_next()
         elif self._has_only_misses:
-            self._tally.had_time = True
+            self._tally.straggler_wait_expired = True
             self._advance()
             return
         self._start_timer()
@@ -214,7 +214,7 @@ class Read:
             target = Target(node)
             if node != context.node:
                 context.merges.send([target], flat, deadline_s, self, awaited=awaited, span=span)
-            elif isinstance(context.merge_here(flat, target, self, span).get(0), Lost):
+            elif isinstance(context.merge_locally(flat, target, self, span).get(0), Lost):
                 # The replica is low on disk or being rebuilt, or the copy is stale. The next read
                 # finds the difference again.
                 continue
@@ -341,7 +341,7 @@ class Read:
             last_queried = self._targets[self._queried_count - 1].node
             hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(last_queried)
             until_s = min(until_s, hedge_s)
-        elif self._has_only_misses and not self._tally.had_time:
+        elif self._has_only_misses and not self._tally.straggler_wait_expired:
             until_s = context.straggler_deadline_s(self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
@@ -350,7 +350,7 @@ class Read:
     def _fail(self) -> None:
         tally = self._tally
         responses = tally.found + tally.absent
-        required = tally.required if tally.found else tally.absent_required
+        required = tally.required if tally.found else tally.absent_responses_required
         if self._is_behind():
             required = self._context.copies
             detail = f"{responses} of {required} replicas responded, and all lag behind the session"

@@ -70,9 +70,9 @@ from kvnode.topology.ids import NodeId, minted_ms, partition_of
 from kvnode.topology.rings import Rings
 
 #: The error codes that mean that a read from a region timed out.
-_READ_TIMEOUTS: Final = ("timeout", ReadTimeout.code)
+_READ_TIMEOUT_CODES: Final = ("timeout", ReadTimeout.code)
 #: The error codes that mean that a read or a write at ``each_quorum`` timed out.
-_TIMEOUTS: Final = (*_READ_TIMEOUTS, WriteTimeout.code)
+_TIMEOUT_CODES: Final = (*_READ_TIMEOUT_CODES, WriteTimeout.code)
 
 
 class _RegionResult(msgspec.Struct, frozen=True):
@@ -101,28 +101,30 @@ async def _request_region(
     deadline_s: float,
 ) -> _RegionResult:
     """Send a request about a document to one other region (rule 1)."""
-    nodes = _reachable(context, region, document_id)
+    nodes = _connected_nodes_in(context, region, document_id)
     response = await request_in_turn(
         context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
     )
     outcome = response.outcome
     if isinstance(outcome, Lost):
         acked, required = (*outcome.extra, 0, 0)[:2]
-        required = required or _quorum(context.rings, region, document_id)
+        required = required or _quorum_size(context.rings, region, document_id)
         return _RegionResult(region, acked, required, lost=outcome)
     # A write's response starts with the same fields as a read's.
     found = fetched_from_wire(document_id, outcome[:4])
     return _RegionResult(region, found.answered, found.required, found.copies, found.record)
 
 
-def _reachable(context: RequestContext, region: str, document_id: bytes) -> Iterator[NodeId]:
+def _connected_nodes_in(
+    context: RequestContext, region: str, document_id: bytes
+) -> Iterator[NodeId]:
     """Return the connected nodes of a region, starting with the document's replicas."""
     rings = context.rings
     nodes = rings.owners_first(region, partition_of(document_id, rings.partitions))
     return filter(context.peers.connected, nodes)
 
 
-def _quorum(rings: Rings, region: str, document_id: bytes) -> int:
+def _quorum_size(rings: Rings, region: str, document_id: bytes) -> int:
     ring = rings.by_region[region]
     return len(ring.voters(partition_of(document_id, ring.partitions))) // 2 + 1
 
@@ -136,9 +138,9 @@ class OtherRegions:
 
     def __init__(self, context: RequestContext, watermarks: Watermarks, slack_ms: int) -> None:
         self.context = context
-        self._tags = {region: region_tag(region) for region in watermarks.regions}
+        self._region_tags = {region: region_tag(region) for region in watermarks.regions}
         self._watermarks = watermarks
-        self._slack_ms = slack_ms
+        self._id_age_margin_ms = slack_ms
         #: The number of reads that queried other regions, and of those that found the document
         #: there.
         self.read_count = self.found_count = 0
@@ -153,7 +155,7 @@ class OtherRegions:
         at_ms = minted_ms(document_id)
         if not at_ms:
             return []
-        until_ms = at_ms + self._slack_ms
+        until_ms = at_ms + self._id_age_margin_ms
         return [region for region in self.regions if self._watermarks.of(region) <= until_ms]
 
     async def read(
@@ -173,7 +175,7 @@ class OtherRegions:
             raise lost
         return found
 
-    async def read_seen(
+    async def read_for_session(
         self, document_id: bytes, options: ReadOptions, read_here: ReadDocument, deadline_s: float
     ) -> Fetched:
         """Read a document for a session, and query other regions if this one is behind (rule 7).
@@ -198,7 +200,7 @@ class OtherRegions:
             if seen.is_in(merged.record):
                 return merged
         self.read_count += 1
-        seen_in = [region for region in self.regions if self._tags[region] == seen.region]
+        seen_in = [region for region in self.regions if self._region_tags[region] == seen.region]
         others = [region for region in self.regions if region not in seen_in]
         rounds = [regions for regions in (seen_in, others) if regions]
         for regions in rounds:
@@ -258,8 +260,8 @@ class OtherRegions:
 
 
 def _region_error(region: str, lost: Lost) -> Unavailable:
-    kind = ReadTimeout if lost.code in _READ_TIMEOUTS else Unavailable
-    return kind(f"region {region} may have it and can't be asked: {lost.detail}")
+    kind = ReadTimeout if lost.code in _READ_TIMEOUT_CODES else Unavailable
+    return kind(f"region {region} may have the document, but can't be queried: {lost.detail}")
 
 
 def _merge(first: Fetched | None, second: Fetched) -> Fetched:
@@ -297,22 +299,27 @@ class EachRegion:
         unreachable = [
             region
             for region in self._context.replica.region_states.others
-            if not any(_reachable(self._context, region, document_id))
+            if not any(_connected_nodes_in(self._context, region, document_id))
         ]
         if unreachable:
             regions = " and ".join(unreachable)
-            required = sum(_quorum(self._rings, region, document_id) for region in unreachable)
+            required = sum(_quorum_size(self._rings, region, document_id) for region in unreachable)
             raise Unavailable(f"no node of region {regions} can be reached", required=required)
         here = stored_in(await write_here())
         encoded = encode(document_id, here.record)
         fields, size_bytes = [document_id, encoded], len(encoded)
         own = _RegionResult(self._region, here.acked, here.required, here.copies, here.record)
-        others = await self._request_all(Op.WRITE_HERE, document_id, fields, size_bytes, deadline_s)
+        others = await self._request_other_regions(
+            Op.WRITE_HERE, document_id, fields, size_bytes, deadline_s
+        )
         results = [own, *others]
-        found = _combine(results)
+        found = _combine_region_results(results)
         if any(result.lost for result in others):
             counts = {"acked": found.answered, "required": found.required}
-            raise WriteTimeout(f"on disk: {_format_results(results)}", **counts)
+            raise WriteTimeout(
+                f"too few replicas stored the write in some region: {_format_results(results)}",
+                **counts,
+            )
         assert found.record is not None
         return Stored(found.record, found.answered, found.required, found.copies, hints=0)
 
@@ -334,19 +341,21 @@ class EachRegion:
         strict = ReadOptions(options.quorum, sloppy=False)
         fields = [document_id, strict.quorum, False, None]
         others = asyncio.ensure_future(
-            self._request_all(Op.READ_HERE, document_id, fields, 64, deadline_s)
+            self._request_other_regions(Op.READ_HERE, document_id, fields, 64, deadline_s)
         )
         results = [
             await self._local_result(document_id, read_here(document_id, strict, deadline_s)),
             *await others,
         ]
-        found = _combine(results)
+        found = _combine_region_results(results)
         is_deleted = found.record is not None and found.record.tombstone is not None
         lost = [result.lost.code for result in results if result.lost is not None]
         if lost and not is_deleted:
-            kind = ReadTimeout if any(code in _TIMEOUTS for code in lost) else Unavailable
+            kind = ReadTimeout if any(code in _TIMEOUT_CODES for code in lost) else Unavailable
             counts = {"acked": found.answered, "required": found.required}
-            raise kind(f"answered: {_format_results(results)}", **counts)
+            raise kind(
+                f"too few replicas responded in some region: {_format_results(results)}", **counts
+            )
         return found
 
     async def elect(
@@ -375,12 +384,12 @@ class EachRegion:
         try:
             here = await read
         except Unavailable as error:
-            required = error.required or _quorum(self._rings, self._region, document_id)
+            required = error.required or _quorum_size(self._rings, self._region, document_id)
             lost = Lost(error.code, error.detail, sent=False)
             return _RegionResult(self._region, error.acked, required, lost=lost)
         return _RegionResult(self._region, here.answered, here.required, here.copies, here.record)
 
-    async def _request_all(
+    async def _request_other_regions(
         self, op: Op, document_id: bytes, fields: Fields, size_bytes: int, deadline_s: float
     ) -> list[_RegionResult]:
         requests = [
@@ -394,7 +403,7 @@ def _format_results(results: Sequence[_RegionResult]) -> str:
     return ", ".join(map(str, results))
 
 
-def _combine(results: Sequence[_RegionResult]) -> Fetched:
+def _combine_region_results(results: Sequence[_RegionResult]) -> Fetched:
     """Merge the regions' records, and add up their counts."""
     records = [result.record for result in results if result.record is not None]
     return Fetched(

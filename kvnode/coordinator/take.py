@@ -48,11 +48,11 @@ from kvnode.topology.ids import NodeId, partition_of
 from kvnode.tracing import CURRENT
 
 #: The limits of the exponential backoff of a take that finds the document reserved.
-_PAUSE_MIN_S: Final = 0.002
-_PAUSE_MAX_S: Final = 0.1
+_RETRY_DELAY_MIN_S: Final = 0.002
+_RETRY_DELAY_MAX_S: Final = 0.1
 
 
-class WriteHere(Protocol):
+class WriteInRegion(Protocol):
     """The signature of ``Writes.start``, which stores records in this region."""
 
     def __call__(
@@ -91,7 +91,7 @@ def electorates_of(context: RequestContext, document_id: bytes) -> list[Electora
 async def take(
     context: RequestContext,
     entropy: Entropy,
-    write: WriteHere,
+    write: WriteInRegion,
     document_id: bytes,
     record: Record,
     deadline_s: float,
@@ -99,7 +99,7 @@ async def take(
     """Return a document and erase it, as ``kvnode.store.DocumentStore.take`` specifies."""
     now_s = context.clock.monotonic_s
     deadline_s = min(deadline_s, now_s() + TAKE_MAX_S)
-    reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _PAUSE_MIN_S
+    reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _RETRY_DELAY_MIN_S
     while True:
         token = entropy.random_bytes(TOKEN_BYTES)
         attempt = _Attempt(context, write, document_id, token, deadline_s)
@@ -109,7 +109,7 @@ async def take(
         if now_s() + pause_s >= reserve_until_s:
             raise Unavailable("another take of this document has not finished: try again")
         await asyncio.sleep(entropy.uniform(pause_s / 2, pause_s))
-        pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+        pause_s = min(2 * pause_s, _RETRY_DELAY_MAX_S)
 
 
 class _Attempt:
@@ -118,7 +118,7 @@ class _Attempt:
     def __init__(
         self,
         context: RequestContext,
-        write: WriteHere,
+        write: WriteInRegion,
         document_id: bytes,
         token: bytes,
         deadline_s: float,
@@ -132,37 +132,41 @@ class _Attempt:
         self._started_s = context.clock.elapsed_s()
         self._electorates = electorates_of(context, document_id)
         #: The replicas that were sent RESERVE and may hold a reservation.
-        self._holders: list[NodeId] = []
+        self._possible_reservation_holders: list[NodeId] = []
         #: The replicas that have not responded in the current phase.
-        self._pending: list[NodeId] = []
-        self._granted: list[NodeId] = []
-        self._votes: list[NodeId] = []
+        self._awaited_nodes: list[NodeId] = []
+        self._reserved_nodes: list[NodeId] = []
+        self._voted_nodes: list[NodeId] = []
         #: Whether a replica has reported that the document is reserved for another take.
-        self._is_busy = False
-        self._is_consuming = False
+        self._is_reserved_by_other = False
+        self._is_erasing = False
         #: The merge of the replicas' records, and the header of the first record received.
-        self._found: Record | None = None
-        self._header: bytes | None = None
-        self._changed: asyncio.Future[None] | None = None
+        self._merged_record: Record | None = None
+        self._first_record_header: bytes | None = None
+        self._state_changed: asyncio.Future[None] | None = None
 
     async def run(self, record: Record, reserve_until_s: float) -> Taken | None:
         """Return the result of the take, or None if the document is reserved for another take."""
         try:
             await self._reserve(reserve_until_s)
-            found = self._found
+            found = self._merged_record
             is_live = found is not None and found.status(self._now_ms()) is Status.ACTIVE
-            if is_live and self._is_majority(self._granted):
-                return await self._consume(record)
+            if is_live and self._is_majority(self._reserved_nodes):
+                return await self._erase_and_collect_votes(record)
         finally:
-            if not self._is_consuming:
-                self._release()
+            if not self._is_erasing:
+                self._release_reservations()
         if found is not None and found.tombstone is not None:
             await self._replicate_tombstone(Record(tombstone=found.tombstone))
-        elif self._is_busy:
+        elif self._is_reserved_by_other:
             return None
-        elif not self._is_majority(self._granted):
-            raise self._error(Unavailable, self._granted, "too few owners can vote on a take")
-        return self._result(found, self._granted)
+        elif not self._is_majority(self._reserved_nodes):
+            raise self._error(
+                Unavailable,
+                self._reserved_nodes,
+                "too few replicas are available to take the document",
+            )
+        return self._result(found, self._reserved_nodes)
 
     def _now_ms(self) -> int:
         return self._context.clock_guard.wall_ms()
@@ -181,72 +185,73 @@ class _Attempt:
         for node, epoch in owners:
             self._send_reserve(node, epoch)
             await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
-            if self._is_busy or self._is_deleted():
+            if self._is_reserved_by_other or self._is_deleted():
                 return
-            if self._granted:
+            if self._reserved_nodes:
                 break
         for node, epoch in owners:
             self._send_reserve(node, epoch)
-        await self._wait_until(self._is_decided, straggler_deadline_s())
+        await self._wait_until(self._is_reservation_decided, straggler_deadline_s())
         await self._wait_until(
-            lambda: self._is_decided() or self._is_majority(self._granted), until_s
+            lambda: self._is_reservation_decided() or self._is_majority(self._reserved_nodes),
+            until_s,
         )
 
     def _has_responded(self, node: NodeId) -> bool:
-        return node not in self._pending
+        return node not in self._awaited_nodes
 
     def _is_deleted(self) -> bool:
-        return self._found is not None and self._found.tombstone is not None
+        return self._merged_record is not None and self._merged_record.tombstone is not None
 
-    def _is_decided(self) -> bool:
-        is_ready = self._found is not None and self._is_majority(self._granted)
-        return is_ready or self._is_deleted() or not self._pending
+    def _is_reservation_decided(self) -> bool:
+        is_ready = self._merged_record is not None and self._is_majority(self._reserved_nodes)
+        return is_ready or self._is_deleted() or not self._awaited_nodes
 
     def _send_reserve(self, node: NodeId, epoch: int) -> None:
         context, on_outcome = self._context, partial(self._on_reserved, node)
-        self._holders.append(node)
-        self._pending.append(node)
+        self._possible_reservation_holders.append(node)
+        self._awaited_nodes.append(node)
         if node != context.node:
-            self._request(node, Op.RESERVE, [epoch, self._header], on_outcome)
+            self._request(node, Op.RESERVE, [epoch, self._first_record_header], on_outcome)
             return
         left_s = self._deadline_s - context.clock.monotonic_s()
         reserve = partial(context.reservations.reserve, self._document_id, self._token, epoch)
         try:
-            on_outcome([*reserve(self._header, left_s)])
+            on_outcome([*reserve(self._first_record_header, left_s)])
         except StoreError as error:
             on_outcome(Lost(error.code, str(error), sent=False))
 
     def _on_reserved(self, node: NodeId, outcome: Outcome) -> None:
-        if self._is_consuming:
+        if self._is_erasing:
             return
-        self._pending.remove(node)
+        self._awaited_nodes.remove(node)
         if isinstance(outcome, Lost):
             if not outcome.sent:
-                self._holders.remove(node)
+                self._possible_reservation_holders.remove(node)
         else:
             state, encoded = outcome
-            self._is_busy |= state == Reserved.BUSY
-            is_readable = encoded is None or self._merge_found(encoded)
+            self._is_reserved_by_other |= state == Reserved.BUSY
+            is_readable = encoded is None or self._merge_replica_record(encoded)
             if state != Reserved.GRANTED:
-                self._holders.remove(node)
+                self._possible_reservation_holders.remove(node)
             elif is_readable:
-                self._granted.append(node)
+                self._reserved_nodes.append(node)
         self._wake()
 
-    def _merge_found(self, encoded: bytes) -> bool:
+    def _merge_replica_record(self, encoded: bytes) -> bool:
         """Merge a replica's record into the result. Return whether it could be decoded."""
         try:
             record = decode(self._document_id, encoded)
         except (CorruptRecord, UnsupportedFormat):
             return False
-        if self._found is None:
-            self._found, self._header = record, header_of(encoded)
+        if self._merged_record is None:
+            self._merged_record, self._first_record_header = record, header_of(encoded)
         else:
-            self._found = merge(self._found, record)
+            self._merged_record = merge(self._merged_record, record)
         return True
 
-    def _release(self) -> None:
-        for node in self._holders:
+    def _release_reservations(self) -> None:
+        for node in self._possible_reservation_holders:
             if node == self._context.node:
                 self._context.reservations.release(self._document_id, self._token)
             else:
@@ -257,44 +262,46 @@ class _Attempt:
         """Write an existing tombstone to a majority, without waiting long for it (rule 4)."""
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
-        await self._write(records, self._majority(), until_s, shipped=True)
+        await self._write(records, self._majority_write_options(), until_s, shipped=True)
 
-    def _majority(self) -> WriteOptions:
+    def _majority_write_options(self) -> WriteOptions:
         return WriteOptions(self._context.copies // 2 + 1, sloppy=False)
 
     # The second phase ---------------------------------------------------------------------------
 
-    async def _consume(self, record: Record) -> Taken:
-        context, found = self._context, self._found
+    async def _erase_and_collect_votes(self, record: Record) -> Taken:
+        context, found = self._context, self._merged_record
         assert found is not None
         records = EncodedRecords([self._document_id, encode(self._document_id, record)])
         if context.clock_guard.is_suspect:
             records = with_safe_timestamps(records, context.clock_guard, -1)
-        if self._left_s() <= 0:
+        if self._remaining_s() <= 0:
             raise Unavailable("the request timed out before the document was taken: try again")
-        self._is_consuming, self._pending = True, list(self._holders)
-        for node in self._holders:
+        self._is_erasing, self._awaited_nodes = True, list(self._possible_reservation_holders)
+        for node in self._possible_reservation_holders:
             self._send_consume(node, records.flat[1])
-        deleted = self._write(records, self._majority(), self._deadline_s)
+        deleted = self._write(records, self._majority_write_options(), self._deadline_s)
         await self._wait_until(self._is_vote_decided, self._deadline_s)
-        if not self._is_majority(self._votes) or self._left_s() < 0:
-            raise self._error(WriteTimeout, self._votes, "too few owners confirmed the take")
+        if not self._is_majority(self._voted_nodes) or self._remaining_s() < 0:
+            raise self._error(
+                WriteTimeout, self._voted_nodes, "too few replicas confirmed the take"
+            )
         deleted.add_done_callback(lambda _: self._wake())
         await self._wait_until(
-            lambda: deleted.done() and not self._pending,
+            lambda: deleted.done() and not self._awaited_nodes,
             context.straggler_deadline_s(self._deadline_s),
         )
-        return self._result(records[0][1], self._votes, found.create)
+        return self._result(records[0][1], self._voted_nodes, found.create)
 
-    def _left_s(self) -> float:
+    def _remaining_s(self) -> float:
         """Return the seconds left for this take, counting time in system suspend too (rule 7)."""
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
     def _is_vote_decided(self) -> bool:
-        can_win = self._is_majority([*self._votes, *self._pending])
-        return self._is_majority(self._votes) or not can_win
+        can_win = self._is_majority([*self._voted_nodes, *self._awaited_nodes])
+        return self._is_majority(self._voted_nodes) or not can_win
 
     def _send_consume(self, node: NodeId, tombstone: bytes) -> None:
         on_outcome = partial(self._on_voted, node)
@@ -309,9 +316,9 @@ class _Attempt:
             on_outcome(Lost(error.code, str(error), sent=False))
 
     def _on_voted(self, node: NodeId, outcome: Outcome) -> None:
-        self._pending.remove(node)
+        self._awaited_nodes.remove(node)
         if outcome == [True]:
-            self._votes.append(node)
+            self._voted_nodes.append(node)
         self._wake()
 
     # Both phases --------------------------------------------------------------------------------
@@ -329,17 +336,17 @@ class _Attempt:
         )
 
     def _wake(self) -> None:
-        if self._changed is not None and not self._changed.done():
-            self._changed.set_result(None)
+        if self._state_changed is not None and not self._state_changed.done():
+            self._state_changed.set_result(None)
 
     async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
         """Wait until a condition holds, or until the monotonic time ``until_s``."""
         loop, now_s = self._context.loop, self._context.clock.monotonic_s
         while not is_met() and (left_s := until_s - now_s()) > 0:
-            self._changed = loop.create_future()
-            timer = loop.call_later(max(left_s, _PAUSE_MIN_S), self._wake)
+            self._state_changed = loop.create_future()
+            timer = loop.call_later(max(left_s, _RETRY_DELAY_MIN_S), self._wake)
             try:
-                await self._changed
+                await self._state_changed
             finally:
                 timer.cancel()
 

@@ -17,7 +17,7 @@ from kvnode.record import NEVER_MS, Record, Tombstone
 from kvnode.store import EncodedRecords, Fetched, ReadOptions
 
 
-def wrong_clock(guard: ClockGuard) -> ClockWrong:
+def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
     """Return the error for a request that this node can't serve with a wrong clock."""
     why = guard.trouble or "its clock was wrong a moment ago"
     return ClockWrong(f"this server is out of service because {why}: use another one")
@@ -27,9 +27,9 @@ def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: Clo
     """Return a read's result if it is valid whatever the time is, or raise ClockWrong."""
     record, seen = fetched.record, options.seen
     if record is None or options.each_region or not (seen is None or seen.is_in(record)):
-        raise wrong_clock(guard)
+        raise wrong_clock_error(guard)
     if record.tombstone is None and record.create and record.create.expires_at_ms != NEVER_MS:
-        raise wrong_clock(guard)
+        raise wrong_clock_error(guard)
     return fetched
 
 
@@ -45,7 +45,7 @@ def with_safe_timestamps(
         Unavailable: The clock is wrong, or a document could be lost.
     """
     if guard.is_wrong:
-        raise wrong_clock(guard)
+        raise wrong_clock_error(guard)
     now_ms, flat = guard.latest_ms(), list(records.flat)
     for index, document_id in enumerate(records.ids):
         lifetime = lifetime_of(flat[2 * index + 1])

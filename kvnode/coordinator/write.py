@@ -59,7 +59,7 @@ class Write:
     Args:
         records: Documents with their ids. All have the same owners.
         shipped: Whether the records were replicated here, and so need no outbox entry (rule 6).
-        late_counts: Whether a copy that a replica has quarantined counts toward the quorum.
+        count_quarantined: Whether a copy that a replica has quarantined counts toward the quorum.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Write:
         until_s: float,
         *,
         shipped: bool = False,
-        late_counts: bool = False,
+        count_quarantined: bool = False,
     ) -> None:
         self.context = context
         self.records = records
@@ -79,26 +79,28 @@ class Write:
         self.options = options
         self.until_s = until_s
         self.shipped = shipped
-        self.late_counts = late_counts
+        self.count_quarantined = count_quarantined
         #: Whether the timestamps hold even though the clock is suspect; see rule 8.
         self._timestamps_checked = shipped
         self.span = CURRENT.get()
         #: Whether the response waits for more than W; see rule 7.
-        self.awaits_all = not shipped and any(map(has_tombstone, records.flat[1::2]))
+        self.waits_for_all_replicas = not shipped and any(map(has_tombstone, records.flat[1::2]))
         #: When ``expire`` is called (``kvnode.rpc.timers.Expiring``).
-        self.deadline_s = context.straggler_deadline_s(until_s) if self.awaits_all else until_s
-        self._sweep_number = context.sweep.add(self)
+        self.deadline_s = (
+            context.straggler_deadline_s(until_s) if self.waits_for_all_replicas else until_s
+        )
+        self._timeout_handle = context.sweep.add(self)
         #: Whether the outbox has the documents on disk, or need not have them; see rule 6.
-        self.is_logged = shipped or not context.replica.outbox.regions
+        self.is_outbox_durable = shipped or not context.replica.outbox.regions
         #: Whether the outbox has them, on disk or not.
         self.is_in_outbox = False
         #: Counts for all documents that have no ``DocumentWrite``, and whether they are complete.
         self._tally = WriteTally(options.quorum, len(plan.targets))
-        self._is_reached = False
+        self._is_quorum_reached = False
         #: The documents that are tracked individually, by position.
-        self._individual: dict[int, DocumentWrite] = {}
+        self._document_writes: dict[int, DocumentWrite] = {}
         #: The results known so far, by position. Unused if all results come at once.
-        self._known: dict[int, Result] = {}
+        self._results_by_position: dict[int, Result] = {}
         self.results: asyncio.Future[Sequence[Result]] = context.loop.create_future()
 
     def start(self, *, already_sent: bool = False) -> None:
@@ -119,20 +121,22 @@ class Write:
         else:
             for position in range(len(self.records)):
                 self._track_individually(position).start()
-            absent = {at for at, write in self._individual.items() if not write.is_here}
-        if not self.is_logged:
-            self._log(absent)
+            absent = {
+                at for at, write in self._document_writes.items() if not write.is_stored_locally
+            }
+        if not self.is_outbox_durable:
+            self._append_to_outbox(absent)
 
     def _start_batch(self, *, already_sent: bool) -> Container[int]:
         """Send all documents together. Returns the positions that are not stored locally."""
         context, plan, flat, span = self.context, self.plan, self.records.flat, self.span
-        needed = len(plan.targets) if self.awaits_all else self.options.quorum
+        needed = len(plan.targets) if self.waits_for_all_replicas else self.options.quorum
         absent: Container[int] = ()
         if plan.local is None:
             absent = range(len(self.records))
         else:
             needed -= 1
-            if exceptions := context.merge_here(flat, plan.local, self, span):
+            if exceptions := context.merge_locally(flat, plan.local, self, span):
                 absent = {at for at, held in exceptions.items() if isinstance(held, Lost)}
         if not already_sent:
             context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)
@@ -150,12 +154,12 @@ class Write:
         try:
             self.records = with_safe_timestamps(self.records, context.clock_guard, late_before_ms)
         except Unavailable as error:
-            context.sweep.pop(self._sweep_number)
+            context.sweep.pop(self._timeout_handle)
             self._complete([error] * len(self.records))
             return False
         return True
 
-    def _log(self, absent: Container[int]) -> None:
+    def _append_to_outbox(self, absent: Container[int]) -> None:
         """Append the documents to the outbox, in the same batch as this node's copies.
 
         Args:
@@ -164,79 +168,79 @@ class Write:
         outbox, flat, span = self.context.replica.outbox, self.records.flat, self.span
         for position, document_id in enumerate(self.records.ids):
             # It may have been rejected already.
-            if position not in self._known:
+            if position not in self._results_by_position:
                 outbox.append(document_id, flat[2 * position + 1] if position in absent else None)
                 if span is not None:
                     # Cross-region replication continues the trace.
                     span.tracer.hops.keep(outbox.last, span.context, len(span.context))
         self.is_in_outbox = True
-        self.context.replica.when_durable(self._on_logged, deferrable=False)
+        self.context.replica.when_durable(self._on_outbox_durable, deferrable=False)
 
-    def _on_logged(self) -> None:
-        self.is_logged = True
-        self._progress_all()
+    def _on_outbox_durable(self) -> None:
+        self.is_outbox_durable = True
+        self._complete_all_if_ready()
 
     def expire(self) -> None:
         """Handle a deadline: stop waiting for replicas beyond W, or else fail with a timeout."""
-        if self.awaits_all:
-            self.awaits_all = False
+        if self.waits_for_all_replicas:
+            self.waits_for_all_replicas = False
             self.deadline_s = self.until_s
-            self._sweep_number = self.context.sweep.add(self)
-            self._progress_all()
+            self._timeout_handle = self.context.sweep.add(self)
+            self._complete_all_if_ready()
             return
-        if not self._is_reached:
+        if not self._is_quorum_reached:
             for position in range(len(self.records)):
                 self._track_individually(position)
-        for write in self._individual.values():
+        for write in self._document_writes.values():
             write.expire()
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:
         """Handle an owner's response, or its failure (``kvnode.rpc.merges``)."""
-        if exceptions or self._individual:
+        if exceptions or self._document_writes:
             for position in exceptions:
                 self._track_individually(position)
-            for position, write in self._individual.items():
+            for position, write in self._document_writes.items():
                 write.on_sent(target, {0: exceptions[position]} if position in exceptions else {})
         self._tally.acknowledge(target.node, hint=False)
-        self._progress()
+        self._complete_batch_if_ready()
 
-    def _progress_all(self) -> None:
-        for write in self._individual.values():
+    def _complete_all_if_ready(self) -> None:
+        for write in self._document_writes.values():
             write.progress()
-        self._progress()
+        self._complete_batch_if_ready()
 
-    def _progress(self) -> None:
-        if not self.is_logged:
+    def _complete_batch_if_ready(self) -> None:
+        if not self.is_outbox_durable:
             return
         tally, context = self._tally, self.context
-        is_awaited = self.awaits_all and tally.open_count
-        if not (self._is_reached or is_awaited) and tally.verdict is _REACHED:
-            self._is_reached = True
+        is_awaited = self.waits_for_all_replicas and tally.open_count
+        if not (self._is_quorum_reached or is_awaited) and tally.verdict is _REACHED:
+            self._is_quorum_reached = True
             context.merges.flush()
             results = UniformResults(self.records, tally.acked, tally.required, context.copies)
-            if not self._individual:
+            if not self._document_writes:
                 self._complete(results)
             else:
                 for position, result in enumerate(results):
-                    if position not in self._individual:
+                    if position not in self._document_writes:
                         self.set_result(position, result)
         self.release_if_finished()
 
     def release_if_finished(self) -> None:
         """Cancel the write's timeout and free its state if all replicas have responded."""
-        individual = self._individual
+        individual = self._document_writes
         has_all = not self._tally.open_count or len(individual) == len(self.records)
-        if not (has_all and self.is_logged):
+        if not (has_all and self.is_outbox_durable):
             return
         if not (individual and any(write.tally.open_count for write in individual.values())):
-            self.context.sweep.pop(self._sweep_number)
+            self.context.sweep.pop(self._timeout_handle)
             # Break the reference cycles. While a node is down every write has some, and the garbage
             # collector would stall requests for a tenth of a second to find them.
-            self._individual = {}
+            self._document_writes = {}
 
     def set_result(self, position: int, result: Result) -> None:
         """Set the result of one document, unless it is set already."""
-        results = self._known
+        results = self._results_by_position
         results.setdefault(position, result)
         if len(results) == len(self.records):
             self._complete([results[position] for position in range(len(results))])
@@ -250,10 +254,10 @@ class Write:
             self.results.set_result(results)
 
     def _track_individually(self, position: int) -> "DocumentWrite":
-        write = self._individual.get(position)
+        write = self._document_writes.get(position)
         if write is None:
             write = DocumentWrite(self, position, self._tally.acked_by)
-            self._individual[position] = write
+            self._document_writes[position] = write
         return write
 
 
@@ -267,18 +271,18 @@ class DocumentWrite:
     def __init__(self, write: Write, position: int, acked_by: Iterable[NodeId]) -> None:
         self._write, self._position = write, position
         self._context, self._plan = write.context, write.plan
-        self._document_id, self._merged = write.records[position]
+        self._document_id, self._merged_record = write.records[position]
         self._encoded = write.records.flat[2 * position + 1]
         #: The record in the latest response. Most owners have the same, so it is merged only once.
-        self._held: bytes | None = None
+        self._last_response_record: bytes | None = None
         #: The fallback nodes not used yet; None until the first one is needed.
         self._fallbacks: list[NodeId] | None = None
         #: Hints on their way to the disk that don't count toward W, and so are not in the tally.
-        self._hints_uncounted = 0
+        self._pending_non_quorum_hints = 0
         #: Whether there is such a hint on disk.
-        self._has_uncounted = False
+        self._has_non_quorum_hint = False
         #: Whether this node puts the record on its own disk.
-        self.is_here = False
+        self.is_stored_locally = False
         self._is_complete = False
         # All targets are counted up front, because the first may reject the write at once.
         required = write.options.quorum + write.plan.extra_acks
@@ -288,14 +292,16 @@ class DocumentWrite:
 
     def start(self) -> None:
         """Send the document to every target, and keep hints for down replicas with no fallback."""
-        for _ in self._plan.uncovered:
-            self._expect_hint()
+        for _ in self._plan.down_without_fallback:
+            self._count_pending_hint()
         # Nodes that the response does not wait for may defer their commit.
-        urgent = len(self._plan.targets) if self._write.awaits_all else self.tally.required
+        urgent = (
+            len(self._plan.targets) if self._write.waits_for_all_replicas else self.tally.required
+        )
         for number, target in enumerate(self._plan.targets):
             self._send(target, deferrable=number >= urgent)
-        for primary in self._plan.uncovered:
-            self._keep_hint(primary)
+        for primary in self._plan.down_without_fallback:
+            self._store_hint_locally(primary)
 
     def expire(self) -> None:
         """Fail the write with a timeout, unless it is complete."""
@@ -310,31 +316,31 @@ class DocumentWrite:
                 [target], flat, write.until_s, self, awaited=awaited, span=write.span
             )
         elif target.hint_for is not None:
-            self._keep_hint(target.hint_for)
+            self._store_hint_locally(target.hint_for)
         else:
-            exceptions = context.merge_here(flat, target, self, write.span)
-            self.is_here = not isinstance(exceptions.get(0), Lost)
+            exceptions = context.merge_locally(flat, target, self, write.span)
+            self.is_stored_locally = not isinstance(exceptions.get(0), Lost)
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:
         """Handle a node's response, or its failure (``kvnode.rpc.merges``)."""
         held = exceptions.get(0)
-        if isinstance(held, Lost) and self._write.late_counts and held.code == StaleCopy.code:
+        if isinstance(held, Lost) and self._write.count_quarantined and held.code == StaleCopy.code:
             held = None
-        if isinstance(held, bytes) and held != self._held:
+        if isinstance(held, bytes) and held != self._last_response_record:
             try:
-                self._merged = merge(self._merged, decode(self._document_id, held))
-                self._held = held
+                self._merged_record = merge(self._merged_record, decode(self._document_id, held))
+                self._last_response_record = held
             except (CorruptRecord, UnsupportedFormat) as error:
                 held = Lost(error.code, str(error), sent=True)
-        if not self._write.shipped and self._is_disregarded(held):
+        if not self._write.shipped and self._had_no_effect(held):
             self.tally.fail(maybe_stored=True)
         elif isinstance(held, Lost):
-            self._replace(target, held)
+            self._hint_for_failed_target(target, held)
         else:
             self._acknowledge(target)
         self.progress()
 
-    def _is_disregarded(self, held: bytes | Lost | None) -> bool:
+    def _had_no_effect(self, held: bytes | Lost | None) -> bool:
         """Return whether a replica quarantined the document or ignored the tombstone (rule 8)."""
         if isinstance(held, Lost):
             return held.code == StaleCopy.code
@@ -351,15 +357,15 @@ class DocumentWrite:
         else:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
-    def _replace(self, target: Target, lost: Lost) -> None:
+    def _hint_for_failed_target(self, target: Target, lost: Lost) -> None:
         """Store a hint for a failed target, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
             self.tally.add_pending()
             self._send(Target(fallback, hint_for=primary), deferrable=False)
         elif primary != self._context.node:
-            self._expect_hint()
-            self._keep_hint(primary)
+            self._count_pending_hint()
+            self._store_hint_locally(primary)
         # This comes after the replacement is counted, so that the tally does not give up too early.
         self.tally.fail(maybe_stored=lost.sent)
 
@@ -379,40 +385,44 @@ class DocumentWrite:
             self._fallbacks = [node for node in (*standing_in, *plan.fallbacks) if node not in used]
         return self._fallbacks.pop(0) if self._fallbacks else None
 
-    def _expect_hint(self) -> None:
+    def _count_pending_hint(self) -> None:
         if self._write.options.sloppy:
             self.tally.add_pending()
         else:
-            self._hints_uncounted += 1
+            self._pending_non_quorum_hints += 1
 
-    def _keep_hint(self, primary: NodeId) -> None:
+    def _store_hint_locally(self, primary: NodeId) -> None:
         """Store a hint for ``primary`` on this node. It counts toward W only in a sloppy quorum."""
         target = Target(self._context.node, hint_for=primary)
-        on_held = self._on_held if self._write.options.sloppy else self._on_uncounted
+        on_held = (
+            self._on_quorum_hint_stored
+            if self._write.options.sloppy
+            else self._on_non_quorum_hint_stored
+        )
         hints = self._context.replica.hints
         hints.hold(primary, self._document_id, self._encoded, partial(on_held, target))
 
-    def _on_held(self, target: Target, kept: bool) -> None:
+    def _on_quorum_hint_stored(self, target: Target, kept: bool) -> None:
         if kept:
             self._acknowledge(target)
         else:
             self.tally.fail(maybe_stored=False)
         self.progress()
 
-    def _on_uncounted(self, _: Target, kept: bool) -> None:
-        self._hints_uncounted -= 1
-        self._has_uncounted = self._has_uncounted or kept
+    def _on_non_quorum_hint_stored(self, _: Target, kept: bool) -> None:
+        self._pending_non_quorum_hints -= 1
+        self._has_non_quorum_hint = self._has_non_quorum_hint or kept
 
     def progress(self) -> None:
         """Complete the write if its outcome is known."""
         tally, write = self.tally, self._write
         if not self._is_complete:
             verdict = tally.verdict
-            is_awaited = write.awaits_all and tally.open_count
-            if verdict is Verdict.REACHED and write.is_logged and not is_awaited:
+            is_awaited = write.waits_for_all_replicas and tally.open_count
+            if verdict is Verdict.REACHED and write.is_outbox_durable and not is_awaited:
                 self._context.merges.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies
-                self._complete(Stored(self._merged, acked, required, copies, tally.hints))
+                self._complete(Stored(self._merged_record, acked, required, copies, tally.hints))
             elif verdict is Verdict.LOST:
                 self._fail("too few replicas could store it")
         if tally.open_count == 0:
@@ -421,7 +431,9 @@ class DocumentWrite:
     def _fail(self, why: str) -> None:
         tally = self.tally
         detail = f"{tally.acked} of {tally.required} required replicas have it on disk: {why}"
-        is_elsewhere = self._write.is_in_outbox or self._has_uncounted or self._hints_uncounted
+        is_elsewhere = (
+            self._write.is_in_outbox or self._has_non_quorum_hint or self._pending_non_quorum_hints
+        )
         left_something = is_elsewhere or tally.acked or tally.unknown or tally.open_count
         kind = WriteTimeout if left_something else Unavailable
         self._complete(kind(detail, acked=tally.acked, required=tally.required))

@@ -44,7 +44,7 @@ class Writes:
         deadline_s: float,
         *,
         shipped: bool = False,
-        late_counts: bool = False,
+        count_quarantined: bool = False,
     ) -> "asyncio.Future[Sequence[Result]]":
         """Start to store records that have the same owners, in this region only."""
         context, records = self._context, EncodedRecords.of(records)
@@ -53,7 +53,13 @@ class Writes:
         if rejection is not None:
             return self.rejected(len(records), rejection)
         write = Write(
-            context, records, plan, options, deadline_s, shipped=shipped, late_counts=late_counts
+            context,
+            records,
+            plan,
+            options,
+            deadline_s,
+            shipped=shipped,
+            count_quarantined=count_quarantined,
         )
         write.start()
         return write.results
@@ -100,8 +106,8 @@ class Writes:
         elif not self.is_member:
             detail = "this node is joining or leaving its region: use another node"
             return NotMember(detail, required=required)
-        elif plan.countable < required:
-            detail = f"{plan.countable} replicas can be reached, {required} are required"
+        elif plan.quorum_target_count < required:
+            detail = f"{plan.quorum_target_count} replicas can be reached, {required} are required"
         else:
             return None
         return Unavailable(detail, required=required)

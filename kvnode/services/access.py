@@ -34,9 +34,9 @@ from kvnode.views.rejections import REPLACED
 
 #: How long a replaced host is reported after its last connection attempt. A service manager that
 #: keeps restarting the host causes attempts more often than this.
-_RETURNING_HOST_TTL_S: Final = 60.0
+_FORMER_HOST_REPORT_TTL_S: Final = 60.0
 #: The maximum msgpack overhead of one entry.
-_OVERHEAD_BYTES: Final = 8
+_ENTRY_OVERHEAD_BYTES: Final = 8
 
 
 class AccessSync(Component):
@@ -45,12 +45,12 @@ class AccessSync(Component):
     def __init__(self, context: ServiceContext, registry: AccessRegistry) -> None:
         super().__init__(context)
         self._registry = registry
-        self._skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
+        self._max_clock_skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
         #: The peers that have sent their entire registry since this node started.
         self._synced_peers: set[NodeId] = set()
-        self._synced = asyncio.Event()
+        self._synced_event = asyncio.Event()
         #: For each replaced node, its former host and the time when that host was last rejected.
-        self._returning_hosts: dict[NodeId, tuple[str, float]] = {}
+        self._rejected_former_hosts: dict[NodeId, tuple[str, float]] = {}
         context.transport.outdated = self.reject_replaced_host
         registry.changed.append(context.transport.reject_replaced_hosts)
 
@@ -59,7 +59,7 @@ class AccessSync(Component):
         return self._clock.wall_ms() // 1000
 
     def revoke(self, name: str) -> None:
-        self._broadcast(self._registry.revoke(name, self.now_s, self._skew_s))
+        self._broadcast(self._registry.revoke(name, self.now_s, self._max_clock_skew_s))
 
     def note_issued(self, grant: Grant) -> None:
         self._broadcast(self._registry.note_issued(grant, self.now_s))
@@ -84,12 +84,12 @@ class AccessSync(Component):
 
     async def wait_until_synced(self, timeout_s: float) -> None:
         """Wait until this node has received its peers' access entries, or until the timeout."""
-        self._update_synced()
+        self._mark_synced_if_complete()
         try:
             async with asyncio.timeout(timeout_s):
-                await self._synced.wait()
+                await self._synced_event.wait()
         except TimeoutError:
-            self._synced.set()
+            self._synced_event.set()
 
     def peer_linked(self, peer: NodeId) -> None:
         """Send the entire access registry to a newly connected peer, in pages (rule 1).
@@ -111,21 +111,23 @@ class AccessSync(Component):
             return ""
         if (successor := self._registry.successor(peer, place)) is None:
             return ""
-        self._returning_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
+        self._rejected_former_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
             entries = self._registry.entry_of(peer)
-            fields = [entries, self._synced.is_set()]
+            fields = [entries, self._synced_event.is_set()]
             connection.request(
-                Op.ACCESS, self._deadline_s(), fields, _size_bytes(entries), lambda _: None
+                Op.ACCESS, self._deadline_s(), fields, _entries_size_bytes(entries), lambda _: None
             )
         return f"{peer} is at {successor.host} {REPLACED}"
 
     @property
-    def returning_hosts(self) -> dict[str, str]:
+    def reconnecting_replaced_hosts(self) -> dict[str, str]:
         """The replaced hosts that have recently tried to reconnect, by node id."""
-        since_s = self._clock.monotonic_s() - _RETURNING_HOST_TTL_S
+        since_s = self._clock.monotonic_s() - _FORMER_HOST_REPORT_TTL_S
         return {
-            node: host for node, (host, at_s) in self._returning_hosts.items() if at_s >= since_s
+            node: host
+            for node, (host, at_s) in self._rejected_former_hosts.items()
+            if at_s >= since_s
         }
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -143,13 +145,13 @@ class AccessSync(Component):
             self._broadcast(new_entries)
         if not entries:
             self._synced_peers.add(NodeId(peer))
-            self._update_synced(peer_is_synced)
+            self._mark_synced_if_complete(peer_is_synced)
 
-    def _update_synced(self, peer_is_synced: bool = False) -> None:
+    def _mark_synced_if_complete(self, peer_is_synced: bool = False) -> None:
         if peer_is_synced or self._synced_peers.issuperset(
             node for node in self._rings.nodes if node != self._node
         ):
-            self._synced.set()
+            self._synced_event.set()
 
     def _handle_access_page(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -158,16 +160,16 @@ class AccessSync(Component):
         digest, after = fields
         self._registry.forget(self.now_s)
         page = self._registry.page(after) if digest != self._registry.digest else []
-        connection.reply(request_id, [page], _size_bytes(page))
+        connection.reply(request_id, [page], _entries_size_bytes(page))
 
     def _broadcast(self, entries: Sequence[Entry], only: NodeId | None = None) -> None:
         if self._transport.is_secure:
-            fields = [entries, self._synced.is_set()]
-            size_bytes = _size_bytes(entries)
+            fields = [entries, self._synced_event.is_set()]
+            size_bytes = _entries_size_bytes(entries)
             self._transport.broadcast(
                 Op.ACCESS, fields, self._deadline_s(), only=only, size_bytes=size_bytes
             )
 
 
-def _size_bytes(entries: Sequence[Entry]) -> int:
-    return sum(len(key) + len(value) + _OVERHEAD_BYTES for key, value in entries)
+def _entries_size_bytes(entries: Sequence[Entry]) -> int:
+    return sum(len(key) + len(value) + _ENTRY_OVERHEAD_BYTES for key, value in entries)

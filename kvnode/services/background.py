@@ -46,7 +46,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 
 #: How long a dismissed node delivers hints, and how long it first waits for connections.
-DISMISSED_FLUSH_S: Final = 10.0
+DISMISSED_HINT_FLUSH_TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
 #: At the full rate, the scrub would take a tenth of a node's time.
@@ -85,7 +85,10 @@ class BackgroundServices(Component):
         self.handoff = Handoff(context)
         self.ledger = ledger
         self.transfer = Transfer(
-            context, self.ledger, self.sweep.note_removed, all_settled=layouts.all_settled
+            context,
+            self.ledger,
+            self.sweep.count_removed_records,
+            all_finished_earlier_requests=layouts.all_finished_earlier_requests,
         )
         self.antientropy = AntiEntropy(context, self.ledger, lambda: self.transfer.peers)
         self.scrub = Scrub(context)
@@ -98,7 +101,7 @@ class BackgroundServices(Component):
             context,
             watermarks,
             neighbours=lambda: neighbours.all,
-            confirmed_by=checkin.confirmed_by,
+            checked_in_peers=checkin.checked_in_peers,
             observe_clock=clocks.observe,
         )
         # Operations that an operator starts.
@@ -111,7 +114,7 @@ class BackgroundServices(Component):
         """How many seconds this node is behind its erasure deadline, or 0 if it is on time."""
         scanners = self.sweep, self.window, self.copy_review
         unchecked_s = (
-            self._clock.wall_ms() - min(scanner.done_until_ms for scanner in scanners)
+            self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
         ) / 1000
         age_s = max(unchecked_s, self.erasure.pending_s)
         return max(0.0, age_s - self._settings.lifecycle.erasure_deadline_s)
@@ -139,7 +142,7 @@ class BackgroundServices(Component):
                 await all_connected.wait()
         merges = Merges(asyncio.get_running_loop(), transport)
         as_client = msgspec.structs.replace(self._context, merges=merges, is_up=transport.connected)
-        await Handoff(as_client).flush(DISMISSED_FLUSH_S)
+        await Handoff(as_client).flush(DISMISSED_HINT_FLUSH_TIMEOUT_S)
         await transport.close()
 
     def layout_changed(self) -> None:

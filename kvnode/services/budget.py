@@ -29,28 +29,28 @@ from typing import Final
 import msgspec
 
 #: The size of each token bucket, in seconds of its rate.
-BURST_S: Final = 0.25
+BURST_DURATION_S: Final = 0.25
 #: The share of event loop time that background work gets when clients see no delay.
-TIME_SHARE: Final = 0.25
+EVENT_LOOP_TIME_SHARE: Final = 0.25
 #: The fraction of the rates and the time share that remains however overloaded the event loop is.
-PACE_MIN: Final = 0.1
+SPEED_FACTOR_MIN: Final = 0.1
 #: The target wake-up delay, which is the time of a few requests. A healthy node stays below it
 #: under load.
-LATENESS_TARGET_S: Final = 0.005
-#: How much the pace grows after a wake-up with no delay.
-_GAIN: Final = 0.1
+WAKEUP_DELAY_TARGET_S: Final = 0.005
+#: How much the speed factor grows after a wake-up with no delay.
+_SPEED_INCREASE_STEP: Final = 0.1
 #: The weight of each wake-up in the moving average of the event loop lag.
-_LAG_GAIN: Final = 0.1
+_LAG_SMOOTHING_FACTOR: Final = 0.1
 #: The longest duration charged for one run of a service. A longer one means that the process
 #: stalled.
-_UNIT_MAX_S: Final = 0.05
+_CHARGED_RUN_TIME_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
     """A service's token bucket: the bytes that it may still use, and the last refill time."""
 
-    left_bytes: float
-    filled_s: float
+    available_bytes: float
+    refilled_at_s: float
 
 
 class Budget:
@@ -60,40 +60,40 @@ class Budget:
         self._rates_bytes_per_s = dict(rates_bytes_per_s)
         self._buckets: dict[str, _TokenBucket] = {}
         #: The services whose last run reported that there is more to do.
-        self._active: dict[str, None] = {}
-        #: The fraction of the rates and the time share that is currently granted, from PACE_MIN to
-        #: 1.
-        self.pace = 1.0
+        self._busy_services: dict[str, None] = {}
+        #: The fraction of the rates and the time share that is currently granted, from
+        #: SPEED_FACTOR_MIN to 1.
+        self.speed_factor = 1.0
         #: The event loop's wake-up delay, as a moving average over about ten wake-ups.
         self.lag_s = 0.0
 
     def allowed_bytes(self, kind: str, now_s: float) -> int:
         """Return how many bytes a service may send or read now, or 0 if it must wait."""
         rate_bytes_per_s = self._rates_bytes_per_s[kind]
-        burst_bytes = rate_bytes_per_s * BURST_S
+        burst_bytes = rate_bytes_per_s * BURST_DURATION_S
         bucket = self._buckets.get(kind)
         if bucket is None:
             bucket = self._buckets[kind] = _TokenBucket(burst_bytes, now_s)
-        filled_bytes = (now_s - bucket.filled_s) * rate_bytes_per_s * self.pace
-        bucket.left_bytes = min(burst_bytes, bucket.left_bytes + filled_bytes)
-        bucket.filled_s = now_s
-        return max(0, int(bucket.left_bytes))
+        filled_bytes = (now_s - bucket.refilled_at_s) * rate_bytes_per_s * self.speed_factor
+        bucket.available_bytes = min(burst_bytes, bucket.available_bytes + filled_bytes)
+        bucket.refilled_at_s = now_s
+        return max(0, int(bucket.available_bytes))
 
     def spend(self, kind: str, size_bytes: int) -> None:
-        self._buckets[kind].left_bytes -= size_bytes
+        self._buckets[kind].available_bytes -= size_bytes
 
-    def rest_s(self, kind: str, held_s: float, *, more: bool) -> float:
-        """Return how long a service must pause after occupying the event loop for ``held_s``.
+    def required_pause_s(self, kind: str, loop_time_s: float, *, more: bool) -> float:
+        """Return how long a service must pause after occupying the event loop for ``loop_time_s``.
 
         A service that has no more work does not pause, and no longer counts among the busy services
         that share the event loop's time (rule 2).
         """
         if not more:
-            self._active.pop(kind, None)
+            self._busy_services.pop(kind, None)
             return 0.0
-        self._active[kind] = None
-        share = TIME_SHARE * self.pace / len(self._active)
-        return min(held_s, _UNIT_MAX_S) * (1 / share - 1)
+        self._busy_services[kind] = None
+        share = EVENT_LOOP_TIME_SHARE * self.speed_factor / len(self._busy_services)
+        return min(loop_time_s, _CHARGED_RUN_TIME_MAX_S) * (1 / share - 1)
 
     def observe(self, late_s: float) -> None:
         """Adjust the speed of background work to how late a service has just woken up.
@@ -101,7 +101,9 @@ class Budget:
         A late wake-up means that the event loop is busy with clients, so services slow down (rule
         3).
         """
-        self.lag_s += _LAG_GAIN * (late_s - self.lag_s)
-        step = _GAIN * (LATENESS_TARGET_S - late_s) / LATENESS_TARGET_S
-        # A single stall at most halves the pace, however long it lasted.
-        self.pace = min(1.0, max(self.pace + step, self.pace / 2, PACE_MIN))
+        self.lag_s += _LAG_SMOOTHING_FACTOR * (late_s - self.lag_s)
+        step = _SPEED_INCREASE_STEP * (WAKEUP_DELAY_TARGET_S - late_s) / WAKEUP_DELAY_TARGET_S
+        # A single stall at most halves the speed, however long it lasted.
+        self.speed_factor = min(
+            1.0, max(self.speed_factor + step, self.speed_factor / 2, SPEED_FACTOR_MIN)
+        )

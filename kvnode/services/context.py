@@ -44,7 +44,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     replica: Replica
     transport: Transport
     merges: Merges
-    asker: Requester
+    requester: Requester
     budget: Budget
     jobs: Jobs
     tracer: Tracer
@@ -75,7 +75,7 @@ class Component:
         self._replica = context.replica
         self._transport = context.transport
         self._merges = context.merges
-        self._asker = context.asker
+        self._requester = context.requester
         self._budget = context.budget
         self._jobs = context.jobs
         self._clock = context.clock
@@ -91,7 +91,7 @@ class Component:
     def _fetch_from_replicas(self, document_id: bytes) -> "dict[NodeId, asyncio.Future[Outcome]]":
         """Send FETCH for a document to each other replica, and return the pending responses."""
         owners, fields = self._other_replicas(document_id), [document_id, None]
-        return {owner: self._asker.send(owner, Op.FETCH, fields) for owner in owners}
+        return {owner: self._requester.send(owner, Op.FETCH, fields) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
         """Store a record as a hint for another replica. Return whether it may be removed here.
@@ -112,7 +112,7 @@ class Component:
                     return True
         return False
 
-    def _purge_epoch(self, document_id: bytes) -> tuple[int, int]:
+    def _purge_state_token(self, document_id: bytes) -> tuple[int, int]:
         """Return a token for detecting purges and changes of region state.
 
         The token changes when the document's partition is purged, or a region is declared gone or

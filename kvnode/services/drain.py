@@ -43,7 +43,7 @@ class Drain(Component):
         self._job: Job | None = None
         #: The number of completed requests at the last check.
         self._completed_requests: int | None = None
-        self._last_request_s = 0.0
+        self._last_request_at_s = 0.0
 
     @property
     def stage(self) -> DrainState:
@@ -63,7 +63,9 @@ class Drain(Component):
         if self._is_stopping:
             raise Refused("cannot drain this node: it is already shutting down")
         if self._job is None:
-            self._job = self._jobs.begin("drain", self._deliverable_writes(), self._resume_service)
+            self._job = self._jobs.begin(
+                "drain", self._count_deliverable_writes(), self._resume_service
+            )
             self._completed_requests = None
             self._log.info("node.draining", job=self._job.id)
             self._update_progress(self._job)
@@ -91,8 +93,8 @@ class Drain(Component):
         now_s = self._clock.monotonic_s()
         completed, in_flight = self.requests()
         if in_flight or completed != self._completed_requests:
-            self._completed_requests, self._last_request_s = completed, now_s
-        queued, quiet_s = self._deliverable_writes(), now_s - self._last_request_s
+            self._completed_requests, self._last_request_at_s = completed, now_s
+        queued, quiet_s = self._count_deliverable_writes(), now_s - self._last_request_at_s
         # The total grows if clients keep writing.
         job.total = max(job.total, queued)
         job.done = job.total - queued
@@ -103,7 +105,7 @@ class Drain(Component):
             self._jobs.end(job)
             self._log.info("node.drained", job=job.id)
 
-    def _deliverable_writes(self) -> int:
+    def _count_deliverable_writes(self) -> int:
         """Return the number of hints and outbox entries whose destination is up."""
         replica = self._replica
         hints = sum(held.count for target, held in replica.hints.targets() if self._is_up(target))

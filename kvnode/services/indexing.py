@@ -6,11 +6,11 @@ from kvnode.services.context import Component
 from kvnode.services.service import Work
 
 #: Records read per call of ``run_once``, which takes a few milliseconds.
-_UNIT_RECORDS: Final = 500
+_RECORDS_PER_RUN: Final = 500
 #: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
-_HORIZON_MS: Final = 30_000
+_HORIZON_LEAD_MS: Final = 30_000
 _HORIZON_INTERVAL_S: Final = 10.0
-_UNRELIABLE_INTERVAL_S: Final = 1.0
+_UNRELIABLE_CLOCK_INTERVAL_S: Final = 1.0
 
 
 class Indexing(Component):
@@ -27,10 +27,10 @@ class Indexing(Component):
     async def run_once(self) -> Work:
         guard, records = self._replica.clock_guard, self._replica.records
         now_ms = guard.wall_ms()
-        horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_MS
+        horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_LEAD_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             await self._replica.durable()
-        if records.index_next_page(_UNIT_RECORDS):
+        if records.index_next_page(_RECORDS_PER_RUN):
             return Work.BUSY
-        self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_INTERVAL_S
+        self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_CLOCK_INTERVAL_S
         return Work.IDLE

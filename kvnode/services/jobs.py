@@ -13,7 +13,7 @@ import msgspec
 from kvnode.errors import Refused
 from kvnode.ports import Clock
 
-_RETAINED_MAX: Final = 32
+_RETAINED_JOBS_MAX: Final = 32
 
 
 class JobState(Enum):
@@ -55,7 +55,7 @@ class Jobs:
         job = Job(f"{kind}-{self._started_count}", kind, total, self._clock.monotonic_s(), cancel)
         self.known[job.id] = job
         ended = [other.id for other in self.known.values() if other.state is not JobState.RUNNING]
-        for old in ended[: max(0, len(self.known) - _RETAINED_MAX)]:
+        for old in ended[: max(0, len(self.known) - _RETAINED_JOBS_MAX)]:
             del self.known[old]
         return job
 

@@ -22,10 +22,10 @@ from kvnode.services.budget import Budget
 from kvnode.services.service import Service, Work, wake
 
 #: The random variation of a pause, as a fraction of the service's interval.
-_JITTER: Final = 0.1
+_JITTER_FRACTION: Final = 0.1
 #: The pause after a service has exhausted its byte budget. It is shorter than the budget's burst,
 #: so the token bucket does not overflow during the pause.
-_THROTTLED_S: Final = 0.1
+_THROTTLED_PAUSE_S: Final = 0.1
 
 
 class Periodic(msgspec.Struct):
@@ -40,12 +40,12 @@ class Periodic(msgspec.Struct):
         return Work.IDLE
 
 
-class _TimedUnit(msgspec.Struct):
+class _TimedRun(msgspec.Struct):
     """Awaits one ``run_once`` call, and measures how long it blocked the event loop."""
 
     work: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
     clock: Clock
-    held_s: float = 0.0
+    loop_time_s: float = 0.0
 
     def __await__(self) -> "Generator[Any, Any, Work | asyncio.Future[None]]":
         step = partial(self.work.send, None)
@@ -57,7 +57,7 @@ class _TimedUnit(msgspec.Struct):
                 result: Work | asyncio.Future[None] = end.value
                 return result
             finally:
-                self.held_s += self.clock.monotonic_s() - started_s
+                self.loop_time_s += self.clock.monotonic_s() - started_s
             try:
                 step = partial(self.work.send, (yield awaited))
             except BaseException as error:  # noqa: BLE001, the work must get every error
@@ -78,11 +78,11 @@ class Runner:
         self._entropy = entropy
         self._coalescing = coalescing
         self.is_stopping = False
-        self._pauses: dict[asyncio.Future[None], None] = {}
+        self._pause_futures: dict[asyncio.Future[None], None] = {}
 
     def stop(self) -> None:
         self.is_stopping = True
-        for pause in self._pauses:
+        for pause in self._pause_futures:
             wake(pause)
 
     async def run(self, services: Sequence[Service], budget: Budget) -> None:
@@ -94,9 +94,9 @@ class Runner:
     async def _run(self, service: Service, budget: Budget) -> None:
         """Run one service, with jitter so that nodes don't all work at the same moment."""
         work: Work | asyncio.Future[None] = Work.IDLE
-        rest_s = 0.0
+        required_pause_s = 0.0
         while work is not Work.FINISHED:
-            pause_s = rest_s
+            pause_s = required_pause_s
             interval_s = service.interval_s
             if isinstance(work, asyncio.Future):
                 await self._wait_for(work)
@@ -105,9 +105,12 @@ class Runner:
                 # Wait half an interval, so that work which arrives soon joins the same batch.
                 work, interval_s = Work.IDLE, interval_s / 2
             if work is Work.THROTTLED:
-                pause_s = max(rest_s, _THROTTLED_S)
+                pause_s = max(required_pause_s, _THROTTLED_PAUSE_S)
             elif work is Work.IDLE:
-                min_s, max_s = interval_s * (1 - _JITTER), interval_s * (1 + _JITTER)
+                min_s, max_s = (
+                    interval_s * (1 - _JITTER_FRACTION),
+                    interval_s * (1 + _JITTER_FRACTION),
+                )
                 pause_s = self._entropy.uniform(min_s, max_s)
             now_s = self._clock.monotonic_s()
             if work is Work.IDLE and self._coalescing is not None:
@@ -117,10 +120,10 @@ class Runner:
             if self.is_stopping:
                 return
             budget.observe(self._clock.monotonic_s() - due_s)
-            unit = _TimedUnit(service.run_once(), self._clock)
+            unit = _TimedRun(service.run_once(), self._clock)
             work = await unit
             more = work is Work.BUSY or work is Work.THROTTLED
-            rest_s = budget.rest_s(service.name, unit.held_s, more=more)
+            required_pause_s = budget.required_pause_s(service.name, unit.loop_time_s, more=more)
 
     async def _pause(self, pause_s: float) -> None:
         if pause_s <= 0 or self.is_stopping:
@@ -136,8 +139,8 @@ class Runner:
 
     async def _wait_for(self, pause: "asyncio.Future[None]") -> None:
         if not self.is_stopping:
-            self._pauses[pause] = None
+            self._pause_futures[pause] = None
             try:
                 await pause
             finally:
-                del self._pauses[pause]
+                del self._pause_futures[pause]

@@ -50,7 +50,7 @@ async def test_replaced_host_is_rejected_and_sent_the_new_address(new_peer, monk
     assert former.transport.refused == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
     assert (message[0], message[3]) == (Op.ACCESS, [list(one) for one in news._registry.page()])
-    assert news.returning_hosts == {name: OLD}
+    assert news.reconnecting_replaced_hosts == {name: OLD}
     # It says nothing of the successor.
     assert a2.transport.refused == {}
     assert not a2.transport.connected(NodeId(name))

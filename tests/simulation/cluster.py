@@ -336,7 +336,7 @@ class SimCluster(Clients):
         """Whether some owner has yet to confirm that a machine's disk is the one that it left."""
         running = [other.name for other in self.alive() if other is not machine]
         checkin = machine.serving.checkin
-        return bool(checkin.unconfirmed_peers) or any(
+        return bool(checkin.peers_awaiting_checkin) or any(
             owner in running for part in checkin.joining for owner in self.rings.owners(part)
         )
 

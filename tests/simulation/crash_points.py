@@ -273,7 +273,7 @@ async def _changes(cluster, crash, phase):
     layouts = [one.serving.layouts for one in cluster.nodes.values()]
     await cluster.until(
         lambda: any(
-            one.own.epoch == epoch - 1 and one._stages.get(one._node) is PhaseProgress.DONE
+            one.own.epoch == epoch - 1 and one._member_progress.get(one._node) is PhaseProgress.DONE
             for one in layouts
         ),
         _CHANGED_S,

@@ -9,7 +9,7 @@ from random import Random
 
 import msgspec
 
-from kvnode.node import DISK_INTERVAL_S
+from kvnode.node import DISK_CHECK_INTERVAL_S
 from kvnode.rpc.liveness import SILENCE_S
 from kvnode.topology.settings import (
     AntiEntropySettings,
@@ -383,7 +383,7 @@ async def recovered(cluster):
     await cluster.until(lambda: not half_open(), 2 * SILENCE_S, "connections are half open")
     await cluster.ready()
     await cluster.until_none(lambda: fenced(cluster), _REBUILT_S)
-    await cluster.until_none(lambda: _low(cluster), 2 * DISK_INTERVAL_S)
+    await cluster.until_none(lambda: _low(cluster), 2 * DISK_CHECK_INTERVAL_S)
 
 
 async def works(cluster):

@@ -42,28 +42,31 @@ SMALL = {
     "kvnode.rpc.connection": {"FLUSH_BYTES": _BYTES},
     "kvnode.rpc.merges": {"BATCH_BYTES_MAX": _BYTES, "MERGE_RECORDS_MAX": _FEW},
     "kvnode.rpc.operations": {"MERGE_RECORDS_MAX": _FEW},
-    "kvnode.services.indexing": {"_UNIT_RECORDS": _FEW},
-    "kvnode.services.layout.transfer": {"_UNIT_SIZE": _FEW},
+    "kvnode.services.indexing": {"_RECORDS_PER_RUN": _FEW},
+    "kvnode.services.layout.transfer": {"_HANDOVER_RECORDS_PER_RUN": _FEW},
     "kvnode.services.regions.shipping": {
         "RECORDS_MAX": _FEW,
-        "_IN_FLIGHT_MAX": _FEW,
-        "_UNIT_BATCHES": _FEW,
+        "_BATCHES_IN_FLIGHT_MAX": _FEW,
+        "_BATCHES_PER_ROUND": _FEW,
     },
-    "kvnode.services.regions.repair": {"_REQUEST_PARTITIONS_MAX": _FEW, "_SHED_BYTES": _BYTES},
+    "kvnode.services.regions.repair": {
+        "_REQUEST_PARTITIONS_MAX": _FEW,
+        "_DROPPED_BYTES_PER_RUN": _BYTES,
+    },
     "kvnode.services.removal.purge": {"_PAGE": _FEW},
-    "kvnode.services.removal.verification": {"_UNIT_IDS": _FEW},
-    "kvnode.services.removal.sweep": {"_SAMPLE_SIZE": _FEW, "_UNIT_RECORDS": _FEW},
-    "kvnode.services.removal.stale_copies": {"_UNIT_COPIES": _FEW},
-    "kvnode.services.repair.antientropy": {"_UNIT_PARTITIONS": _FEW},
+    "kvnode.services.removal.verification": {"_IDS_PER_RUN": _FEW},
+    "kvnode.services.removal.sweep": {"_SAMPLE_SIZE": _FEW, "_RECORDS_PER_RUN": _FEW},
+    "kvnode.services.removal.stale_copies": {"_COPIES_PER_RUN": _FEW},
+    "kvnode.services.repair.antientropy": {"_PARTITIONS_PER_RUN": _FEW},
     "kvnode.services.repair.exchange": {
         "PAGE_ENTRIES": _FEW,
         "_BATCH_RECORDS": _FEW,
-        "_PAGES_AHEAD": _FEW,
-        "_SPANS": _FEW,
+        "_PREFETCHED_PAGES": _FEW,
+        "_TREE_NODES_PER_REQUEST": _FEW,
     },
     "kvnode.services.repair.tree_reader": {"PAGE_ENTRIES": _FEW},
-    "kvnode.services.repair.handoff": {"BATCH_HINTS": _FEW},
-    "kvnode.services.repair.scrub": {"_UNIT_LEAVES": (4096,), "_UNIT_RECORDS": _FEW},
+    "kvnode.services.repair.handoff": {"HINTS_PER_BATCH": _FEW},
+    "kvnode.services.repair.scrub": {"_LEAVES_PER_RUN": (4096,), "_RECORDS_PER_RUN": _FEW},
     "kvnode.storage.keys": {"_PAGE": _FEW},
 }
 
@@ -74,9 +77,10 @@ Sizes = Mapping[str, object]
 def draw(chance):
     """Draw a small value for three of four constants. Equal names get equal values."""
     choices = {name: values for names in SMALL.values() for name, values in names.items()}
-    # Recorded seeds depend on the order of the draws, in which this constant follows _SHED_BYTES.
-    order = [name for name in choices if name != "_UNIT_BATCHES"]
-    order.insert(order.index("_SHED_BYTES") + 1, "_UNIT_BATCHES")
+    # Recorded seeds depend on the order of the draws, in which this constant follows
+    # _DROPPED_BYTES_PER_RUN.
+    order = [name for name in choices if name != "_BATCHES_PER_ROUND"]
+    order.insert(order.index("_DROPPED_BYTES_PER_RUN") + 1, "_BATCHES_PER_ROUND")
     drawn = {
         name: chance.choice(choices[name]) if chance.random() < 0.75 else None for name in order
     }

@@ -167,7 +167,7 @@ class Strikes(Trouble):
                 one.process.running and one.documents is not None
                 for one in self._cluster.nodes.values()
             )
-            and not machine.serving.checkin.unconfirmed_peers
+            and not machine.serving.checkin.peers_awaiting_checkin
             and all(machine.serving.transport.connected(peer) for peer in machine.serving.peers)
             and not fenced(self._cluster)
         )

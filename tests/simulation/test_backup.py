@@ -22,7 +22,7 @@ from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge
 from kvnode.services.backup import reading
-from kvnode.services.backup.lines import line_of
+from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from kvnode.topology.ids import format_document_id
@@ -158,7 +158,7 @@ def on_disks(cluster):
                 document_id = document_id_of(key)
                 record = decode(document_id, encoded)
                 merged[document_id] = merge(record, merged.get(document_id, record))
-    lines = [line_of(one, encode(one, record)) for one, record in merged.items()]
+    lines = [record_to_line(one, encode(one, record)) for one, record in merged.items()]
     return {line.id: line for line in lines}
 
 
@@ -342,13 +342,13 @@ async def test_rejects_directory_that_is_locked_or_has_foreign_files(cluster):
 
 @instead(
     reading,
-    "line_of",
+    "record_to_line",
     "deleted and there",
     partial(test_backup_contains_every_write_acknowledged_before_it_started, 0),
 )
 def deletions_left_out(document_id, encoded):
     """The backup records deleted documents without marking them as deleted."""
-    return replace(line_of(document_id, encoded), deleted_at_ms=None)
+    return replace(record_to_line(document_id, encoded), deleted_at_ms=None)
 
 
 @instead(
@@ -364,7 +364,7 @@ async def hints_left_out(self):
 
 @instead(
     BackupReader,
-    "_is_absent",
+    "_is_absent_on_majority",
     r"\[Line\(.* == \[\]",
     partial(test_incremental_backups_together_equal_the_cluster_state, 0),
 )

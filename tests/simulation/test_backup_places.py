@@ -130,7 +130,7 @@ async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
 async def test_backup_rechecks_documents_after_an_inconclusive_read(cluster, monkeypatch):
     """Some owners were away for a moment, and the backup is whole all the same."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
-    is_absent, is_lost = BackupReader._is_absent, BackupReader._is_lost
+    is_absent, is_lost = BackupReader._is_absent_on_majority, BackupReader._was_document_lost
     knows, misses = iter([False]), iter([True])
     made = [await cluster.create("a1", "purged soon", write=3) for _ in range(2)]
     with TemporaryDirectory() as place:
@@ -138,8 +138,12 @@ async def test_backup_rechecks_documents_after_an_inconclusive_read(cluster, mon
         for one in made:
             await cluster.delete("a1", one.document_id, write=3)
         await asyncio.sleep(PURGED_WITHIN_S)
-        monkeypatch.setattr(BackupReader, "_is_absent", lambda *of: next(knows, is_absent(*of)))
-        monkeypatch.setattr(BackupReader, "_is_lost", lambda *of: next(misses, is_lost(*of)))
+        monkeypatch.setattr(
+            BackupReader, "_is_absent_on_majority", lambda *of: next(knows, is_absent(*of))
+        )
+        monkeypatch.setattr(
+            BackupReader, "_was_document_lost", lambda *of: next(misses, is_lost(*of))
+        )
         layer = (await backed_up(cluster, Path(place))).layer
         assert [*knows, *misses] == []
         assert (layer.doubtful, layer.lost, states(Path(place))) == ([], 0, {})
@@ -200,9 +204,11 @@ def test_lost_document_is_kept_even_if_no_earlier_backup_run_was_complete(tmp_pa
 def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
     """It is delivered after the trees were read, so whoever asked for hints later would miss it."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
-    is_ready, trees, deliver = Handoff._is_ready, Comparison._trees, []
+    is_ready, trees, deliver = Handoff._should_process_target, Comparison._trees, []
     monkeypatch.setattr(
-        Handoff, "_is_ready", lambda self, target: bool(deliver) and is_ready(self, target)
+        Handoff,
+        "_should_process_target",
+        lambda self, target: bool(deliver) and is_ready(self, target),
     )
 
     async def scenario(cluster):

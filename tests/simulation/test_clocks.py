@@ -402,8 +402,8 @@ async def test_older_peers_detect_clock_skew_but_cannot_confirm_a_jump(cluster, 
     def as_before(self, connection, request_id, timeout_s, fields):
         compare(self, connection, request_id, timeout_s, [fields[0].replace(PROBE, b"")])
 
-    compare = Gossip._handle_summary
-    monkeypatch.setattr(Gossip, "_handle_summary", as_before)
+    compare = Gossip._handle_membership_hash
+    monkeypatch.setattr(Gossip, "_handle_membership_hash", as_before)
     cluster.kill("a2", "a3")
     await cluster.restart("a2", "a3")
     jump(cluster, YEAR_S)

@@ -83,7 +83,7 @@ async def purged_before_promises(self, original, proposal):
     await original(self, proposal)
 
 
-@instead(Purge, "_handle_promise", "I22: ", cut_at("purge", "power", "a3", stride=2))
+@instead(Purge, "_handle_purge_proposal", "I22: ", cut_at("purge", "power", "a3", stride=2))
 def promise_before_it_is_durable(self, connection, request_id, _, fields):
     """A replica sends its promise before it is durable, so a power loss can erase it."""
     veto = self._agreement.promise(Proposal(*fields[:-1]))

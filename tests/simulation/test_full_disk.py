@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvnode.errors import DiskLow
-from kvnode.node import DISK_INTERVAL_S
+from kvnode.node import DISK_CHECK_INTERVAL_S
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
@@ -39,7 +39,7 @@ async def test_requests_of_peers_do_not_pile_up_on_a_full_node(cluster):
 async def test_a_full_node_serves_reads_and_rejects_writes_with_advice(cluster):
     created = await cluster.create("a1", "a document", write=3)
     fill_disk(cluster, "a3")
-    await asyncio.sleep(2 * DISK_INTERVAL_S)
+    await asyncio.sleep(2 * DISK_CHECK_INTERVAL_S)
     await cluster.read("a3", created.document_id)
     advice = "node a3 is full: remove other files from it, or enlarge it"
     with pytest.raises(DiskLow, match=advice):

@@ -83,7 +83,7 @@ async def test_hints_survive_a_restart_of_their_holder(cluster):
 
 
 @pytest.mark.long  # the ablations need it
-@patch.object(handoff, "BATCH_HINTS", 2)
+@patch.object(handoff, "HINTS_PER_BATCH", 2)
 @simulated(settings_of(hints=HintSettings(window_s=WINDOW_S)), seeds=2)
 async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
     """Their target is still down, and they are searched in rounds, for new ones may come first."""
@@ -128,7 +128,7 @@ async def test_document_stored_only_as_hints_survives_the_hint_window(cluster):
 
 
 @pytest.mark.long  # the ablations need it
-@patch.object(handoff, "BATCH_HINTS", 2)
+@patch.object(handoff, "HINTS_PER_BATCH", 2)
 @simulated(seeds=2)
 async def test_rejected_hints_do_not_block_other_hints(cluster):
     """A whole batch is refused. It is skipped, and tried again in the next round."""

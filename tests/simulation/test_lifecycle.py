@@ -446,7 +446,7 @@ async def test_a_quorum_read_reports_a_deletion_only_once_a_quorum_has_it(cluste
     with pytest.raises(Unavailable):
         await cluster.read("a1", document_id, read=2, sloppy=False)
     # The read alone must bring the tombstone to a second replica.
-    cluster.nodes["a1"].serving.background.handoff._is_ready = lambda _: False
+    cluster.nodes["a1"].serving.background.handoff._should_process_target = lambda _: False
     await cluster.restart("a2")
     with pytest.raises(DocumentDeleted):
         await cluster.read("a1", document_id, read=2, sloppy=False)

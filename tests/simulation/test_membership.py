@@ -165,7 +165,7 @@ SETTINGS = settings_of(8, regions="ab", partitions=2)
 def large(monkeypatch):
     """Two small regions behave like those of a large cluster."""
     monkeypatch.setattr(watching, "LINKED_NODES", 8)
-    monkeypatch.setattr("kvnode.services.membership.neighbours._LINKS_PER_REGION", 2)
+    monkeypatch.setattr("kvnode.services.membership.neighbours._CONNECTIONS_PER_REGION", 2)
     monkeypatch.setattr("kvnode.rpc.links.REST_S", 2.0)
     monkeypatch.setattr("kvnode.rpc.links.IDLE_CHECK_S", 0.5)
 

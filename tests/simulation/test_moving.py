@@ -266,14 +266,14 @@ async def _left_to(cluster, newcomer):
     others = [name for name in cluster.nodes if name != newcomer]
     told = [cluster.nodes[name].serving.layouts for name in others]
 
-    def all_settled():
+    def all_finished_earlier_requests():
         newest = cluster.rings.layouts[REGION].epoch
-        return all(one.own.epoch == newest and one.all_settled() for one in told)
+        return all(one.own.epoch == newest and one.all_finished_earlier_requests() for one in told)
 
     def left():
         return all([*one.waits_for()] == [newcomer] for one in told)
 
-    for met in (all_settled, left):
+    for met in (all_finished_earlier_requests, left):
         await cluster.until(met, 60.0, lambda: phases(cluster), poll_s=0.001)
         cluster.loop.network.latency_s.update({(newcomer, name): (0.6, 0.6) for name in others})
 

@@ -11,7 +11,7 @@ import pytest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import batches, restore_phases
 from kvnode.errors import Refused
-from kvnode.services.backup.lines import line_of
+from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views.backup import Batch, Line
@@ -36,7 +36,7 @@ async def test_backup_of_a_released_version_is_restored(cluster, commit):
     for line in lines:
         document_id = parse_document_id(line.id)
         stored = cluster.nodes["a2"].disk.values[record_key(document_id)]
-        assert line_of(document_id, stored) == line
+        assert record_to_line(document_id, stored) == line
 
 
 @simulated()

@@ -52,7 +52,7 @@ def phases(cluster):
             layouts = machine.serving.layouts
             own = layouts.own
             found.append(
-                f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._stages}, "
+                f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._member_progress}, "
                 f"{machine.serving.background.transfer.progress()}, "
                 f"{machine.serving.background.transfer.pending_handover()}, "
                 f"unaware {layouts.outdated_nodes()}"

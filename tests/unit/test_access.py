@@ -451,7 +451,7 @@ def test_replaced_host_is_sent_the_new_address_of_its_node(monkeypatch):
     assert (op, fields) == (Op.ACCESS, [news._registry.page(), False])
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
-        assert news.returning_hosts == returned
+        assert news.reconnecting_replaced_hosts == returned
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.backup import reading
-from kvnode.services.backup.lines import line_of, record_of
+from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.budget import Budget
 from kvnode.topology.ids import NodeId
@@ -70,7 +70,7 @@ class Cluster:
                 A1,
                 replica=replica,
                 rings=rings,
-                asker=self.wire.asker(clock),
+                requester=self.wire.asker(clock),
                 budget=Budget({}),
                 clock=clock,
                 http=HttpSettings(request_timeout_ms=REQUEST_MS),
@@ -129,7 +129,9 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
 @virtually
 async def test_node_throttles_after_each_page(monkeypatch):
     told = []
-    monkeypatch.setattr(Budget, "rest_s", lambda *_, more: told.append(more) or 5.0 * more)
+    monkeypatch.setattr(
+        Budget, "required_pause_s", lambda *_, more: told.append(more) or 5.0 * more
+    )
     cluster, loop = Cluster(), asyncio.get_running_loop()
     began_s = loop.time()
     await cluster.hinted()
@@ -279,15 +281,15 @@ def with_text(record, content, *, summed):
 @given(document_ids, any_records, texts, st.booleans())
 def test_record_round_trips_through_json(document_id, record, content, summed):
     encoded = encode(document_id, with_text(record, content, summed=summed))
-    text = msgspec.json.encode(line_of(document_id, encoded))
-    assert record_of(msgspec.json.decode(text, type=Line)) == (document_id, encoded)
+    text = msgspec.json.encode(record_to_line(document_id, encoded))
+    assert line_to_record(msgspec.json.decode(text, type=Line)) == (document_id, encoded)
 
 
 def test_json_line_omits_unset_fields():
     content = "Grüße".encode()
     create = Create(content, 1_000, 0, hashlib.sha256(content).digest())
-    alive = line_of(ID, encode(ID, Record(create)))
-    dead = line_of(ID, encode(ID, Record(tombstone=Tombstone(2_000, 3_000))))
+    alive = record_to_line(ID, encode(ID, Record(create)))
+    dead = record_to_line(ID, encode(ID, Record(tombstone=Tombstone(2_000, 3_000))))
     assert [msgspec.to_builtins(line) for line in (alive, dead)] == [
         {
             "id": "00010203-0405-0607-0809-0a0b0c0d0e0f",
@@ -324,7 +326,7 @@ def test_json_line_omits_unset_fields():
 )
 def test_rejects_a_line_that_is_not_a_valid_record(line, why):
     with pytest.raises(ValueError, match=why):
-        record_of(line)
+        line_to_record(line)
 
 
 ABOUT = msgspec.json.encode(BackupInfo("a1", "a", "", 1, 1, 2, 0, {}, "", 0))

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import asdict, replace
 
-from kvnode.coordinator.batching import PAUSE_S, Batcher
+from kvnode.coordinator.batching import BATCH_DELAY_S, Batcher
 from kvnode.store import TOGETHER_MAX, WriteOptions
 from tests.support.owners import virtually
 
@@ -57,7 +57,7 @@ async def test_a_write_waits_for_others_only_under_recent_concurrent_load():
         await asyncio.gather(*[writes.add(f"a{name}") for name in names])
         waited_s.append(writes.loop.time() - started_s)
         await asyncio.sleep(idle_s)
-    assert waited_s == pytest.approx([0, 0, 0, PAUSE_S, 0], abs=PAUSE_S / 4)
+    assert waited_s == pytest.approx([0, 0, 0, BATCH_DELAY_S, 0], abs=BATCH_DELAY_S / 4)
 
 
 @virtually

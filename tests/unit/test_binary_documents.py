@@ -23,7 +23,7 @@ from kvnode.codec import encode
 from kvnode.errors import Refused
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.services.backup import reading
-from kvnode.services.backup.lines import line_of, record_of
+from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.views.backup import REQUEST_BYTES_MAX, RecordsRequest, Rows
 from tests.support.owners import virtually
 from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
@@ -34,7 +34,9 @@ LARGE = InputOptions(content_bytes_max=CONTENT_BYTES_MAX)
 
 def line_with(content, **attributes):
     stored = encode_attributes(StoredAttributes(**attributes))
-    return line_of(ID, encode(ID, Record(Create(content, 1, 0, bytes(32), attributes=stored))))
+    return record_to_line(
+        ID, encode(ID, Record(Create(content, 1, 0, bytes(32), attributes=stored)))
+    )
 
 
 @settings(max_examples=25, deadline=None)
@@ -84,7 +86,7 @@ def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
     line = line_with(byte * CONTENT_BYTES_MAX, key="k" * 255)
     for _, batch in batches([Item(line, 0)] * 2, [["a1"]]):
         assert len(msgspec.json.encode(batch)) < REQUEST_BYTES_MAX
-        assert [record_of(sent) for sent in batch.lines] == [record_of(line)]
+        assert [line_to_record(sent) for sent in batch.lines] == [line_to_record(line)]
 
 
 @virtually

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import LEASE_SHARE, CheckIn, lease_end_s
+from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn, lease_end_s
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
@@ -162,9 +162,9 @@ async def test_partition_is_served_while_enough_replicas_confirm_the_lease(seed)
         joining = [one for one, end_s in model.until_s.items() if end_s <= node.clock.now_s]
         assert node.checkin.joining == joining
         waiting = [one for one in model.unanswered if one in node.up]
-        assert node.checkin.unconfirmed_peers == waiting
+        assert node.checkin.peers_awaiting_checkin == waiting
         for one in NODES[1:]:
-            assert node.checkin.is_confirmed(one) == (one in node.up and one not in waiting)
+            assert node.checkin.is_checked_in_with(one) == (one in node.up and one not in waiting)
     assert node.events == []
 
 
@@ -194,7 +194,7 @@ def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_kno
         node.incarnations.learn(OTHER)
     node.checkin.peer_connected(A2)
     assert node.sent.pop(0)[1] == [OWN, ()]
-    node.checkin._send(A2)
+    node.checkin._send_checkin(A2)
     vouched, owed = [], []
     node.replica.incarnations.vouched_for = vouched.append
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
@@ -204,7 +204,7 @@ def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_kno
     told = [list(OTHER), list(later)]
     node.sent.pop(0)[2]([told, [], others])
     assert vouched == [], "a peer in doubt says nothing of this node's incarnations"
-    node.checkin._send(A2)
+    node.checkin._send_checkin(A2)
     node.sent.pop()[2]([told, [], [*others, ["a1", list(OTHER)]]])
     assert vouched == [[OTHER, later]]
     assert len(owed) == (not is_known)
@@ -216,7 +216,7 @@ def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_kno
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.knows(OTHER)
-    assert node.checkin.unconfirmed_peers == [A2]
+    assert node.checkin.peers_awaiting_checkin == [A2]
 
 
 def test_partition_is_fenced_if_peers_purged_it_without_this_node():
@@ -229,7 +229,7 @@ def test_partition_is_fenced_if_peers_purged_it_without_this_node():
         node.checkin.peer_connected(A2)
         node.sent.pop()[2](wrong)
         assert node.events.pop()[0] == "checkin.refused"
-        assert node.checkin.unconfirmed_peers == [A2]
+        assert node.checkin.peers_awaiting_checkin == [A2]
     node.checkin.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
     assert node.replica.fenced == [False, True, False, False]
@@ -301,7 +301,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
 def test_no_majority_can_purge_without_this_node_during_its_lease(heard_s, kept_s):
     """Whoever heard it within the time for which tombstones are kept does not purge without it."""
-    end_s = lease_end_s(heard_s, LEASE_SHARE * kept_s)
+    end_s = lease_end_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:
         return
     still_minding = [

@@ -654,7 +654,7 @@ async def test_rebuilding_replica_does_not_count_towards_the_quorum():
         region.begin(**{gone: Fate.GONE})
         plan = region.placement.write_plan(PartitionId(0), sloppy=False)
         filled = msgspec.structs.replace(plan, filling=(A3,))
-        region.placement._writes[0, False] = filled
+        region.placement._write_plans[0, False] = filled
         _, failed, took_s = await region.create(2, sloppy=False)
         assert (failed is None, took_s < SOON_S) == (in_time, True)
         # The write fails as soon as W is out of reach, which may be before a1 has committed.
@@ -1032,7 +1032,7 @@ async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
         asked.append(request)
         return answer if there is not None else None
 
-    async def read_seen(*request):
+    async def read_for_session(*request):
         asked.append(request)
         return answer
 
@@ -1043,7 +1043,7 @@ async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
         regions=regions,
         possible_origins=lambda _: possible_origins if regions else [],
         read=read,
-        read_seen=read_seen,
+        read_for_session=read_for_session,
     )
     region.coordinator.each_region = SimpleNamespace(read=read_each)
     found, _, _ = await region.read(2, sloppy=False, seen=seen, each_region=True)

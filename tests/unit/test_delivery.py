@@ -164,7 +164,7 @@ async def test_brief_return_of_the_target_does_not_reset_hint_age():
 @virtually
 async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeypatch):
     """Also if that is this node itself, which needs no message then, unless it lacks a document."""
-    monkeypatch.setattr(handoff, "BATCH_HINTS", 1)
+    monkeypatch.setattr(handoff, "HINTS_PER_BATCH", 1)
     region = Region()
     moved = await region.miss(A4, 3)
     here, lost = await region.miss(A2, 5, SECOND), await region.miss(A2, 3, SECOND)
@@ -206,7 +206,7 @@ async def test_corrupt_hint_is_dropped_and_the_others_are_delivered(target, is_o
 @virtually
 async def test_rejected_hints_do_not_block_the_others(rate, batch, monkeypatch):
     """However small the budget is, which ends a batch after few of them."""
-    monkeypatch.setattr(handoff, "BATCH_HINTS", batch)
+    monkeypatch.setattr(handoff, "HINTS_PER_BATCH", batch)
     region = Region(rate_bytes_per_s=rate)
     refused = await region.miss(A2, 5)
     for one in refused:
@@ -258,7 +258,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
     region.wire.fates, region.nodes[A1].commit_s = {}, 9.0
     region.handoff.peer_connected(A2)
     await region.handoff.flush(1.0)
-    assert region.handoff._states[A2].in_flight.cancelled()
+    assert region.handoff._target_states[A2].in_flight.cancelled()
 
 
 @pytest.mark.parametrize("batch", [1, 2, 7])
@@ -266,7 +266,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
 @virtually
 async def test_all_hints_are_eventually_removed_without_losing_a_document(seed, batch, monkeypatch):
     """Whoever is down, whatever expires, and whoever owns the documents by then."""
-    monkeypatch.setattr(handoff, "BATCH_HINTS", batch)
+    monkeypatch.setattr(handoff, "HINTS_PER_BATCH", batch)
     random = Random(seed)
     region = Region(random.choice([1000, 1 << 40]))
     ids = {}

@@ -104,8 +104,8 @@ class StubCoordinator:
     async def take(self, _, record, __):
         return Taken(RECORD.create, record, 2, 2, 3)
 
-    async def store_shipped(self, *_, late_counts):
-        assert not late_counts
+    async def store_shipped(self, *_, count_quarantined):
+        assert not count_quarantined
         return [Stored(RECORD, 2, 2, 3, 0)]
 
     read_here = read
@@ -172,7 +172,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
                 context,
                 watermarks,
                 neighbours=list,
-                confirmed_by=list,
+                checked_in_peers=list,
                 observe_clock=lambda *_: None,
             ).handlers(),
             **TreeReader(replica).handlers(),

@@ -15,7 +15,12 @@ from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import State
 from kvnode.replica.residue import ROW_SLOTS
 from kvnode.services.removal import receipts
-from kvnode.services.removal.erasure import GAP_BYTES, STEP_BYTES, Erasure, step_length
+from kvnode.services.removal.erasure import (
+    REWRITE_GAP_BYTES_MAX,
+    REWRITE_STEP_BYTES_MAX,
+    Erasure,
+    count_ranges_in_next_step,
+)
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.removal.review import CopyReview
 from kvnode.services.removal.window import RecoveryWindow
@@ -276,7 +281,7 @@ async def test_erase_reports_a_full_disk_and_limits_its_queue(monkeypatch):
 @pytest.mark.parametrize(("deadline_s", "rest_s"), [(DAY_S, 32), (160, 20), (1, 0.125)])
 async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s, rest_s):
     node = Node(erasure_deadline_s=deadline_s)
-    node.engine.size_bytes = lambda *_: STEP_BYTES
+    node.engine.size_bytes = lambda *_: REWRITE_STEP_BYTES_MAX
     for slot in ROW_SLOTS[:2]:
         node.replica.residue.mark(slot)
     node.passed_s = deadline_s / 2
@@ -285,7 +290,14 @@ async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s,
     assert node.replica.residue.slots() == [ROW_SLOTS[1]]
 
 
-@given(st.lists(st.sampled_from([0, 1, GAP_BYTES, GAP_BYTES + 1, STEP_BYTES]), min_size=1))
+@given(
+    st.lists(
+        st.sampled_from(
+            [0, 1, REWRITE_GAP_BYTES_MAX, REWRITE_GAP_BYTES_MAX + 1, REWRITE_STEP_BYTES_MAX]
+        ),
+        min_size=1,
+    )
+)
 def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
     """Even positions are marked ranges, and odd ones are the gaps between them."""
     ranges = [(at, at + 1) for at in range(0, len(sizes), 2)]
@@ -295,8 +307,11 @@ def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
 
     def fits(step):
         gaps = [size_bytes(one[1], following[0]) for one, following in pairwise(step)]
-        return size_bytes(0, step[-1][1]) <= STEP_BYTES and max(gaps, default=0) <= GAP_BYTES
+        return (
+            size_bytes(0, step[-1][1]) <= REWRITE_STEP_BYTES_MAX
+            and max(gaps, default=0) <= REWRITE_GAP_BYTES_MAX
+        )
 
-    length = step_length(ranges, size_bytes)
+    length = count_ranges_in_next_step(ranges, size_bytes)
     assert length == 1 or fits(ranges[:length])
     assert length == len(ranges) or not fits(ranges[: length + 1])

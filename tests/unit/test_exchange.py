@@ -73,7 +73,7 @@ class Two:
             context_of(
                 HERE,
                 replica=self.here.replica,
-                asker=self.wire.asker(self.clock),
+                requester=self.wire.asker(self.clock),
                 merges=self.wire.merges(),
                 clock=self.clock,
                 budget=SimpleNamespace(
@@ -171,7 +171,7 @@ async def test_former_replica_pushes_records_and_pulls_none():
 @pytest.mark.parametrize("mine", [True, False])
 async def test_in_flight_requests_are_limited_in_number_and_bytes(mine, monkeypatch):
     monkeypatch.setattr(exchange, "_BATCH_RECORDS", 4)
-    monkeypatch.setattr(exchange, "_PAGES_AHEAD", 3)
+    monkeypatch.setattr(exchange, "_PREFETCHED_PAGES", 3)
     ids = [DocumentId(bytes(15) + bytes([number])) for number in range(10)]
     two = Two(dict.fromkeys(ids, (ALONE, None) if mine else (None, ALONE)))
     request, under_way, most = two.wire.request, Counter(), Counter()

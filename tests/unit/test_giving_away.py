@@ -60,7 +60,7 @@ class Leaver:
             ),
             self.ledger,
             lambda partition, count: self.removed.update({partition: count}),
-            all_settled=lambda: self.settled,
+            all_finished_earlier_requests=lambda: self.settled,
         )
 
     def put(self, partition, number):
@@ -82,7 +82,7 @@ class Leaver:
 @pytest.mark.parametrize("seed", range(3))
 @virtually
 async def test_lost_partitions_are_handed_over_without_data_loss(seed, unit, monkeypatch):
-    monkeypatch.setattr(transfer, "_UNIT_SIZE", unit)
+    monkeypatch.setattr(transfer, "_HANDOVER_RECORDS_PER_RUN", unit)
     random = Random(seed)
     leaver = Leaver()
     replica, ledger = leaver.replica, leaver.ledger
@@ -136,7 +136,7 @@ async def test_lost_partitions_are_handed_over_without_data_loss(seed, unit, mon
 @pytest.mark.parametrize("unit", [1, 2, 3, 500])
 @virtually
 async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypatch):
-    monkeypatch.setattr(transfer, "_UNIT_SIZE", unit)
+    monkeypatch.setattr(transfer, "_HANDOVER_RECORDS_PER_RUN", unit)
     leaver = Leaver(Phase.SWITCH)
     quarantine, held = leaver.replica.quarantine, []
     for number in range(12):

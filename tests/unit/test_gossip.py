@@ -119,7 +119,7 @@ class Node:
         )
         self.clocks = ClockWatch(context, watermarks=None)
         # The simulation tests probes.
-        self.clocks._linked = lambda _: ()
+        self.clocks._filter_connected = lambda _: ()
         self.gossip = Gossip(context, self._on_change, self.clocks.observe)
 
     def _note(self, event, **fields):
@@ -340,7 +340,7 @@ async def test_malformed_response_changes_nothing(answer):
     node.sent.clear()
     gossip = node.gossip
     gossip._on_response(A2, partial(gossip._on_gossip_response, A2, 0), answer)
-    gossip._on_response(A2, partial(gossip._on_summary_response, A2, 0), [*answer, 1, 2, 3])
+    gossip._on_response(A2, partial(gossip._on_membership_hash_response, A2, 0), [*answer, 1, 2, 3])
     gossip._on_response(A2, gossip.receive, [*answer, 1, 2, 3])
     with pytest.raises(TypeError):
         gossip.handlers()[Op.SUMMARY](None, 1, 1.0, [answer])

@@ -97,7 +97,7 @@ async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipp
 
 @virtually
 async def test_handover_skips_an_unsupported_record(monkeypatch):
-    monkeypatch.setattr(test_giving_away.transfer, "_UNIT_SIZE", 1)
+    monkeypatch.setattr(test_giving_away.transfer, "_HANDOVER_RECORDS_PER_RUN", 1)
     leaver, partition = test_giving_away.Leaver(), test_giving_away.LOST[0]
     leaver.transfer._log.warning = leaver.transfer._log.info
     ids = [leaver.put(partition, number) for number in range(3)]

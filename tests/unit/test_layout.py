@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from kvnode.coordinator.idempotency import judge
+from kvnode.coordinator.idempotency import election_verdict
 from kvnode.coordinator.quorum import Verdict
 from kvnode.rpc.frames import FRAME_BYTES_MAX
 from kvnode.topology.claim import claim
@@ -243,5 +243,5 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
 def test_tied_vote_stays_undecided_while_the_partition_is_rebalancing():
     """Regression by design: who votes since it moves was not asked when the others were."""
     bodies = [b"x" * 16, b"y" * 16]
-    assert judge(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING
-    assert judge(bodies[0], [*bodies, *bodies], 4, moving=True) is Verdict.PENDING
+    assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING
+    assert election_verdict(bodies[0], [*bodies, *bodies], 4, moving=True) is Verdict.PENDING

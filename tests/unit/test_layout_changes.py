@@ -65,8 +65,8 @@ class Changes:
             lambda node: self.met.append(node.id),
         )
 
-        self.first_of = self.changes._first_layout
-        self.changes._first_layout = self.planned
+        self.first_of = self.changes._initial_layout_of_change
+        self.changes._initial_layout_of_change = self.planned
 
     # What the changes ask of ``LayoutProtocol``.
 
@@ -234,7 +234,9 @@ def test_leaving_node_coordinates_writes_until_the_change_completes():
         accepts_from=lambda _: True,
     )
     assert layouts.may_coordinate
-    assert layouts._settle_s > BACKGROUND_TIMEOUT_S, "what a node sends on its own ends as well"
+    assert layouts._request_duration_max_s > BACKGROUND_TIMEOUT_S, (
+        "what a node sends on its own ends as well"
+    )
     layout = changed(layouts.own, remove=(A1, A2))
     takes_part = []
     while layout is not None and not layout.is_stable:

@@ -394,7 +394,7 @@ def _exchange(here, there):
         held = there.merge_verified(document_id, encoded, vouched=True)
         if held is not None and pull:
             here.merge_verified(document_id, held, vouched=True)
-    for document_id in found.aside:
+    for document_id in found.to_quarantine:
         here.quarantine_if_late(document_id)
     for document_id in found.pull:
         result, known = there.fetch(document_id, None)
@@ -433,7 +433,7 @@ ABLATIONS = {
     },
     "what only an untrusted owner has stays": {(Replica, "quarantine_if_late"): lambda *_: False},
     "stale copies merged": {(Lifecycle, "admit"): lambda *one, vouched: _ADMIT(*one, vouched=True)},
-    "promised whatever is held": {(Agreement, "_digest"): lambda *_: 0},
+    "promised whatever is held": {(Agreement, "_tombstones_digest"): lambda *_: 0},
     "purged without promises": {
         (Agreement, "replica_veto"): lambda *_: None,
         (Agreement, "promise"): lambda *_: None,

@@ -162,7 +162,7 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
     before = world.others.read_count, world.others.found_count
     options = ReadOptions(2, sloppy=False, seen=SEEN)
     found, failed = await result_of(
-        world.others.read_seen(ID, options, world.read_here, world.deadline_s)
+        world.others.read_for_session(ID, options, world.read_here, world.deadline_s)
     )
     has_it = [isinstance(says, Record) and SEEN.is_in(says) for says in case]
     asked = [*dict.fromkeys(region for region, _, _ in world.asked)]

@@ -95,7 +95,7 @@ class Node:
             neighbours=self.neighbours,
             accepts_from=lambda peer: peer not in self.cut,
         )
-        self.layouts._settle_s = SETTLE_S + 1.0
+        self.layouts._request_duration_max_s = SETTLE_S + 1.0
         self.handlers = self.layouts.handlers()
 
     def adopted(self, before, after):
@@ -118,7 +118,7 @@ class Node:
         for one in map(self.net.nodes.__getitem__, own.ids):
             assert one.layouts.own == own
             assert now_s - one.adopted_s > SETTLE_S + 1 - 1e-6
-        assert self.layouts.all_settled()
+        assert self.layouts.all_finished_earlier_requests()
         if self.can_do:
             self.did.add(own.epoch)
         return self.can_do
@@ -307,7 +307,7 @@ async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     await net.run(1)
     assert first.outdated_nodes() == []
     net.nodes[B2].cut |= {*net.nodes}
-    first._adopt(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
+    first._adopt_layout(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
     assert first.outdated_nodes() == [B1, B2]
     await net.run(6)
     assert first.outdated_nodes() == [B2]
@@ -336,11 +336,11 @@ async def test_messages_per_node_do_not_grow_with_cluster_size():
     assert max(sent) <= 13 * 8
     assert all(len(node.asked) == len(net.nodes) - 1 for node in net.nodes.values())
     first = net.nodes[A1].layouts
-    first._adopt(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
+    first._adopt_layout(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
     await net.run(2)
     assert set(net.known().values()) == {first.own}
     assert max(node.told for node in net.nodes.values()) <= 8
-    first._adopt(changed(first.own, weights={A1: 0.1}))
+    first._adopt_layout(changed(first.own, weights={A1: 0.1}))
     for _ in range(3):
         await net.run(INTERVAL_S)
         for node in map(net.nodes.get, (A1, A2, A3)):

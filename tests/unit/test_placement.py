@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.coordinator.placement import (
-    FIRST_S,
     HEDGE_DELAY_MIN_S,
     HEDGE_QUANTILE,
+    INITIAL_LATENCY_ESTIMATE_S,
     Latencies,
     Placement,
     WritePlan,
@@ -64,14 +64,14 @@ partitions = st.integers(0, PARTITIONS - 1).map(PartitionId)
 
 @given(regions, partitions, st.booleans())
 def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, partition, sloppy):
-    """What is neither a target nor stood in for nor uncovered would be forgotten."""
+    """Every primary is a target, has a fallback node, or is listed as down without one."""
     primaries = region.ring.primaries(partition)
     plan = region.placement.write_plan(partition, sloppy=sloppy)
     nodes = [target.node for target in plan.targets]
     served = [target.hint_for or target.node for target in plan.targets]
-    assert sorted([*served, *plan.uncovered]) == sorted(primaries)
+    assert sorted([*served, *plan.down_without_fallback]) == sorted(primaries)
     assert all(map(region.is_up, nodes))
-    assert not any(map(region.is_up, plan.uncovered))
+    assert not any(map(region.is_up, plan.down_without_fallback))
     for target in plan.targets:
         stands_in = target.node not in primaries
         assert stands_in == (target.hint_for is not None)
@@ -99,7 +99,7 @@ def test_write_plans_with_the_same_group_id_have_the_same_targets(region, sloppy
     seen = {}
     for partition in range(PARTITIONS):
         plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)
-        shared = set(plan.targets), set(plan.uncovered), plan.extra_acks, plan.filling
+        shared = set(plan.targets), set(plan.down_without_fallback), plan.extra_acks, plan.filling
         assert seen.setdefault(plan.group, shared) == shared
 
 
@@ -174,8 +174,16 @@ def test_read_plan_prefers_the_local_zone_then_low_latency():
 def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
     a1, a2, a3, a4 = [NodeId(f"a{number}") for number in range(1, 5)]
     targets = (Target(a1), Target(a2), Target(a4, hint_for=a3))
-    for filling, countable in (((), 3), ((a2,), 2), ((a3,), 2), ((a4,), 3), ((a1, a3), 1)):
-        assert WritePlan(targets, (), (), filling=filling).countable == countable
+    for filling, quorum_target_count in (
+        ((), 3),
+        ((a2,), 2),
+        ((a3,), 2),
+        ((a4,), 3),
+        ((a1, a3), 1),
+    ):
+        assert (
+            WritePlan(targets, (), (), filling=filling).quorum_target_count == quorum_target_count
+        )
 
 
 def test_reads_use_a_new_replica_only_after_it_has_its_data():
@@ -225,7 +233,9 @@ def test_latency_estimate_stays_positive_and_finite(samples_s):
     latencies = Latencies()
     for sample_s in samples_s:
         latencies.add(PEER, sample_s)
-        assert 0 < latencies.estimate_s[PEER] <= max(FIRST_S, 1.05 * max(samples_s))
+        assert (
+            0 < latencies.estimate_s[PEER] <= max(INITIAL_LATENCY_ESTIMATE_S, 1.05 * max(samples_s))
+        )
 
 
 def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
@@ -236,7 +246,7 @@ def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
     for _ in range(100):
         latencies.add(PEER, 0.1)
     assert latencies.hedge_delay_s(PEER) > 0.09
-    assert latencies.hedge_delay_s(OTHER) == FIRST_S, "no other one looks slow"
+    assert latencies.hedge_delay_s(OTHER) == INITIAL_LATENCY_ESTIMATE_S, "no other one looks slow"
 
 
 def test_hedge_delay_has_a_lower_limit():

@@ -94,7 +94,7 @@ class Net:
                 A1,
                 replica=self.first.replica,
                 rings=self.first.rings,
-                asker=Requester(self, self.first.clock),
+                requester=Requester(self, self.first.clock),
                 is_up=self.up.__contains__,
                 is_absent=self.away.__contains__,
                 clock=self.first.clock,

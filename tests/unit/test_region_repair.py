@@ -55,7 +55,7 @@ class Regions:
             A1,
             replica=self.replica,
             rings=self.rings,
-            asker=SimpleNamespace(send=self.ask),
+            requester=SimpleNamespace(send=self.ask),
             merges=SimpleNamespace(send=self.entrust),
             transport=self,
             clock=self.clock,
@@ -167,7 +167,9 @@ async def test_pending_repair_completes_once_all_replica_pairs_were_repaired(
                 *regions.outbox.pending_repairs("c"),
             ] == left
             paid += len(due["b"]) + len(due["c"]) - len(left)
-            assert len(regions.service._baselines) <= 3 * len(left), "what is over is forgotten"
+            assert len(regions.service._sequence_at_first_poll) <= 3 * len(left), (
+                "what is over is forgotten"
+            )
     assert paid == regions.outbox.completed_repair_count > 3
 
 
@@ -183,7 +185,7 @@ async def test_mismatched_response_leaves_the_repair_pending():
         answer.set_result(answers.pop(0))
         return answer
 
-    regions.service._asker.send = send
+    regions.service._requester.send = send
     while answers:
         assert await regions.service.run_once() is Work.IDLE
     assert len(regions.outbox.pending_repairs("c")) == 1
@@ -196,7 +198,7 @@ async def test_repair_tolerates_a_concurrent_layout_change():
     await regions.service.run_once()
     for node in (A2, A3):
         regions.ledgers[node].finish_attempt(regions.ledgers[node].start_attempt(C1), [1])
-    layout, ask = regions.rings.layouts["a"], regions.service._asker.send
+    layout, ask = regions.rings.layouts["a"], regions.service._requester.send
     owners = (*layout.new[:1], (A2, A1), *layout.new[2:])
 
     def change(*question):
@@ -205,7 +207,7 @@ async def test_repair_tolerates_a_concurrent_layout_change():
         )
         return ask(*question)
 
-    regions.service._asker.send = change
+    regions.service._requester.send = change
     await regions.service.run_once()
     assert regions.outbox.pending_repairs("c") == []
 
@@ -215,7 +217,7 @@ async def test_repair_tolerates_a_concurrent_layout_change():
 async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
     """None before an owner has it, none that need not be, and each region is owed what it lacks."""
     random = Random(seed)
-    monkeypatch.setattr(region_repair, "_SHED_BYTES", random.choice([32, 100, 300]))
+    monkeypatch.setattr(region_repair, "_DROPPED_BYTES_PER_RUN", random.choice([32, 100, 300]))
     regions = Regions(outbox_bytes_max=1000)
     written = {}
     for number in range(60):
@@ -277,8 +279,8 @@ async def test_acknowledged_writes_are_trimmed_in_chunks(monkeypatch):
 async def test_overflowing_write_is_handed_to_a_live_replica():
     regions = Regions()
     document_id = DocumentId(bytes(14) + b"\x40\x00")
-    assert regions.service._owner_of(document_id) == A2
+    assert regions.service._preferred_replica_of(document_id) == A2
     regions.down = {A2}
-    assert regions.service._owner_of(document_id) == A3
+    assert regions.service._preferred_replica_of(document_id) == A3
     regions.down = {A2, A3}
-    assert regions.service._owner_of(document_id) == A2
+    assert regions.service._preferred_replica_of(document_id) == A2

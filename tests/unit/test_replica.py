@@ -595,11 +595,11 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
         replica=replica,
         clock_guard=replica.clock_guard,
     )
-    context.merge_here = partial(RequestContext.merge_here, context)
+    context.merge_locally = partial(RequestContext.merge_locally, context)
     write = Write(
         context,
         EncodedRecords.of([(ID, LIVE)]),
-        WritePlan(targets=(Target(NodeId("a1")),), uncovered=(A2,), fallbacks=()),
+        WritePlan(targets=(Target(NodeId("a1")),), down_without_fallback=(A2,), fallbacks=()),
         WriteOptions(1, sloppy=True),
         60.0,
     )

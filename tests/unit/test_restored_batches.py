@@ -11,7 +11,7 @@ from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.backup import restoring
-from kvnode.services.backup.lines import line_of
+from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.restoring import Restorer
 from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
@@ -61,7 +61,7 @@ class Cluster:
             (number.to_bytes(16, "big"), encode(number.to_bytes(16, "big"), record))
             for number, record in enumerate(documents)
         ]
-        lines = [line_of(*one) for one in records]
+        lines = [record_to_line(*one) for one in records]
         found = await self.restoring.handle(Batch(lines, complete_to_ms))
         assert self.replica._engine.settled() or not self.wire.sent, "what it has is on its disk"
         return found
@@ -234,7 +234,7 @@ async def test_restore_applies_backpressure_for_slow_disks(monkeypatch):
     disk.apply = count
     assert await cluster.take(*[ALIVE] * 200) == RestoreResult(restored=200)
     assert sum(written) == 200
-    assert max(written) <= restoring._UNIT_RECORDS
+    assert max(written) <= restoring._RECORDS_PER_YIELD
 
 
 @pytest.mark.parametrize("how", ["block", "bytes"])
@@ -285,5 +285,5 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
     cluster.replica.merge_verified = counted
     longest = Batch([line] * LINES_MAX)
     assert await cluster.restoring.handle(longest) == RestoreResult(restored=1, known=LINES_MAX - 1)
-    assert max(at_once) <= 2 * restoring._UNIT_RECORDS
+    assert max(at_once) <= 2 * restoring._RECORDS_PER_YIELD
     assert loop.time() < 1.0

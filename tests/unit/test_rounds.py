@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.record import Create, Record
 from kvnode.rpc.operations import Op
-from kvnode.services.budget import BURST_S, Budget
+from kvnode.services.budget import BURST_DURATION_S, Budget
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.exchange import RepairStats
@@ -46,7 +46,7 @@ class Region:
             rings=rings,
             antientropy=AntiEntropySettings(interval_s=INTERVAL_S),
             regions=RegionSettings(compare_interval_s=INTERVAL_S),
-            asker=self.wire.asker(self.clock),
+            requester=self.wire.asker(self.clock),
             merges=self.wire.merges(),
             budget=Budget({"anti-entropy": rate_bytes_per_s}),
             is_up=self.wire.connected,
@@ -196,7 +196,7 @@ async def test_throttled_round_resumes_where_it_stopped():
         await region.run(0.1)
     took_s = region.clock.monotonic_s() - region.began_s
     # A burst and one batch may come on top.
-    assert region.service.totals.size_bytes <= 20_000 * (took_s + BURST_S) + 128 * 130
+    assert region.service.totals.size_bytes <= 20_000 * (took_s + BURST_DURATION_S) + 128 * 130
     for node in (A2, A3):
         assert all(region.nodes[node].stored(one) is not None for one in ids)
         assert region.service.rounds[node].complete_ms > 0

@@ -38,7 +38,7 @@ class Disks:
                 HERE,
                 replica=self.here.replica,
                 rings=owners,
-                asker=self.wire.asker(clock),
+                requester=self.wire.asker(clock),
                 clock=clock,
                 log=log,
             )
@@ -200,7 +200,7 @@ async def test_replacement_comes_from_the_first_replica_with_an_intact_copy():
             HERE,
             replica=here.replica,
             rings=rings_with({"a": [tuple(nodes)]}),
-            asker=wire.asker(clock),
+            requester=wire.asker(clock),
             budget=budget,
             clock=clock,
             log=log,
@@ -259,7 +259,7 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
     }
     assert sum(spent) == LEAVES + 2 * sum(sizes.values()) - sizes[Family.LASTING]
     # To look into an empty bucket costs something as well.
-    monkeypatch.setattr("kvnode.services.repair.scrub._UNIT_RECORDS", 5)
-    disks.scrub._buckets = [Bucket(Family.DELETED, 0, number) for number in range(20)]
+    monkeypatch.setattr("kvnode.services.repair.scrub._RECORDS_PER_RUN", 5)
+    disks.scrub._buckets_to_check = [Bucket(Family.DELETED, 0, number) for number in range(20)]
     assert await disks.scrub.run_once() is Work.BUSY
-    assert len(disks.scrub._buckets) == 15
+    assert len(disks.scrub._buckets_to_check) == 15

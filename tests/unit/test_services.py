@@ -13,11 +13,11 @@ from kvnode.rpc.timers import Coalescing
 from kvnode.services import background
 from kvnode.services.background import BackgroundServices, create_budget
 from kvnode.services.budget import (
-    _UNIT_MAX_S,
-    BURST_S,
-    LATENESS_TARGET_S,
-    PACE_MIN,
-    TIME_SHARE,
+    _CHARGED_RUN_TIME_MAX_S,
+    BURST_DURATION_S,
+    EVENT_LOOP_TIME_SHARE,
+    SPEED_FACTOR_MIN,
+    WAKEUP_DELAY_TARGET_S,
     Budget,
 )
 from kvnode.services.indexing import Indexing
@@ -50,7 +50,7 @@ def spend_all(budget, kind, now_s, item_bytes):
 
 def test_exceeded_bandwidth_limit_allows_no_bytes_until_it_refills():
     budget = Budget({KIND: RATE})
-    burst_bytes = int(RATE * BURST_S)
+    burst_bytes = int(RATE * BURST_DURATION_S)
     assert budget.allowed_bytes(KIND, 10.0) == burst_bytes
     budget.spend(KIND, burst_bytes + 100)
     left_bytes = [budget.allowed_bytes(KIND, 10.0 + after_s) for after_s in (0, 0.05, 0.1, 0.125)]
@@ -63,9 +63,21 @@ def test_background_work_rate_adapts_to_event_loop_lag():
     budget = Budget({})
     paces = []
     for late in (0.0, 1.5, 1.0, 99.0, 0.0, 0.5, 2.0, 99.0, 99.0, 99.0, 99.0):
-        budget.observe(late * LATENESS_TARGET_S)
-        paces.append(budget.pace)
-    expected = [1.0, 0.95, 0.95, 0.475, 0.575, 0.625, 0.525, 0.2625, 0.13125, PACE_MIN, PACE_MIN]
+        budget.observe(late * WAKEUP_DELAY_TARGET_S)
+        paces.append(budget.speed_factor)
+    expected = [
+        1.0,
+        0.95,
+        0.95,
+        0.475,
+        0.575,
+        0.625,
+        0.525,
+        0.2625,
+        0.13125,
+        SPEED_FACTOR_MIN,
+        SPEED_FACTOR_MIN,
+    ]
     assert paces == pytest.approx(expected)
     budget = Budget({})
     budget.observe(1.0)
@@ -87,7 +99,7 @@ def test_bytes_in_any_interval_stay_within_rate_plus_burst(turns):
         total_bytes = 0
         for ended_s, size_bytes in sent[first:]:
             total_bytes += size_bytes
-            granted_bytes = RATE * (ended_s - began_s) + RATE * BURST_S
+            granted_bytes = RATE * (ended_s - began_s) + RATE * BURST_DURATION_S
             assert total_bytes <= granted_bytes + ITEM_BYTES_MAX + 0.01
 
 
@@ -101,7 +113,7 @@ def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
     for tick in range(int(for_s * 10)):
         budget.observe(late_s[tick % len(late_s)])
         sent_bytes += spend_all(budget, KIND, tick / 10, item_bytes)
-    assert sent_bytes >= 0.99 * PACE_MIN * RATE * for_s
+    assert sent_bytes >= 0.99 * SPEED_FACTOR_MIN * RATE * for_s
 
 
 def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
@@ -132,13 +144,13 @@ def run_busily(budget, held_s, until_s):
     while now_s < until_s:
         kind = min(ready_s, key=lambda name: ready_s[name])
         now_s = max(now_s, ready_s[kind]) + held_s[kind]
-        ready_s[kind] = now_s + budget.rest_s(kind, held_s[kind], more=True)
+        ready_s[kind] = now_s + budget.required_pause_s(kind, held_s[kind], more=True)
         seconds, units = used[kind]
         used[kind] = (seconds + held_s[kind], units + 1)
     return used
 
 
-units_s = st.floats(0.001, _UNIT_MAX_S)
+units_s = st.floats(0.001, _CHARGED_RUN_TIME_MAX_S)
 services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 
 
@@ -154,7 +166,7 @@ def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
     together_s = sum(seconds for seconds, _ in used.values())
     # A unit each on top, and the first ran before it was known how many there are.
     beginning_s = (1 + len(held_s)) * sum(held_s.values())
-    assert together_s <= TIME_SHARE * budget.pace * for_s + beginning_s + 1e-6
+    assert together_s <= EVENT_LOOP_TIME_SHARE * budget.speed_factor * for_s + beginning_s + 1e-6
 
 
 @settings(max_examples=20)
@@ -163,7 +175,7 @@ def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
     """Fair among kinds: those with long units run less often, and get no more for it."""
     for_s = 100.0
     used = run_busily(Budget({}), held_s, for_s)
-    fair_s = TIME_SHARE * for_s / len(held_s)
+    fair_s = EVENT_LOOP_TIME_SHARE * for_s / len(held_s)
     for kind, (seconds, units) in used.items():
         assert units > 10, "starved"
         # Units queue behind each other, a little more the more there are.
@@ -173,19 +185,19 @@ def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
 def test_idle_service_leaves_its_time_share_to_the_others():
     """Work-conserving: an idle scrub must not slow down a rebuild."""
     budget = Budget({})
-    alone_s = budget.rest_s("a", 0.01, more=True)
-    both_s = budget.rest_s("b", 0.01, more=True)
+    alone_s = budget.required_pause_s("a", 0.01, more=True)
+    both_s = budget.required_pause_s("b", 0.01, more=True)
     assert both_s > 2 * alone_s
-    assert budget.rest_s("b", 0.01, more=False) == 0.0
-    assert budget.rest_s("a", 0.01, more=True) == alone_s
+    assert budget.required_pause_s("b", 0.01, more=False) == 0.0
+    assert budget.required_pause_s("a", 0.01, more=True) == alone_s
 
 
 @given(st.floats(0, 1e6))
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """A suspended machine finds an hour in its unit of work; that was no work."""
     budget = Budget({})
-    longest_s = budget.rest_s("a", _UNIT_MAX_S, more=True)
-    assert budget.rest_s("a", held_s, more=True) <= longest_s
+    longest_s = budget.required_pause_s("a", _CHARGED_RUN_TIME_MAX_S, more=True)
+    assert budget.required_pause_s("a", held_s, more=True) <= longest_s
 
 
 INTERVAL_S = 1.0
@@ -270,7 +282,7 @@ def test_wakeups_of_idle_services_are_aligned_to_shared_ticks():
         return [*running, Scripted(clock, [Work.BUSY] * 99)]
 
     coalescing = Coalescing(phase_s=0.03)
-    budget = SimpleNamespace(observe=lambda _: None, rest_s=lambda *_, more: 0.27 * more)
+    budget = SimpleNamespace(observe=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more)
     *running, busy = run_for(30.0, services, budget, coalescing)
     assert busy.pauses_s() == pytest.approx([0.27] * len(busy.pauses_s()))
     began_s = [at_s for service in running for at_s in service.began_s]
@@ -288,8 +300,8 @@ def test_throttled_service_retries_sooner_than_its_interval():
 def test_pause_between_steps_is_proportional_to_event_loop_time_used():
     held_s = 0.04
     (service,) = run_for(9.0, lambda clock: [Scripted(clock, [Work.BUSY] * 9, held_s=held_s)])
-    rest_s = held_s / TIME_SHARE - held_s
-    assert service.pauses_s() == pytest.approx([rest_s] * (len(service.began_s) - 1))
+    required_pause_s = held_s / EVENT_LOOP_TIME_SHARE - held_s
+    assert service.pauses_s() == pytest.approx([required_pause_s] * (len(service.began_s) - 1))
 
 
 def test_event_loop_lag_slows_background_work():
@@ -304,7 +316,7 @@ def test_event_loop_lag_slows_background_work():
             self._clock.worked_s += 10 * INTERVAL_S
 
     run_for(10.0, lambda clock: [Hog(clock, [])], budget)
-    assert budget.pace < 0.2
+    assert budget.speed_factor < 0.2
 
 
 def test_stop_waits_for_the_running_step_and_starts_no_new_one():
@@ -322,7 +334,7 @@ def test_throttled_service_keeps_its_time_share():
     """Otherwise the others would take it, and leave none when it goes on."""
     told = []
     budget = SimpleNamespace(
-        observe=lambda _: None, rest_s=lambda *_, more: told.append(more) or 0.0
+        observe=lambda _: None, required_pause_s=lambda *_, more: told.append(more) or 0.0
     )
     finds = [Work.BUSY, Work.THROTTLED, Work.IDLE, Work.FINISHED]
     (service,) = run_for(99.0, lambda clock: [Scripted(clock, finds)], budget)
@@ -346,7 +358,7 @@ async def test_service_pause_ends_after_its_duration_or_on_stop(loop):
     left = len(loop._timers)
     ended_s.append(await pause(99.0))
     assert ended_s == pytest.approx([1.0] + [5.0] * 3)
-    assert runner._pauses == {}
+    assert runner._pause_futures == {}
     assert len(loop._timers) == left
     assert all(timer.cancelled() for *_, timer in loop._timers)
 
@@ -423,8 +435,8 @@ def test_shipping_targets_are_spread_evenly_over_the_remote_region(here, there):
     for node in [*region("a", here), NodeId("a9")]:
         service, targets = shipping(node, here, there), []
         for _ in range(there):
-            targets.append(service._target())
-            service._failures += 1
+            targets.append(service._choose_target_node())
+            service._failure_count += 1
         assert sorted(targets) == region("b", there)
         firsts[targets[0]] += node != "a9"
     assert max(firsts.values()) - min(firsts[one] for one in region("b", there)) <= 1
@@ -436,7 +448,7 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
     budget = create_budget(settings)
     kinds = ("handoff", "anti-entropy", "reclaim", "scrub")
-    *allowed, reading = [budget.allowed_bytes(kind, 0.0) / BURST_S for kind in kinds]
+    *allowed, reading = [budget.allowed_bytes(kind, 0.0) / BURST_DURATION_S for kind in kinds]
     assert allowed == [4000, 8000, 8000]
     assert 4 * reading < 8000
 
@@ -446,8 +458,18 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
     [
         ([], ["a2"], [], ("itself", 1.5, 0.0)),
         (["a2", "a3"], [], [0.5, 1.0], ("itself", 1.5, 0.0)),
-        (["a2", "a3"], ["a2"], [0.5, 1.0], ("a client", background.DISMISSED_FLUSH_S, 1.0)),
-        (["a2", "a3"], ["a2"], [0.5, 9.0], ("a client", background.DISMISSED_FLUSH_S, 2.0)),
+        (
+            ["a2", "a3"],
+            ["a2"],
+            [0.5, 1.0],
+            ("a client", background.DISMISSED_HINT_FLUSH_TIMEOUT_S, 1.0),
+        ),
+        (
+            ["a2", "a3"],
+            ["a2"],
+            [0.5, 9.0],
+            ("a client", background.DISMISSED_HINT_FLUSH_TIMEOUT_S, 2.0),
+        ),
     ],
 )
 @virtually

@@ -127,7 +127,7 @@ class Regions:
                 replica=self.replica,
                 rings=self.rings,
                 regions=RegionSettings(batch_bytes_max=batch_bytes_max),
-                asker=self,
+                requester=self,
                 transport=SimpleNamespace(connected=self.up.__contains__),
                 tracer=tracer,
                 clock=self.clock,
@@ -336,7 +336,7 @@ async def test_shipping_is_logged_at_most_once_per_second():
 @virtually
 async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch):
     """Some are ahead of their answers, and the last may be of records that are gone."""
-    monkeypatch.setattr(shipping, "_UNIT_BATCHES", 5)
+    monkeypatch.setattr(shipping, "_BATCHES_PER_ROUND", 5)
     regions = Regions(batch_bytes_max=HEADER_BYTES + 1)
     written = await regions.write(12)
     began_s = regions.clock.monotonic_s()

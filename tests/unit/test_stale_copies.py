@@ -115,7 +115,7 @@ LATER = Tombstone(3000, 10_000_000)
 
 @pytest.mark.parametrize("unit", [1, 5, 36, 64])
 async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit, monkeypatch):
-    monkeypatch.setattr(stale_copies, "_UNIT_COPIES", unit)
+    monkeypatch.setattr(stale_copies, "_COPIES_PER_RUN", unit)
     replica, _ = _replica(BEFORE)
     said = {bytes([n]) * 16: pair for n, pair in enumerate(product(SAID, repeat=2))}
     for one in said:
@@ -333,6 +333,6 @@ def test_queries_all_other_replicas_except_in_regions_declared_gone():
     asker = SimpleNamespace(send=lambda *question: asked.append(question))
     states = SimpleNamespace(is_gone=lambda region: region == "b")
     replica = SimpleNamespace(region_states=states)
-    part = Component(context_of(a1, rings=rings, asker=asker, replica=replica))
+    part = Component(context_of(a1, rings=rings, requester=asker, replica=replica))
     assert list(part._fetch_from_replicas(bytes(16))) == [a2, c1]
     assert asked == [(a2, Op.FETCH, [bytes(16), None]), (c1, Op.FETCH, [bytes(16), None])]

@@ -204,7 +204,7 @@ class Compacted:
 async def test_compaction_is_due_at_one_removal_per_three_remaining_records(
     monkeypatch, removed, owned, is_due
 ):
-    monkeypatch.setattr(compaction, "_GROUP_RECORDS", 1)
+    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", 1)
     disk = Compacted(60, owned, {3: removed})
     assert await disk.service.run_once() is (Work.BUSY if is_due else Work.IDLE)
     assert disk.ranges == [(3, 3)] * is_due
@@ -220,7 +220,7 @@ async def test_compaction_is_due_at_one_removal_per_three_remaining_records(
 )
 async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch, together, ranges):
     """LevelDB rewrites the tables that they share once, not once for each."""
-    monkeypatch.setattr(compaction, "_GROUP_RECORDS", together)
+    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", together)
     disk = Compacted(300, [1, 4, 9], {1: 90, 9: 40})
     while await disk.service.run_once() is Work.BUSY:
         pass
@@ -229,7 +229,7 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
     assert await Compacted(0, [], {}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 0}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 9}).service.run_once() is Work.BUSY
-    monkeypatch.setattr(compaction, "_GROUP_RECORDS", 300)
+    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", 300)
     assert await Compacted(300, [1, 4, 9], {1: 60, 9: 39}).service.run_once() is Work.IDLE
     disk = Compacted(300, [1, 4, 9], {1: 99, 9: 99})
     disk.sweep.is_due = (4).__eq__
@@ -237,7 +237,7 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
 
 
 async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
-    monkeypatch.setattr(sweep, "_UNIT_RECORDS", 10)
+    monkeypatch.setattr(sweep, "_RECORDS_PER_RUN", 10)
     disk = Disk(1, 300)
     await disk.purge()
     records, limits = disk.replica.records, []
@@ -288,7 +288,7 @@ class Removed:
 
     def remove(self, family, ids):
         for one in ids:
-            self.sweep.add_sample(family, one, BEFORE_MS)
+            self.sweep.sample_removed_id(family, one, BEFORE_MS)
 
     def _ask(self, document_id):
         outcome = asyncio.get_running_loop().create_future()
@@ -300,7 +300,7 @@ class Removed:
         return {NodeId("a2"): outcome}
 
     def counts(self):
-        return self.verify.verified_count, self.verify.contradicted_count
+        return self.verify.verified_count, self.verify.surviving_copy_count
 
 
 IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]

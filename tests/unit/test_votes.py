@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
-from kvnode.coordinator.idempotency import hold_election, judge
+from kvnode.coordinator.idempotency import election_verdict, hold_election
 from kvnode.coordinator.quorum import ReadTally, Verdict, WriteTally
 from kvnode.coordinator.regions import EachRegion
 from kvnode.errors import Overloaded, Unavailable
@@ -40,15 +40,20 @@ def write_verdict(required, asked, replies):
     return Verdict.PENDING
 
 
-def read_verdict(required, copies, askable, replies, had_time):
+def read_verdict(required, copies, queryable_count, replies, straggler_wait_expired):
     """Rule 4, by recounting."""
     found = [reply for reply in replies if reply == "found"]
     absent = replies.count("absent")
     answered = len(found) + absent
-    still_open = askable - len(replies)
+    still_open = queryable_count - len(replies)
     if found and answered >= required:
         return Verdict.REACHED
-    if not found and absent >= required and absent > copies / 2 and (had_time or not still_open):
+    if (
+        not found
+        and absent >= required
+        and absent > copies / 2
+        and (straggler_wait_expired or not still_open)
+    ):
         return Verdict.REACHED
     if still_open == 0 or answered + still_open < required:
         return Verdict.LOST
@@ -88,19 +93,21 @@ def test_write_tally_matches_a_reference_recount(required, replies):
 @given(st.integers(1, 3), st.integers(1, 5), read_replies, st.integers(0, 7))
 @example(2, 3, ["unknown", "unknown", "found"], 7)
 def test_read_tally_matches_a_reference_recount(required, copies, replies, patience):
-    askable = max(len(replies), required)
-    tally = ReadTally(required, copies, askable)
-    references = [read_verdict(required, copies, askable, [], False)]
+    queryable_count = max(len(replies), required)
+    tally = ReadTally(required, copies, queryable_count)
+    references = [read_verdict(required, copies, queryable_count, [], False)]
     assert tally.verdict is references[0]
     for count, reply in enumerate(replies, start=1):
-        had_time = tally.had_time = count >= patience
+        straggler_wait_expired = tally.straggler_wait_expired = count >= patience
         if reply == "found":
             tally.find()
         elif reply == "absent":
             tally.miss()
         else:
             tally.fail()
-        references.append(read_verdict(required, copies, askable, replies[:count], had_time))
+        references.append(
+            read_verdict(required, copies, queryable_count, replies[:count], straggler_wait_expired)
+        )
         assert tally.verdict is first_decision(references)
 
 
@@ -116,7 +123,7 @@ def test_conflicting_creates_never_both_win_with_any_subset_of_votes(votes, data
     winners = set()
     for body in BODIES:
         seen = data.draw(st.lists(st.sampled_from(range(len(votes))), unique=True))
-        if judge(body, [votes[voter] for voter in seen], len(votes)) is Verdict.REACHED:
+        if election_verdict(body, [votes[voter] for voter in seen], len(votes)) is Verdict.REACHED:
             winners.add(body)
     assert len(winners) <= 1
 
@@ -126,8 +133,8 @@ def test_full_set_of_votes_gives_one_winner_regardless_of_order(votes, rng):
     """In whatever order the votes came; a body that nobody voted for has lost."""
     arrived = votes[:]
     rng.shuffle(arrived)
-    claims = [judge(body, arrived, len(votes)) for body in BODIES]
-    assert claims == [judge(body, votes, len(votes)) for body in BODIES]
+    claims = [election_verdict(body, arrived, len(votes)) for body in BODIES]
+    assert claims == [election_verdict(body, votes, len(votes)) for body in BODIES]
     assert claims.count(Verdict.REACHED) == 1
     assert claims.count(Verdict.PENDING) == 0
     # Nodes of other releases must find the same one.
@@ -138,7 +145,7 @@ def test_full_set_of_votes_gives_one_winner_regardless_of_order(votes, rng):
 @given(elections, st.sampled_from(BODIES))
 def test_election_result_does_not_change_with_later_votes(votes, body):
     """A coordinator may act on the first decision."""
-    claims = [judge(body, votes[:seen], len(votes)) for seen in range(len(votes) + 1)]
+    claims = [election_verdict(body, votes[:seen], len(votes)) for seen in range(len(votes) + 1)]
     decided = [claim for claim in claims if claim is not Verdict.PENDING]
     assert len(set(decided)) == 1
     assert claims == [Verdict.PENDING] * (len(claims) - len(decided)) + decided
@@ -156,7 +163,7 @@ class Voters:
         self.counts = Counts()
         self.replica = SimpleNamespace(vote=self._vote)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
-        self.abstention_until_s = -1.0
+        self.voter_unavailable_until_s = -1.0
         self.waiting = []
 
     def request(self, _node, _op, *rest):
@@ -199,7 +206,7 @@ async def test_a_majority_elects_before_the_last_vote_is_in():
 
 async def test_split_vote_is_decided_only_if_the_partition_is_not_moving(monkeypatch):
     """Rule 3: one that takes over later was not asked."""
-    monkeypatch.setattr("kvnode.coordinator.idempotency._wait_for_turn", AsyncMock())
+    monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):
         moves = {} if moved is None else {moved: Move(OWNERS, ())}
         answer, voters = await election(ring=Ring(1, 2, 3, (OWNERS, OWNERS), moves))

@@ -219,9 +219,9 @@ def test_only_connections_to_unneeded_peers_may_be_closed_when_idle(monkeypatch)
     rings = rings_with(owners)
     may_rest = LazyDialPolicy(rings, HERE[0])
     assert [one for one in HERE + THERE if may_rest(one)] == THERE[3:]
-    needed = may_rest._needed
+    needed = may_rest._peers_needed_at_start
     assert may_rest(THERE[3])
-    assert may_rest._needed is needed, "it is computed once"
+    assert may_rest._peers_needed_at_start is needed, "it is computed once"
     layout, owners = rings.layouts["b"], owners["b"][::-1]
     rings.adopt(replace(layout, epoch=2, old=owners, new=owners, target=owners))
     assert [one for one in THERE if may_rest(one)] == THERE[3:7]

@@ -131,7 +131,7 @@ class Cluster:
             ),
             self.known[node],
             neighbours=far,
-            confirmed_by=lambda peers: [] if node in self.unsure else list(peers),
+            checked_in_peers=lambda peers: [] if node in self.unsure else list(peers),
             observe_clock=lambda *heard: self.clocks.append(heard),
         )
 

@@ -191,7 +191,7 @@ def _removal_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_purge_contradicted",
         "Purged documents that a replica still serves. Any increase is a bug.",
-        background.verification.contradicted_count,
+        background.verification.surviving_copy_count,
     )
     blocked_s: dict[str, float] = {}
     for veto in background.purge.vetoes.values():
@@ -361,7 +361,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_background_pace",
         "Share of its budget that background work may use (1 = not throttled for clients).",
-        budget.pace,
+        budget.speed_factor,
     )
 
 

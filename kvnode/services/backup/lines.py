@@ -19,7 +19,7 @@ from kvnode.views.backup import Line
 _NO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
 
 
-def line_of(document_id: bytes, encoded: bytes) -> Line:
+def record_to_line(document_id: bytes, encoded: bytes) -> Line:
     """Return the backup line for an encoded record. Raises CorruptRecord."""
     record = decode(document_id, encoded)
     create, tombstone = record.create, record.tombstone
@@ -51,7 +51,7 @@ def line_of(document_id: bytes, encoded: bytes) -> Line:
     return line.in_base64(create.content) if content is None else line
 
 
-def record_of(line: Line) -> tuple[DocumentId, bytes]:
+def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
     """Return the id and the encoded record for a backup line. Raises ValueError if invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
@@ -81,14 +81,16 @@ def _checked_content(line: Line) -> bytes:
     """Return a line's content. Raises ValueError if it can't be stored in a record."""
     content = line.data
     if line.erased:
-        raise ValueError(f"{line.id} is erased but has content")
+        raise ValueError(f"document {line.id} is marked as erased, but has content")
     if len(content) > CONTENT_BYTES_MAX or len(line.attributes) > ATTRIBUTES_BYTES_MAX:
-        raise ValueError(f"{line.id} is too large for a record")
+        raise ValueError(f"the content or attributes of document {line.id} exceed the size limit")
     if line.encoding and not line.attributes:
         try:
             content.decode()
         except UnicodeDecodeError:
-            raise ValueError(f"{line.id} has binary content but no attributes") from None
+            raise ValueError(
+                f"document {line.id} has binary content but no attributes, such as a content type"
+            ) from None
     return content
 
 

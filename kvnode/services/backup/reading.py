@@ -25,7 +25,7 @@ from kvnode.record import merge
 from kvnode.replica.hashtree import Span, digest_of, tail_of
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Outcome
-from kvnode.services.backup.lines import line_of
+from kvnode.services.backup.lines import record_to_line
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
 from kvnode.services.repair.tree_reader import TreeReader
@@ -79,32 +79,32 @@ class BackupReader(Component):
         """Serve a decoded backup request. Raises ValueError if its arguments are invalid."""
         match request:
             case TreesRequest(partitions, leaves):
-                return await self._paced(
+                return await self._read_throttled(
                     lambda: Trees(
-                        [self._tree(partition, leaves=leaves) for partition in partitions]
+                        [self._partition_tree(partition, leaves=leaves) for partition in partitions]
                     )
                 )
             case PageRequest():
-                return await self._paced(lambda: self._page(request))
+                return await self._read_throttled(lambda: self._read_records_page(request))
             case HintedRequest():
-                return await self._paced(lambda: self._hinted_page(request))
+                return await self._read_throttled(lambda: self._read_hints_page(request))
             case RecordsRequest(raw_ids, alive_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
-                count = self._count_fitting(ids) if record_version > 1 else len(ids)
+                count = self._count_ids_fitting_page(ids) if record_version > 1 else len(ids)
                 rows = await self._merge_from_replicas(ids[:count], alive_ms)
                 return replace(rows, skipped=len(ids) - count)
 
-    async def _paced(self, read: Callable[[], _Response]) -> _Response:
+    async def _read_throttled(self, read: Callable[[], _Response]) -> _Response:
         """Call ``read``, then pause so that backups stay within their share of time (rule 1)."""
         async with self._page_lock:
             started_s = self._clock.monotonic_s()
             response = read()
-            held_s = self._clock.monotonic_s() - started_s
-            await asyncio.sleep(self._budget.rest_s(self.name, held_s, more=True))
-            self._budget.rest_s(self.name, 0.0, more=False)
+            loop_time_s = self._clock.monotonic_s() - started_s
+            await asyncio.sleep(self._budget.required_pause_s(self.name, loop_time_s, more=True))
+            self._budget.required_pause_s(self.name, 0.0, more=False)
         return response
 
-    def _tree(self, partition: int, *, leaves: bool) -> Tree:
+    def _partition_tree(self, partition: int, *, leaves: bool) -> Tree:
         check_partition(partition, self._reader.partitions)
         replica, forest = self._replica, self._replica.records.forest
         trusted, hinted = replica.is_readable(partition), replica.hints.holds_in(partition)
@@ -125,7 +125,7 @@ class BackupReader(Component):
             first_deleted=replica.lifecycle.purge_state(partition).purged_up_to,
         )
 
-    def _page(self, request: PageRequest) -> Rows:
+    def _read_records_page(self, request: PageRequest) -> Rows:
         after = request.after
         if after:
             check_id(after)
@@ -138,7 +138,7 @@ class BackupReader(Component):
             )
             size += sum(len(encoded) for _, encoded in found)
             rows += [
-                self._row(document_id, encoded, lines=request.lines)
+                self._build_row(document_id, encoded, lines=request.lines)
                 for document_id, encoded in found
             ]
             # Searching a segment has a cost even if it is empty.
@@ -165,7 +165,7 @@ class BackupReader(Component):
             )
         return Span(place.number, place.count)
 
-    def _hinted_page(self, request: HintedRequest) -> Rows:
+    def _read_hints_page(self, request: HintedRequest) -> Rows:
         """Return the next page of a partition's documents for which this node holds hints."""
         partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._reader.partitions)
@@ -190,7 +190,7 @@ class BackupReader(Component):
             own, hint = (decode(document_id, encoded) for encoded in held)
             if merge(own, hint) is own:
                 return None
-        return self._row(document_id, held[-1], lines=False) if held else None
+        return self._build_row(document_id, held[-1], lines=False) if held else None
 
     def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
         """Return this node's intact copies of a document: its stored record, then any hint."""
@@ -204,7 +204,7 @@ class BackupReader(Component):
                 held.append(hint)
         return held
 
-    def _count_fitting(self, ids: Sequence[DocumentId]) -> int:
+    def _count_ids_fitting_page(self, ids: Sequence[DocumentId]) -> int:
         """Return how many records fit into one page, counting from the start of ``ids``.
 
         Every replica sends its copy, so the size must be estimated before they are queried. A
@@ -239,14 +239,16 @@ class BackupReader(Component):
                 if held:
                     records = (decode(document_id, encoded) for encoded in held)
                     merged = encode(document_id, reduce(merge, records))
-                    rows.append(self._row(document_id, merged, lines=True))
-                elif self._is_absent(partition, responses):
-                    (lost if self._is_lost(partition, alive_ms) else absent).append(document_id)
+                    rows.append(self._build_row(document_id, merged, lines=True))
+                elif self._is_absent_on_majority(partition, responses):
+                    (lost if self._was_document_lost(partition, alive_ms) else absent).append(
+                        document_id
+                    )
             return Rows(rows, absent=absent, lost=lost)
 
-        return await self._paced(merged_rows)
+        return await self._read_throttled(merged_rows)
 
-    def _is_lost(self, partition: int, alive_ms: int) -> bool:
+    def _was_document_lost(self, partition: int, alive_ms: int) -> bool:
         """Return whether a missing document was lost, rather than deleted and then purged.
 
         The document was live at ``alive_ms``. It was lost if no purge can have removed a tombstone
@@ -256,7 +258,7 @@ class BackupReader(Component):
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
         return alive_ms > 0 and self._replica.lifecycle.outlives_purges(partition, alive_since_ms)
 
-    def _is_absent(self, partition: int, responses: Mapping[NodeId, Outcome]) -> bool:
+    def _is_absent_on_majority(self, partition: int, responses: Mapping[NodeId, Outcome]) -> bool:
         """Return whether a majority of replicas in each region report a document as absent.
 
         Every active region must respond, because a region may have a document that it has not
@@ -272,13 +274,13 @@ class BackupReader(Component):
                 return False
         return True
 
-    def _row(self, document_id: DocumentId, encoded: bytes, *, lines: bool) -> Row:
+    def _build_row(self, document_id: DocumentId, encoded: bytes, *, lines: bool) -> Row:
         lifetime = lifetime_of(encoded)
         if lifetime.family is Family.LASTING:
             number = tail_of(document_id)
         else:
             number = lifetime.ends_at_ms // self._replica.lifecycle.bucket_ms
-        line = msgspec.json.encode(line_of(document_id, encoded)) if lines else b""
+        line = msgspec.json.encode(record_to_line(document_id, encoded)) if lines else b""
         return Row(document_id, digest_of(document_id, encoded), lifetime.family, number, line)
 
 

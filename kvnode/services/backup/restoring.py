@@ -38,7 +38,7 @@ from kvnode.errors import (
 )
 from kvnode.replica.lifecycle import Admission
 from kvnode.rpc.connection import Lost
-from kvnode.services.backup.lines import record_of
+from kvnode.services.backup.lines import line_to_record
 from kvnode.services.context import Component
 from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
@@ -49,7 +49,7 @@ DELIVERY_TIMEOUT_S: Final = 5.0
 #: The delay before records are sent again to an overloaded replica.
 _RETRY_DELAY_S: Final = 0.05
 #: Records merged without yielding to the event loop, which takes a few milliseconds.
-_UNIT_RECORDS: Final = 32
+_RECORDS_PER_YIELD: Final = 32
 
 
 class _StoredRecord(msgspec.Struct):
@@ -63,7 +63,7 @@ class _StoredRecord(msgspec.Struct):
     #: The name of the counter in ``RestoreResult`` that this record increments.
     outcome: str
     #: The replicas that did not store the record, with the error from each.
-    missing: dict[NodeId, Lost]
+    failed_replicas: dict[NodeId, Lost]
 
 
 class Restorer(Component):
@@ -74,7 +74,7 @@ class Restorer(Component):
 
         Raises Malformed or Refused if the batch can't be accepted.
         """
-        records = self._records_of(batch)
+        records = self._parse_batch(batch)
         partitions = {
             partition_of(document_id, self._rings.partitions) for document_id, _ in records
         }
@@ -86,10 +86,10 @@ class Restorer(Component):
         alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
         stored: list[_StoredRecord] = []
         counts: Counter[str] = Counter()
-        for start in range(0, len(records), _UNIT_RECORDS):
+        for start in range(0, len(records), _RECORDS_PER_YIELD):
             while self._is_overloaded():
                 await self._replica.durable()
-            for document_id, encoded in records[start : start + _UNIT_RECORDS]:
+            for document_id, encoded in records[start : start + _RECORDS_PER_YIELD]:
                 try:
                     result = self._merge_locally(document_id, encoded, alive_ms)
                 except StoreError:
@@ -107,14 +107,14 @@ class Restorer(Component):
             )
         return replace(RestoreResult(reason=reason), **counts)
 
-    def _records_of(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
+    def _parse_batch(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
         """Return the ids and encoded records of a batch. Raises Malformed, Refused."""
         if len(batch.lines) > LINES_MAX:
             raise Malformed(
                 f"too many lines: {len(batch.lines)}; send at most {LINES_MAX} per batch"
             )
         try:
-            records = [record_of(line) for line in batch.lines]
+            records = [line_to_record(line) for line in batch.lines]
             for _, encoded in records:
                 self._replica.format.admit(encoded)
         except UpgradeNotFinalized as error:
@@ -188,14 +188,14 @@ class Restorer(Component):
         )
         reason = ""
         for record in records:
-            for owner in record.missing:
+            for owner in record.failed_replicas:
                 self._replica.hints.schedule_repair(owner, record.partition)
             region = self._region_without_majority(record)
             counts["missed" if region else record.outcome] += 1
             if region and not reason:
-                missing, region_of = record.missing.items(), self._rings.region_of
+                failed_replicas, region_of = record.failed_replicas.items(), self._rings.region_of
                 owner, lost = next(
-                    failure for failure in missing if region_of[failure[0]] == region
+                    failure for failure in failed_replicas if region_of[failure[0]] == region
                 )
                 reason = f"too few replicas in region {region} stored them ({owner}: {lost.detail})"
         await self._replica.durable()
@@ -221,7 +221,7 @@ class Restorer(Component):
                 elif held.code == Overloaded.code and not is_last:
                     retries.append((owner, record))
                 else:
-                    record.missing[owner] = held
+                    record.failed_replicas[owner] = held
             rows = retries
             if rows:
                 await asyncio.sleep(_RETRY_DELAY_S)
@@ -240,7 +240,7 @@ class Restorer(Component):
         """Return a region in which no majority of replicas stored a record, or "" if none."""
         for region, ring in self._rings.by_region.items():
             voters = ring.voters(PartitionId(record.partition))
-            stored_count = sum(owner not in record.missing for owner in voters)
+            stored_count = sum(owner not in record.failed_replicas for owner in voters)
             if 2 * stored_count <= len(voters) and not self._replica.region_states.is_gone(region):
                 return region
         return ""

@@ -55,7 +55,7 @@ class LayoutChanges(Component):
         self._layouts = layouts
         self._transfer = transfer
         self._ledger = ledger
-        self._connect = connect
+        self._connect_to_node = connect
         self.staged = Staged()
         #: The total number of replica moves in the current change, as far as this process has seen.
         self.moves_total = 0
@@ -63,14 +63,14 @@ class LayoutChanges(Component):
         self._rebuild_job: Job | None = None
         self._last_progress: object = None
         #: The time at which the progress last changed.
-        self._last_progress_s = self._clock.monotonic_s()
+        self._last_progress_at_s = self._clock.monotonic_s()
 
     @property
     def stalled_s(self) -> float:
         """How long the layout change has made no progress because of this node or a down node."""
         waits_for = self._layouts.waits_for()
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
-        return self._clock.monotonic_s() - self._last_progress_s if is_blocked else 0.0
+        return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
     def stage(self, more: Staged) -> Staged:
         """Add to the staged change, and return the result. Raises Malformed, Refused."""
@@ -83,15 +83,17 @@ class LayoutChanges(Component):
             self._check_new_node(newcomer)
         staged = self.staged.joined(more)
         if staged:
-            self._first_layout(staged)
+            self._initial_layout_of_change(staged)
         self.staged = staged
         for newcomer in more.add:
-            self._connect(newcomer)
+            self._connect_to_node(newcomer)
         return staged
 
     def plan(self) -> PlanView:
         """Return what a commit would do. Raises Refused if the change is empty or invalid."""
-        return plan_change(self._layouts.own, self._first_layout(self._require_staged()))
+        return plan_change(
+            self._layouts.own, self._initial_layout_of_change(self._require_staged())
+        )
 
     def commit(self, request: CommitRequest) -> Job:
         """Start the staged change if the layout is unchanged since the plan. Raises Refused."""
@@ -180,7 +182,7 @@ class LayoutChanges(Component):
             raise Refused("nothing is staged on this node; run `stele layout stage` first")
         return self.staged
 
-    def _first_layout(self, staged: Staged) -> Layout:
+    def _initial_layout_of_change(self, staged: Staged) -> Layout:
         """Return the layout with which a staged change would start. Raises Refused."""
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
@@ -189,7 +191,7 @@ class LayoutChanges(Component):
             raise Refused(str(error)) from error
 
     def _start_change(self, staged: Staged) -> Job:
-        first = self._first_layout(staged)
+        first = self._initial_layout_of_change(staged)
         self._layouts.begin(first)
         self.staged = Staged()
         self.moves_total = first.moves_left()
@@ -205,7 +207,7 @@ class LayoutChanges(Component):
             self.moves_total = max(self.moves_total, own.moves_left())
             progress = own.epoch, self._transfer.progress(), self._transfer.pending_handover()
             if progress != self._last_progress:
-                self._last_progress, self._last_progress_s = progress, self._clock.monotonic_s()
+                self._last_progress, self._last_progress_at_s = progress, self._clock.monotonic_s()
         if self._change_job is not None and self._change_job.state is JobState.RUNNING:
             self._update_job(self._change_job)
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:

@@ -50,14 +50,14 @@ from kvnode.topology.watching import may_rest
 INTERVAL_S: Final = 0.25
 #: How often the layout versions are announced while no change is running, and to how many peers.
 _IDLE_INTERVAL_S: Final = 5.0
-_FANOUT: Final = 8
+_ANNOUNCEMENT_FANOUT: Final = 8
 #: The size limit for the layouts in one message, unless it has only one. A frame can hold twice as
 #: much.
 _MESSAGE_BYTES_MAX: Final = 512 * 1024
 #: The estimated size of a message's versions, and of one member's progress.
-_VERSIONS_BYTES, _STAGE_BYTES = 256, 16
+_VERSIONS_BYTES, _MEMBER_PROGRESS_BYTES = 256, 16
 #: How far a request may overrun its deadline.
-_SETTLE_MARGIN_S: Final = 1.0
+_DEADLINE_OVERRUN_MARGIN_S: Final = 1.0
 
 
 class PhaseProgress(IntEnum):
@@ -104,21 +104,21 @@ class LayoutProtocol(Component):
     ) -> None:
         super().__init__(context)
         self._region_states = context.replica.region_states
-        self._on_adopted = adopted
-        self._is_done = is_done
+        self._on_layout_adopted = adopted
+        self._is_phase_work_done = is_done
         self._neighbours = neighbours
         self._accepts_from = accepts_from
         longest_s = max(context.settings.http.request_timeout_ms / 1000, BACKGROUND_TIMEOUT_S)
-        self._settle_s = longest_s + _SETTLE_MARGIN_S
+        self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
         #: The layout versions that are durable, and may therefore be announced.
         self.versions = context.rings.versions
         self._phase_started_s = self._clock.monotonic_s()
-        self._announced_s = -inf
+        self._last_announced_at_s = -inf
         #: The position in the rotation of peers that receive announcements (rule 6).
         self._announce_offset = 0
         #: The peer from which to request a newer layout at the next interval.
         self._peer_with_newer_layout: NodeId | None = None
-        self._stages: dict[NodeId, PhaseProgress] = {}
+        self._member_progress: dict[NodeId, PhaseProgress] = {}
         #: For each peer and region, the epoch that the peer had when it connected.
         self._handshake_epochs: dict[NodeId, dict[str, int]] = {}
         #: The epoch in which this node became a member, or the epoch at its start if that is later.
@@ -153,20 +153,20 @@ class LayoutProtocol(Component):
     def phase_age_s(self) -> float:
         return self._clock.monotonic_s() - self._phase_started_s
 
-    def all_settled(self) -> bool:
+    def all_finished_earlier_requests(self) -> bool:
         """Return whether every member has finished its requests from earlier phases."""
-        return all(node in self._stages for node in self.own.ids)
+        return all(node in self._member_progress for node in self.own.ids)
 
     def waits_for(self) -> dict[NodeId, str]:
         """Return the members that the current phase is waiting for, and what each must do."""
         layout = self.own
         if layout.is_stable:
             return {}
-        settled = self.all_settled()
+        settled = self.all_finished_earlier_requests()
         return {
             node: "to finish what it is working on" if settled else "to settle"
             for node in layout.ids
-            if self._stages.get(node, 0)
+            if self._member_progress.get(node, 0)
             < (PhaseProgress.DONE if settled else PhaseProgress.SETTLED)
         }
 
@@ -211,23 +211,23 @@ class LayoutProtocol(Component):
             )
         if layout.epoch != own.epoch + 1:
             raise Refused("the layout has changed since the plan was made; plan the change again")
-        self._adopt(layout)
+        self._adopt_layout(layout)
 
     async def run_once(self) -> Work:
         now_s = self._clock.monotonic_s()
         layout = self.own
         if not layout.is_stable and self._node in layout.ids:
-            self._advance(now_s)
+            self._advance_phase(now_s)
         self._context.allow_writes(self.may_coordinate)
         if self._peer_with_newer_layout is not None:
             peer, self._peer_with_newer_layout = self._peer_with_newer_layout, None
-            self._send(peer, [])
-        if not self.own.is_stable or now_s - self._announced_s >= _IDLE_INTERVAL_S:
-            self._announced_s = now_s
-            self._announce_to_some()
+            self._send_layout_message(peer, [])
+        if not self.own.is_stable or now_s - self._last_announced_at_s >= _IDLE_INTERVAL_S:
+            self._last_announced_at_s = now_s
+            self._announce_to_next_peers()
         return Work.IDLE
 
-    def _announce_to_some(self) -> None:
+    def _announce_to_next_peers(self) -> None:
         """Announce this node's layout versions and progress to a few peers (rule 6)."""
         transport, own = self._transport, self.own
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
@@ -242,29 +242,33 @@ class LayoutProtocol(Component):
         # In a large cluster, each node still receives frequent announcements if everyone sends just
         # one.
         one_is_enough = not outdated and may_rest(len(self._rings.region_of))
-        recipients = (candidates[first:] + candidates[:first])[: 1 if one_is_enough else _FANOUT]
+        recipients = (candidates[first:] + candidates[:first])[
+            : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
+        ]
         self._announce_offset += len(recipients)
         if not own.is_stable:
             recipients += self._neighbours()
         for peer in dict.fromkeys(recipients):
             self._announce(peer)
 
-    def _advance(self, now_s: float) -> None:
+    def _advance_phase(self, now_s: float) -> None:
         """Update this node's progress in the phase, and start the next once all are done."""
-        before = self._stages.get(self._node)
-        if before is None and now_s - self._phase_started_s >= self._settle_s:
-            self._stages[self._node] = PhaseProgress.SETTLED
+        before = self._member_progress.get(self._node)
+        if before is None and now_s - self._phase_started_s >= self._request_duration_max_s:
+            self._member_progress[self._node] = PhaseProgress.SETTLED
         elif (
             before is PhaseProgress.SETTLED
-            and self.all_settled()
-            and self._is_done()
+            and self.all_finished_earlier_requests()
+            and self._is_phase_work_done()
             and (self.own.phase is not Phase.RETIRE or not self.outdated_nodes())
         ):
-            self._stages[self._node] = PhaseProgress.DONE
-        done = [node for node, stage in self._stages.items() if stage is PhaseProgress.DONE]
+            self._member_progress[self._node] = PhaseProgress.DONE
+        done = [
+            node for node, stage in self._member_progress.items() if stage is PhaseProgress.DONE
+        ]
         layout = advanced(self.own, done)
         if layout is not None:
-            self._adopt(layout)
+            self._adopt_layout(layout)
 
     def peer_linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
         self._handshake_epochs[peer] = {region: epoch for region, epoch, _ in versions}
@@ -291,7 +295,7 @@ class LayoutProtocol(Component):
         If the peer is a neighbour, the message also includes the layouts that it lacks.
         """
         is_neighbour = peer in self._neighbours()
-        self._send(
+        self._send_layout_message(
             peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []
         )
 
@@ -314,18 +318,20 @@ class LayoutProtocol(Component):
                 "a region is declared gone, or the two nodes disagree on its state",
             )
             return
-        versions = self._apply(NodeId(peer), message).versions
-        now, _later = _split(self._newer_layouts({region: epoch for region, epoch, _ in versions}))
+        versions = self._merge_peer_message(NodeId(peer), message).versions
+        now, _later = _split_by_message_size(
+            self._newer_layouts({region: epoch for region, epoch, _ in versions})
+        )
         # The response announces this node's versions, so they must be durable first.
-        reply = partial(connection.reply, request_id, *self._fields(now))
+        reply = partial(connection.reply, request_id, *self._encode_message(now))
         self._replica.require_space()
         self._replica.when_durable(reply, deferrable=False)
 
-    def _send(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
-        now, later = _split(layouts)
+    def _send_layout_message(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
+        now, later = _split_by_message_size(layouts)
         on_response = partial(self._on_response, peer, later)
         self._transport.request(
-            peer, Op.LAYOUT, self._deadline_s(), *self._fields(now), on_response
+            peer, Op.LAYOUT, self._deadline_s(), *self._encode_message(now), on_response
         )
 
     def _on_response(self, peer: NodeId, later: Sequence[Layout], outcome: Outcome) -> None:
@@ -333,13 +339,13 @@ class LayoutProtocol(Component):
             # A later announcement retries this.
             return
         try:
-            self._apply(peer, outcome)
+            self._merge_peer_message(peer, outcome)
         except ValueError as error:
             self._log.warning("layout.refused", peer=peer, reason=str(error))
         if later:
-            self._send(peer, later)
+            self._send_layout_message(peer, later)
 
-    def _apply(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
+    def _merge_peer_message(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
         """Adopt any newer layouts in a peer's message, and record the progress that it reports.
 
         Returns the decoded message.
@@ -347,7 +353,7 @@ class LayoutProtocol(Component):
         message = msgspec.convert(fields, _LayoutMessage)
         for encoded in message.layouts:
             if layout := self._rings.newer(encoded):
-                self._adopt(layout)
+                self._adopt_layout(layout)
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
             self._peer_epochs[peer] = {region: epoch for region, epoch, _ in message.versions}
@@ -356,7 +362,7 @@ class LayoutProtocol(Component):
         if (message.region, message.epoch) == (self._region, own.epoch):
             for node, stage in message.stages:
                 if node in own.ids:
-                    self._stages[node] = max(stage, self._stages.get(node, stage))
+                    self._member_progress[node] = max(stage, self._member_progress.get(node, stage))
         return message
 
     def _newer_layouts(self, epochs: dict[str, int]) -> list[Layout]:
@@ -367,19 +373,19 @@ class LayoutProtocol(Component):
             if epochs.get(region, 0) < layout.epoch > 1 and not self._region_states.is_gone(region)
         ]
 
-    def _fields(self, layouts: Sequence[Layout]) -> tuple[Fields, int]:
-        stages = [[node, int(stage)] for node, stage in sorted(self._stages.items())]
+    def _encode_message(self, layouts: Sequence[Layout]) -> tuple[Fields, int]:
+        stages = [[node, int(stage)] for node, stage in sorted(self._member_progress.items())]
         versions = [list(version) for version in self.versions]
         encoded = [layout.encoded for layout in layouts]
-        size_bytes = _VERSIONS_BYTES + _STAGE_BYTES * len(stages) + sum(map(len, encoded))
+        size_bytes = _VERSIONS_BYTES + _MEMBER_PROGRESS_BYTES * len(stages) + sum(map(len, encoded))
         return [versions, encoded, self._region, self.own.epoch, stages], size_bytes
 
-    def _adopt(self, layout: Layout) -> None:
+    def _adopt_layout(self, layout: Layout) -> None:
         before = self._rings.layouts[layout.region]
         self._rings.adopt(layout)
         self._replica.put_layout(layout)
         if layout.region == self._region:
-            self._stages.clear()
+            self._member_progress.clear()
             self._phase_started_s = self._clock.monotonic_s()
             if self._node not in before.ids:
                 self._member_since_epoch = layout.epoch
@@ -390,7 +396,7 @@ class LayoutProtocol(Component):
             phase=layout.phase.name.lower(),
             moves_left=layout.moves_left(),
         )
-        self._on_adopted(before, layout)
+        self._on_layout_adopted(before, layout)
         self._context.allow_writes(self.may_coordinate)
         self._transport.review()
         self._replica.when_durable(self._on_layout_durable, deferrable=False)
@@ -402,7 +408,7 @@ class LayoutProtocol(Component):
             self._announce(peer)
 
 
-def _split(layouts: Sequence[Layout]) -> tuple[Sequence[Layout], Sequence[Layout]]:
+def _split_by_message_size(layouts: Sequence[Layout]) -> tuple[Sequence[Layout], Sequence[Layout]]:
     """Split layouts into those that fit into one message and those that must wait."""
     running_totals = accumulate(len(layout.encoded) for layout in layouts)
     fitting = max(1, sum(size_bytes <= _MESSAGE_BYTES_MAX for size_bytes in running_totals))

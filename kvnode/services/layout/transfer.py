@@ -39,15 +39,16 @@ from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
 
 #: Records or stale copies handed over per call of ``run_once``.
-_UNIT_SIZE: Final = 500
+_HANDOVER_RECORDS_PER_RUN: Final = 500
 
 
 class Transfer(Component):
     """Does this node's data movement for the current phase of a layout change.
 
     Args:
-        note_removed: Called with a partition and the number of records removed from it.
-        all_settled: Returns whether all members have finished their requests of earlier phases.
+        count_removed_records: Called with a partition and the number of records removed from it.
+        all_finished_earlier_requests: Returns whether all members have finished their requests of
+            earlier phases.
     """
 
     name = "moving"
@@ -57,26 +58,26 @@ class Transfer(Component):
         self,
         context: ServiceContext,
         ledger: RepairLedger,
-        note_removed: Callable[[int, int], None],
+        count_removed_records: Callable[[int, int], None],
         *,
-        all_settled: Callable[[], bool],
+        all_finished_earlier_requests: Callable[[], bool],
     ) -> None:
         super().__init__(context)
         self._ledger = ledger
-        self._note_removed = note_removed
-        self._all_settled = all_settled
+        self._on_records_removed = count_removed_records
+        self._all_finished_earlier_requests = all_finished_earlier_requests
         #: The partitions that move in this phase, and the peers that each must be repaired against.
-        self._moved: dict[PartitionId, tuple[NodeId, ...]] = {}
+        self._repair_peers_by_partition: dict[PartitionId, tuple[NodeId, ...]] = {}
         #: The ledger's sequence number when all members had settled. Only later repairs count.
-        self._settled_at: int | None = None
-        self._handed_over: dict[PartitionId, None] = {}
+        self._repair_sequence_cutoff: int | None = None
+        self._handed_over_partitions: dict[PartitionId, None] = {}
         #: The partitions whose records become hints (rule 5), or None before they are searched for.
-        self._leftovers: list[PartitionId] | None = None
+        self._leftover_partitions: list[PartitionId] | None = None
         #: Whether the quarantine may hold unresolved copies from partitions that this node has
         #: lost.
-        self._copies_left = True
+        self._may_have_stale_copies = True
         #: For each partition, the id up to which only records of a later release remain (rule 7).
-        self._skipped_up_to: dict[PartitionId, bytes] = {}
+        self._last_skipped_id: dict[PartitionId, bytes] = {}
         self.layout_changed()
 
     @property
@@ -86,21 +87,33 @@ class Transfer(Component):
     @property
     def peers(self) -> list[NodeId]:
         """The peers to run repairs with in the current phase of a layout change."""
-        return list(dict.fromkeys(peer for peers in self._moved.values() for peer in peers))
+        return list(
+            dict.fromkeys(
+                peer for peers in self._repair_peers_by_partition.values() for peer in peers
+            )
+        )
 
     def layout_changed(self) -> None:
         """Discard the previous phase's progress, and list the partitions of the new phase."""
         layout = self._layout
-        self._moved, self._handed_over, self._settled_at = {}, {}, None
+        (
+            self._repair_peers_by_partition,
+            self._handed_over_partitions,
+            self._repair_sequence_cutoff,
+        ) = {}, {}, None
         if layout.phase is Phase.LEVEL:
-            self._moved = {
+            self._repair_peers_by_partition = {
                 partition: layout.old[partition] for partition in layout.gained_by(self._node)
             }
         elif layout.phase is Phase.RETIRE:
-            self._moved = {
+            self._repair_peers_by_partition = {
                 partition: layout.new[partition] for partition in layout.lost_by(self._node)
             }
-        self._leftovers, self._copies_left, self._skipped_up_to = None, True, {}
+        self._leftover_partitions, self._may_have_stale_copies, self._last_skipped_id = (
+            None,
+            True,
+            {},
+        )
 
     def progress(self) -> tuple[int, int]:
         """Return the finished and the total number of this node's partitions in this phase."""
@@ -115,7 +128,7 @@ class Transfer(Component):
                 if not fenced[partition] and not self._unrepaired_peers(partition)
             ]
             return len(repaired), len(gained)
-        return len(self._handed_over), len(self._moved)
+        return len(self._handed_over_partitions), len(self._repair_peers_by_partition)
 
     def is_done(self) -> bool:
         done, total = self.progress()
@@ -128,7 +141,7 @@ class Transfer(Component):
         Each item is a phrase for operators, such as "3 hints".
         """
         outbox = self._replica.outbox
-        waiting = {"stale copies": len(self._foreign_stale_copies())}
+        waiting = {"stale copies": len(self._stale_copies_of_lost_partitions())}
         if self._node in self._layout.leaving:
             waiting |= {
                 "hints": self._replica.hints.held,
@@ -139,7 +152,7 @@ class Transfer(Component):
             }
         return [f"{count} {label}" for label, count in waiting.items() if count]
 
-    def _foreign_stale_copies(self) -> list[HeldCopy]:
+    def _stale_copies_of_lost_partitions(self) -> list[HeldCopy]:
         """Return a batch of quarantined copies from partitions that this node no longer owns.
 
         Copies that have already been marked as orphans are excluded.
@@ -148,9 +161,11 @@ class Transfer(Component):
         found: list[HeldCopy] = []
         after, size_bytes = b"", 0
         while (
-            quarantine.counts[State.ASKED] and len(found) < _UNIT_SIZE and size_bytes < PAGE_BYTES
+            quarantine.counts[State.ASKED]
+            and len(found) < _HANDOVER_RECORDS_PER_RUN
+            and size_bytes < PAGE_BYTES
         ):
-            copies = quarantine.copies(after, _UNIT_SIZE)
+            copies = quarantine.copies(after, _HANDOVER_RECORDS_PER_RUN)
             if not copies:
                 break
             after = copies[-1].document_id
@@ -164,57 +179,57 @@ class Transfer(Component):
         return found
 
     def _unrepaired_peers(self, partition: PartitionId) -> list[NodeId]:
-        peers, since = self._moved[partition], self._settled_at
+        peers, since = self._repair_peers_by_partition[partition], self._repair_sequence_cutoff
         if since is None:
             return list(peers)
         return [peer for peer in peers if not self._ledger.is_complete(partition, peer, since)]
 
     def _request_repairs(self) -> None:
-        if self._settled_at is None and self._all_settled():
-            self._settled_at = self._ledger.sequence
-        if self._settled_at is not None:
-            for partition in self._moved:
+        if self._repair_sequence_cutoff is None and self._all_finished_earlier_requests():
+            self._repair_sequence_cutoff = self._ledger.sequence
+        if self._repair_sequence_cutoff is not None:
+            for partition in self._repair_peers_by_partition:
                 for peer in self._unrepaired_peers(partition):
                     self._ledger.request(partition, peer)
 
     async def run_once(self) -> Work:
         self._request_repairs()
-        if self._leftovers is None:
-            self._leftovers = self._find_leftovers()
-        if self._leftovers:
-            if await self._hand_over_batch(self._leftovers[-1]) is Work.FINISHED:
-                self._leftovers.pop()
+        if self._leftover_partitions is None:
+            self._leftover_partitions = self._find_leftover_partitions()
+        if self._leftover_partitions:
+            if await self._hand_over_batch(self._leftover_partitions[-1]) is Work.FINISHED:
+                self._leftover_partitions.pop()
             return Work.BUSY
-        if self._copies_left:
-            copies = self._foreign_stale_copies()
-            self._copies_left = bool(copies)
+        if self._may_have_stale_copies:
+            copies = self._stale_copies_of_lost_partitions()
+            self._may_have_stale_copies = bool(copies)
             for copy in copies:
                 if self._store_as_hint(copy.document_id, copy.encoded):
                     self._replica.quarantine.release(copy)
             await self._replica.durable()
-        if self._layout.phase is not Phase.RETIRE or self._settled_at is None:
+        if self._layout.phase is not Phase.RETIRE or self._repair_sequence_cutoff is None:
             return Work.IDLE
-        for partition in self._moved:
+        for partition in self._repair_peers_by_partition:
             fenced = self._replica.fenced[partition]
-            if partition not in self._handed_over and (
+            if partition not in self._handed_over_partitions and (
                 fenced or not self._unrepaired_peers(partition)
             ):
                 epoch = self._layout.epoch
                 work = await self._hand_over_batch(partition, as_hints=fenced)
                 if work is Work.FINISHED and epoch == self._layout.epoch:
-                    self._handed_over[partition] = None
+                    self._handed_over_partitions[partition] = None
                     self._log.info("partition.handed_over", partition=partition)
                 return Work.BUSY
         return Work.IDLE
 
-    def _find_leftovers(self) -> list[PartitionId]:
+    def _find_leftover_partitions(self) -> list[PartitionId]:
         replica = self._replica
         return [
             partition
             for partition in map(PartitionId, range(self._layout.partitions))
             if replica.fenced[partition]
             and not replica.owns(partition)
-            and partition not in self._moved
+            and partition not in self._repair_peers_by_partition
             and replica.records.first_page_of(partition, 1)
         ]
 
@@ -224,8 +239,8 @@ class Transfer(Component):
         With ``as_hints``, a record is removed only if it could be stored as a hint for a current
         replica.
         """
-        records, after = self._replica.records, self._skipped_up_to.get(partition, b"")
-        found = records.in_span(records.forest.span_of(partition), after, _UNIT_SIZE)
+        records, after = self._replica.records, self._last_skipped_id.get(partition, b"")
+        found = records.in_span(records.forest.span_of(partition), after, _HANDOVER_RECORDS_PER_RUN)
         unsupported = [
             document_id for document_id, encoded in found if is_unsupported(document_id, encoded)
         ]
@@ -236,12 +251,12 @@ class Transfer(Component):
             if not as_hints or self._store_as_hint(document_id, encoded)
         ]
         if unsupported and not rest:
-            self._skipped_up_to[partition] = unsupported[-1]
+            self._last_skipped_id[partition] = unsupported[-1]
             self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
         records.forget(removable)
-        self._note_removed(partition, len(removable))
+        self._on_records_removed(partition, len(removable))
         await self._replica.durable()
         if found:
             return Work.BUSY
-        self._skipped_up_to.pop(partition, None)
+        self._last_skipped_id.pop(partition, None)
         return Work.FINISHED

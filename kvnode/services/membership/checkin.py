@@ -66,11 +66,12 @@ from kvnode.topology.watching import may_rest
 
 #: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
 #: larger than any difference in clock rates.
-LEASE_SHARE: Final = 0.99
+LEASE_FRACTION_OF_RETENTION: Final = 0.99
 REQUEST_TIMEOUT_S: Final = 2.0
-#: Leases are renewed after this fraction of their length, and at least every ``RENEW_S``.
-RENEW_SHARE: Final = 0.1
-RENEW_S: Final = 60.0
+#: Leases are renewed after this fraction of their length, and at least every
+#: ``LEASE_RENEWAL_INTERVAL_MAX_S``.
+LEASE_RENEWAL_FRACTION: Final = 0.1
+LEASE_RENEWAL_INTERVAL_MAX_S: Final = 60.0
 
 
 class CheckIn(Component):
@@ -96,15 +97,17 @@ class CheckIn(Component):
         super().__init__(context)
         self._incarnation = context.incarnation
         self._raise_incarnation = raise_incarnation
-        self._lease_s = lease_s
-        self._renew_s = min(RENEW_SHARE * lease_s, RENEW_S)
-        self._grace_until_s = self._clock.elapsed_s() + grace_s
+        self._lease_duration_s = lease_s
+        self._renewal_interval_s = min(
+            LEASE_RENEWAL_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
+        )
+        self._startup_grace_until_s = self._clock.elapsed_s() + grace_s
         #: The peers that have not confirmed a check-in on their current connection.
-        self._unconfirmed: dict[NodeId, None] = {}
+        self._peers_awaiting_checkin: dict[NodeId, None] = {}
         #: For each peer, the time at which its latest confirmed check-in was sent.
-        self._confirmed_s: dict[NodeId, float] = {}
+        self._accepted_checkin_sent_at_s: dict[NodeId, float] = {}
         #: The other replicas of each partition in this region. They grant the leases.
-        self._local_replicas: dict[PartitionId, list[NodeId]] = {}
+        self._same_region_replicas: dict[PartitionId, list[NodeId]] = {}
         #: The other replicas of each partition in all regions. Joining waits for their responses.
         self._all_replicas: dict[PartitionId, list[NodeId]] = {}
         self._lease_grantors: dict[NodeId, None] = {}
@@ -112,8 +115,8 @@ class CheckIn(Component):
 
     def layout_changed(self) -> None:
         """Recompute each partition's replicas. A newly gained partition needs a lease."""
-        rings, node, before = self._rings, self._node, self._local_replicas
-        self._local_replicas = {
+        rings, node, before = self._rings, self._node, self._same_region_replicas
+        self._same_region_replicas = {
             partition: [
                 owner for owner in rings.owners_in(self._region, partition) if owner != node
             ]
@@ -121,33 +124,35 @@ class CheckIn(Component):
         }
         self._all_replicas = {
             partition: [owner for owner in rings.owners(partition) if owner != node]
-            for partition in self._local_replicas
+            for partition in self._same_region_replicas
         }
         self._lease_grantors = dict.fromkeys(
-            owner for others in self._local_replicas.values() for owner in others
+            owner for others in self._same_region_replicas.values() for owner in others
         )
-        for partition, others in self._local_replicas.items():
+        for partition, others in self._same_region_replicas.items():
             if partition not in before:
                 self._replica.leased_until_s[partition] = -inf if others else inf
-                if self._confirmed_s:
+                if self._accepted_checkin_sent_at_s:
                     self._renew_lease(partition)
 
     @property
-    def unconfirmed_peers(self) -> list[NodeId]:
+    def peers_awaiting_checkin(self) -> list[NodeId]:
         """The connected peers that have not accepted this node's check-in yet."""
-        return [peer for peer in self._unconfirmed if self._transport.connected(peer)]
+        return [peer for peer in self._peers_awaiting_checkin if self._transport.connected(peer)]
 
     @property
     def joining(self) -> list[PartitionId]:
         """This node's partitions that have no valid lease."""
         now_s, leased_until_s = self._clock.elapsed_s(), self._replica.leased_until_s
         return [
-            partition for partition in self._local_replicas if leased_until_s[partition] <= now_s
+            partition
+            for partition in self._same_region_replicas
+            if leased_until_s[partition] <= now_s
         ]
 
     def peer_connected(self, peer: NodeId) -> None:
-        self._unconfirmed[peer] = None
-        self._send(peer)
+        self._peers_awaiting_checkin[peer] = None
+        self._send_checkin(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.CHECKIN: self._handle_checkin}
@@ -181,23 +186,23 @@ class CheckIn(Component):
         owners = (owner for partition in shared for owner in rings.owners(partition))
         return incarnations.newest_known(peer, {peer, *owners})
 
-    def confirmed_by(self, peers: Sequence[NodeId]) -> list[NodeId]:
+    def checked_in_peers(self, peers: Sequence[NodeId]) -> list[NodeId]:
         """Return those of ``peers`` that have accepted this node's check-in.
 
         The result is empty while any partition of this node lacks a lease.
         """
-        return [] if self.joining else list(filter(self.is_confirmed, peers))
+        return [] if self.joining else list(filter(self.is_checked_in_with, peers))
 
-    def is_confirmed(self, peer: NodeId) -> bool:
+    def is_checked_in_with(self, peer: NodeId) -> bool:
         """Return whether a peer with a persistent connection has accepted this node's check-in."""
-        return self._transport.is_persistent(peer) and self._has_confirmed(peer)
+        return self._transport.is_persistent(peer) and self._has_accepted_checkin(peer)
 
-    def _has_confirmed(self, peer: NodeId) -> bool:
-        return peer in self._confirmed_s and peer not in self._unconfirmed
+    def _has_accepted_checkin(self, peer: NodeId) -> bool:
+        return peer in self._accepted_checkin_sent_at_s and peer not in self._peers_awaiting_checkin
 
     async def run_once(self) -> Work:
         """Check in with peers that have accepted no check-in yet, and renew leases when due."""
-        due_s = self._clock.elapsed_s() - self._renew_s
+        due_s = self._clock.elapsed_s() - self._renewal_interval_s
         joining = self.joining
         # A peer can be up without an open connection, in which case no check-in has been sent to
         # it.
@@ -205,19 +210,21 @@ class CheckIn(Component):
             peer
             for partition in joining
             for peer in self._all_replicas[partition]
-            if peer not in self._confirmed_s
+            if peer not in self._accepted_checkin_sent_at_s
         ]
         renewals = [
-            peer for peer in self._lease_grantors if self._confirmed_s.get(peer, inf) <= due_s
+            peer
+            for peer in self._lease_grantors
+            if self._accepted_checkin_sent_at_s.get(peer, inf) <= due_s
         ]
-        for peer in dict.fromkeys([*self.unconfirmed_peers, *not_contacted, *renewals]):
+        for peer in dict.fromkeys([*self.peers_awaiting_checkin, *not_contacted, *renewals]):
             if self._transport.connected(peer):
-                self._send(peer)
+                self._send_checkin(peer)
         for partition in joining:
             self._renew_lease(partition)
         return Work.IDLE
 
-    def _send(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
+    def _send_checkin(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
         fields = [self._incarnation, known]
         on_response = partial(self._on_response, peer, self._clock.elapsed_s())
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
@@ -229,7 +236,7 @@ class CheckIn(Component):
         try:
             raw_incarnations, purges, other_incarnations = outcome
             remembered = list(map(incarnation_from_wire, raw_incarnations))
-            self._learn_purges(peer, purges)
+            self._record_peer_purges(peer, purges)
             for node, incarnation in other_incarnations:
                 if node != self._node:
                     self._replica.incarnations.store_reported(
@@ -248,11 +255,11 @@ class CheckIn(Component):
             ]
             if unknown:
                 self._fence_stale_disk(peer, unknown)
-            self._send(peer, remembered)
+            self._send_checkin(peer, remembered)
             return
-        self._unconfirmed.pop(peer, None)
-        self._confirmed_s[peer] = sent_s
-        for partition in self._local_replicas:
+        self._peers_awaiting_checkin.pop(peer, None)
+        self._accepted_checkin_sent_at_s[peer] = sent_s
+        for partition in self._same_region_replicas:
             if peer in self._all_replicas[partition]:
                 self._renew_lease(partition)
 
@@ -262,22 +269,22 @@ class CheckIn(Component):
         A partition without a lease first waits until all reachable replicas have responded (rule
         4).
         """
-        now_s, others = self._clock.elapsed_s(), self._local_replicas[partition]
+        now_s, others = self._clock.elapsed_s(), self._same_region_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
         if joining and any(
-            self._may_still_confirm(peer, now_s) for peer in self._all_replicas[partition]
+            self._may_still_accept_checkin(peer, now_s) for peer in self._all_replicas[partition]
         ):
             return
         self._replica.leased_until_s[partition] = lease_end_s(
-            map(self._confirmed_s.get, others), self._lease_s
+            map(self._accepted_checkin_sent_at_s.get, others), self._lease_duration_s
         )
 
-    def _may_still_confirm(self, peer: NodeId, now_s: float) -> bool:
+    def _may_still_accept_checkin(self, peer: NodeId, now_s: float) -> bool:
         if self._transport.connected(peer):
-            return not self._has_confirmed(peer)
-        return peer not in self._confirmed_s and now_s < self._grace_until_s
+            return not self._has_accepted_checkin(peer)
+        return peer not in self._accepted_checkin_sent_at_s and now_s < self._startup_grace_until_s
 
-    def _learn_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
+    def _record_peer_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
         """Record how far a peer has purged, and fence partitions that missed a purge (rule 3)."""
         fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
@@ -302,7 +309,7 @@ class CheckIn(Component):
             max(self._incarnation.number, number) + 1, self._incarnation.incarnation_id
         )
         self._raise_incarnation(self._incarnation.number)
-        for partition in self._local_replicas:
+        for partition in self._same_region_replicas:
             self._replica.set_fenced(partition, True)
         self._replica.outbox.schedule_full_repair()
 

@@ -34,9 +34,9 @@ from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import ClockView
 
 #: The most peers that are probed in one interval, except when the clock has just become wrong.
-_PROBES_MAX: Final = 16
-_CHECKPOINT_MIN_S: Final = 5.0
-_CHECKPOINT_MAX_S: Final = 60.0
+_PROBES_PER_RUN_MAX: Final = 16
+_CHECKPOINT_INTERVAL_MIN_S: Final = 5.0
+_CHECKPOINT_INTERVAL_MAX_S: Final = 60.0
 
 
 class ClockWatch(Component):
@@ -47,30 +47,34 @@ class ClockWatch(Component):
 
     def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
         super().__init__(context)
-        self._guard = context.replica.clock_guard
-        self._guard.on_change = self._on_change
+        self._clock_guard = context.replica.clock_guard
+        self._clock_guard.on_change = self._on_clock_state_change
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
-        self._checkpoint_s = min(max(sweep_s, _CHECKPOINT_MIN_S), _CHECKPOINT_MAX_S)
-        self._checkpoint_stored_s = -inf
+        self._checkpoint_interval_s = min(
+            max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
+        )
+        self._checkpoint_stored_at_s = -inf
         #: The skewed peers and the jump state as last logged, so that only changes are logged.
-        self._diverged: dict[NodeId, None] = {}
-        self._logged_jump = False
+        self._skewed_peers: dict[NodeId, None] = {}
+        self._has_logged_jump = False
 
     async def run_once(self) -> Work:
-        guard = self._guard
+        guard = self._clock_guard
         if len(self._rings.region_of) == 1:
             guard.stand_alone()
         guard.check()
         if guard.is_wrong:
-            self._probe(islice(self._linked(guard.disagreeing_peers), _PROBES_MAX))
+            self._probe(
+                islice(self._filter_connected(guard.disagreeing_peers), _PROBES_PER_RUN_MAX)
+            )
         elif guard.needs_confirmation:
-            self._probe(islice(self._linked(guard.by_age()), 1))
+            self._probe(islice(self._filter_connected(guard.by_age()), 1))
         self._log_jump()
-        if self._clock.monotonic_s() >= self._checkpoint_stored_s + self._checkpoint_s:
+        if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
             self._store_checkpoint()
         if guard.is_reliable:
-            self._rewind_future_marks()
+            self._rewind_future_timestamps()
         return Work.IDLE
 
     def peer_connected(self, peer: NodeId) -> None:
@@ -78,11 +82,11 @@ class ClockWatch(Component):
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
         """Record the wall time that a peer returned for a request sent at ``sent_ms``."""
-        self._guard.observe(peer, sent_ms, theirs_ms)
+        self._clock_guard.observe(peer, sent_ms, theirs_ms)
         self._log_skew(peer)
 
     def view(self) -> ClockView:
-        guard = self._guard
+        guard = self._clock_guard
         guard.check()
         wait_s = guard.confirmed_in_s if guard.jump_ms else 0.0
         return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.trouble)
@@ -95,14 +99,14 @@ class ClockWatch(Component):
         before = self.view()
         if before.trouble:
             raise Refused(f"{self._node}: {before.trouble}; correct it first")
-        self._guard.confirm()
+        self._clock_guard.confirm()
         if self._replica.store_clock_checkpoint():
             await self._replica.durable()
         if before.jump_s:
             self._log.warning("clock.confirmed", jump_s=before.jump_s)
         return before
 
-    def _linked(self, peers: Iterable[NodeId]) -> Iterable[NodeId]:
+    def _filter_connected(self, peers: Iterable[NodeId]) -> Iterable[NodeId]:
         return filter(self._transport.linked, peers)
 
     def _probe(self, peers: Iterable[NodeId]) -> None:
@@ -118,47 +122,49 @@ class ClockWatch(Component):
         except msgspec.ValidationError as error:
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
             return
-        self._guard.observe_probe(peer, sent_ms, reply)
+        self._clock_guard.observe_probe(peer, sent_ms, reply)
         self._log_skew(peer)
 
-    def _on_change(self) -> None:
-        if self._guard.is_wrong:
-            self._log.error("clock.distrusted", reason=self._guard.trouble)
+    def _on_clock_state_change(self) -> None:
+        if self._clock_guard.is_wrong:
+            self._log.error("clock.distrusted", reason=self._clock_guard.trouble)
             # The peers may have jumped as well, and then this node need not stop serving.
-            self._probe(self._linked(self._guard.disagreeing_peers))
+            self._probe(self._filter_connected(self._clock_guard.disagreeing_peers))
         else:
             self._log.info("clock.trusted")
 
     def _log_skew(self, peer: NodeId) -> None:
-        skew = self._guard.far.get(peer)
-        if skew is None and peer in self._diverged:
-            del self._diverged[peer]
+        skew = self._clock_guard.far.get(peer)
+        if skew is None and peer in self._skewed_peers:
+            del self._skewed_peers[peer]
             self._log.info("clock.converged", peer=peer)
-        elif skew is not None and peer not in self._diverged:
+        elif skew is not None and peer not in self._skewed_peers:
             ahead_s, error_s = round(skew.ahead_s, 3), round(skew.error_s, 3)
             self._log.warning("clock.diverged", peer=peer, ahead_s=ahead_s, error_s=error_s)
-            if not self._diverged:
+            if not self._skewed_peers:
                 # Probe more peers now: gossip would take many rounds to show which clock is wrong.
-                self._probe(islice(self._linked(self._guard.by_age()), _PROBES_MAX))
-            self._diverged[peer] = None
+                self._probe(
+                    islice(self._filter_connected(self._clock_guard.by_age()), _PROBES_PER_RUN_MAX)
+                )
+            self._skewed_peers[peer] = None
 
     def _log_jump(self) -> None:
-        guard = self._guard
-        if guard.has_stepped and not self._logged_jump:
+        guard = self._clock_guard
+        if guard.has_stepped and not self._has_logged_jump:
             self._log.warning("clock.jumped", jump_s=guard.jump_ms / 1000)
-        elif self._logged_jump and not guard.has_stepped:
+        elif self._has_logged_jump and not guard.has_stepped:
             self._log.info("clock.settled")
-        self._logged_jump = guard.has_stepped
+        self._has_logged_jump = guard.has_stepped
 
     def _store_checkpoint(self) -> None:
         if self._replica.store_clock_checkpoint():
-            self._checkpoint_stored_s = self._clock.monotonic_s()
+            self._checkpoint_stored_at_s = self._clock.monotonic_s()
 
-    def _rewind_future_marks(self) -> None:
+    def _rewind_future_timestamps(self) -> None:
         """Reset purge times and watermarks that a fast clock has left in the future (rule 4)."""
         if partitions := self._replica.repair_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.
-        limit_ms = self._guard.wall_ms() + 2 * self._guard.tolerance_ms
+        limit_ms = self._clock_guard.wall_ms() + 2 * self._clock_guard.tolerance_ms
         self._replica.outbox.rewind(limit_ms)
         self._watermarks.rewind(limit_ms)

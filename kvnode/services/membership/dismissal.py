@@ -55,7 +55,7 @@ class Dismissal(Component):
         self._certificates = certificates
         #: The reason for the dismissal and its remedy, or empty if this node may serve.
         self.reason = ""
-        self._dismissed_s = inf
+        self._dismissed_at_s = inf
         registry.changed.append(self.check_replaced)
         self._rejected_since_s = inf
 
@@ -67,7 +67,7 @@ class Dismissal(Component):
         successor = self._registry.successor(
             own.id, Place((own.host,), self._certificates.issued_at_s)
         )
-        self._set_reason(
+        self._set_dismissal_reason(
             f"{own.id} was replaced and now runs on {successor.host}; disable it on this host "
             f"(`systemctl disable --now stele`), or move it back here with "
             f"`stele replace {own.id}={own.host}`"
@@ -84,20 +84,20 @@ class Dismissal(Component):
         now_s = self._clock.monotonic_s()
         if self.reason:
             reached = self._transport.linked_peers() or self._transport.refused
-            if now_s - self._dismissed_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
+            if now_s - self._dismissed_at_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
                 raise CannotStart(self.reason)
-        elif not (rejection := self._name_rejection()):
+        elif not (rejection := self._node_id_rejection_reason()):
             self._rejected_since_s = inf
         else:
             self._rejected_since_s = min(self._rejected_since_s, now_s)
             if now_s - self._rejected_since_s >= ISOLATION_TIMEOUT_S:
-                self._set_reason(
+                self._set_dismissal_reason(
                     f"its peers reject this node: {rejection}; disable it on this host, unless "
                     f"`stele status` shows {self._node} as down"
                 )
                 raise CannotStart(self.reason)
 
-    def _name_rejection(self) -> str:
+    def _node_id_rejection_reason(self) -> str:
         """Return the message with which a peer rejected this node's id.
 
         Returns "" if no peer has done so, or if any peer is connected.
@@ -109,10 +109,10 @@ class Dismissal(Component):
         refusals = self._transport.refused.values()
         return next((refusal.reason for refusal in refusals if refusal.is_about_name), "")
 
-    def _set_reason(self, reason: str) -> None:
+    def _set_dismissal_reason(self, reason: str) -> None:
         before, self.reason = self.reason, reason
         if reason and not before:
-            self._dismissed_s = self._clock.monotonic_s()
+            self._dismissed_at_s = self._clock.monotonic_s()
             self._context.allow_writes(False)
             self._fence_all()
             self._log.warning("node.dismissed", reason=reason)

@@ -41,7 +41,7 @@ from kvnode.topology.membership import (
     to_wire,
 )
 
-_EVENTS = {
+_LOG_EVENT_BY_STATUS = {
     Status.ALIVE: "member.revived",
     Status.SUSPECT: "member.suspected",
     Status.DEAD: "member.declared_dead",
@@ -84,7 +84,9 @@ class Gossip(Component):
         self._spread_suspicions(membership.due_doubts(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
         for node in choose_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
-            self._request(node, Op.SUMMARY, [membership.summary()], 16, self._on_summary_response)
+            self._request(
+                node, Op.SUMMARY, [membership.summary()], 16, self._on_membership_hash_response
+            )
         self._spread_urgent_updates()
         return Work.IDLE
 
@@ -119,7 +121,7 @@ class Gossip(Component):
             on_response = partial(self._on_response, "a neighbour", self.receive)
             self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, on_response, remote=True)
 
-    def _handle_doubt(
+    def _handle_suspicions(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         """Handle a peer's report that some nodes may have failed (rule 3).
@@ -146,9 +148,9 @@ class Gossip(Component):
     def handlers(self) -> Mapping[int, Handler]:
         return {
             Op.GOSSIP: self._handle_gossip,
-            Op.NEWS: self._handle_news,
-            Op.SUMMARY: self._handle_summary,
-            Op.DOUBT: self._handle_doubt,
+            Op.NEWS: self._handle_membership_updates,
+            Op.SUMMARY: self._handle_membership_hash,
+            Op.DOUBT: self._handle_suspicions,
             **self.neighbours.handlers(),
         }
 
@@ -161,7 +163,7 @@ class Gossip(Component):
         response = [to_wire(news), to_wire(own), self._clock.wall_ms()]
         connection.reply(request_id, response, 64 * (len(news) + len(own)))
 
-    def _handle_news(
+    def _handle_membership_updates(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (news,) = fields
@@ -183,12 +185,12 @@ class Gossip(Component):
     def _send_updates(self, node: NodeId, news: Sequence[Member]) -> None:
         self._request(node, Op.NEWS, [to_wire(news)], 64 * len(news), lambda *_: None)
 
-    def _handle_summary(
+    def _handle_membership_hash(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (summary,) = fields
         if not isinstance(summary, bytes):
-            raise TypeError("a summary is bytes")
+            raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.summary(), self._clock.wall_ms()]
         if summary == PROBE:
             response.append(self._replica.clock_guard.vouched_jump_ms())
@@ -215,7 +217,7 @@ class Gossip(Component):
         except (TypeError, ValueError) as error:
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
 
-    def _on_summary_response(
+    def _on_membership_hash_response(
         self, node: NodeId, sent_ms: int, summary: bytes, wall_ms: int
     ) -> None:
         self._observe_clock(node, sent_ms, wall_ms)
@@ -236,7 +238,7 @@ class Gossip(Component):
         for change in changes:
             level = self._log.info if change.after is Status.ALIVE else self._log.warning
             level(
-                _EVENTS[change.after],
+                _LOG_EVENT_BY_STATUS[change.after],
                 member=change.node,
                 before=change.before.name.lower(),
                 silent_s=round(change.silent_s, 3),

@@ -36,9 +36,9 @@ from kvnode.topology.watching import counterparts, lookouts, may_rest, neighbour
 #: Connection changes within this time are reported to followers in one message.
 _NOTIFY_DELAY_S: Final = 0.05
 #: The number of connections that are kept open to each other region.
-_LINKS_PER_REGION: Final = 3
-_TOKEN_BYTES: Final = 8
-_RECENT_TOKENS_MAX: Final = 64
+_CONNECTIONS_PER_REGION: Final = 3
+_SUSPICION_ID_BYTES: Final = 8
+_RECENT_SUSPICION_IDS_MAX: Final = 64
 
 
 class LazyDialPolicy:
@@ -47,24 +47,24 @@ class LazyDialPolicy:
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self._rings = rings
         self._node = node
-        self._versions: list[Version] = []
-        self._needed: frozenset[NodeId] = frozenset()
+        self._layout_versions: list[Version] = []
+        self._peers_needed_at_start: frozenset[NodeId] = frozenset()
 
     def __call__(self, peer: NodeId) -> bool:
         rings, node = self._rings, self._node
         if not may_rest(len(rings.region_of)) or rings.region_of[peer] == rings.region_of[node]:
             return False
-        if self._versions != rings.versions:
-            self._versions = rings.versions
+        if self._layout_versions != rings.versions:
+            self._layout_versions = rings.versions
             owned = rings.partitions_of(node)
             owners = (owner for partition in owned for owner in rings.owners(partition))
             kept = (
                 remote
-                for nodes in _follow_candidates(rings, node)
-                for remote in nodes[:_LINKS_PER_REGION]
+                for nodes in _liveness_source_candidates(rings, node)
+                for remote in nodes[:_CONNECTIONS_PER_REGION]
             )
-            self._needed = frozenset((*owners, *kept))
-        return peer not in self._needed
+            self._peers_needed_at_start = frozenset((*owners, *kept))
+        return peer not in self._peers_needed_at_start
 
 
 class Neighbours(Component):
@@ -80,19 +80,19 @@ class Neighbours(Component):
         self.remote: tuple[NodeId, ...] = ()
         #: For each other region, the node that this node follows, and the nodes that it reports as
         #: up.
-        self._followed: dict[str, NodeId] = {}
+        self._liveness_source_by_region: dict[str, NodeId] = {}
         self._live_nodes: dict[str, frozenset[NodeId]] = {}
-        self._followers: dict[NodeId, None] = {}
+        self._liveness_subscribers: dict[NodeId, None] = {}
         self._notification_scheduled = False
         #: The tokens of recent SILENT messages, so that each message is forwarded only once.
-        self._recent_tokens = deque[bytes](maxlen=_RECENT_TOKENS_MAX)
+        self._recent_suspicion_ids = deque[bytes](maxlen=_RECENT_SUSPICION_IDS_MAX)
 
     @property
     def all(self) -> tuple[NodeId, ...]:
         return self.local + self.remote
 
     @property
-    def _uses_lazy_links(self) -> bool:
+    def _connects_on_demand(self) -> bool:
         return may_rest(len(self._rings.region_of))
 
     def refresh(self) -> None:
@@ -106,22 +106,22 @@ class Neighbours(Component):
         local_peers = [
             peer for peer in region_of if region_of[peer] == self._region and peer in linked
         ]
-        candidates = _follow_candidates(self._rings, self._node)
+        candidates = _liveness_source_candidates(self._rings, self._node)
         self.local = neighbours(self._node, local_peers)
         found = (next(filter(linked.__contains__, nodes), None) for nodes in candidates)
         self.remote = tuple(peer for peer in found if peer is not None)
         monitored = self.remote
-        if self._uses_lazy_links:
+        if self._connects_on_demand:
             local_nodes = [*local_peers, self._node]
             monitored = tuple(
                 peer for peer in self.remote if self._node in lookouts(region_of[peer], local_nodes)
             )
             kept = [*self.remote]
             for nodes in candidates:
-                kept += islice(filter(transport.connected, nodes), _LINKS_PER_REGION)
+                kept += islice(filter(transport.connected, nodes), _CONNECTIONS_PER_REGION)
             transport.resting.keep(kept)
             for node in self.remote:
-                self._follow(node)
+                self._subscribe_to_liveness(node)
         transport.watch((*self.local, *monitored))
 
     def broadcast(
@@ -137,69 +137,71 @@ class Neighbours(Component):
         for node in self.all if remote else self.local:
             self._transport.request(node, op, self._deadline_s(), fields, size_bytes, on_outcome)
 
-    def _follow(self, node: NodeId) -> None:
+    def _subscribe_to_liveness(self, node: NodeId) -> None:
         region = self._rings.region_of[node]
-        if self._followed.get(region) != node:
-            self._followed[region] = node
-            on_response = partial(self._on_follow_response, node)
+        if self._liveness_source_by_region.get(region) != node:
+            self._liveness_source_by_region[region] = node
+            on_response = partial(self._on_subscription_response, node)
             self._transport.request(node, Op.FOLLOW, self._deadline_s(), [], 0, on_response)
 
-    def _on_follow_response(self, node: NodeId, outcome: Outcome) -> None:
+    def _on_subscription_response(self, node: NodeId, outcome: Outcome) -> None:
         region = self._rings.region_of[node]
         if not isinstance(outcome, Lost):
             self._record_live_nodes(node, outcome)
-        elif self._followed.get(region) == node:
-            del self._followed[region]
+        elif self._liveness_source_by_region.get(region) == node:
+            del self._liveness_source_by_region[region]
             self.needs_refresh = True
 
     def _record_live_nodes(self, node: NodeId, fields: Fields) -> None:
         (live,) = fields
         region_of = self._rings.region_of
         region = region_of[node]
-        if self._followed.get(region) == node:
+        if self._liveness_source_by_region.get(region) == node:
             self._live_nodes[region] = frozenset(
                 peer for peer in map(NodeId, live) if region_of.get(peer) == region
             )
-            self._update_transport()
+            self._pass_live_nodes_to_transport()
 
-    def _update_transport(self) -> None:
+    def _pass_live_nodes_to_transport(self) -> None:
         self._transport.set_reported_up(frozenset[NodeId]().union(*self._live_nodes.values()))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.FOLLOW: self._handle_follow,
-            Op.SEEN: self._handle_seen,
-            Op.SILENT: self._handle_silent,
+            Op.FOLLOW: self._handle_liveness_subscription,
+            Op.SEEN: self._handle_live_nodes_report,
+            Op.SILENT: self._handle_region_unresponsive,
         }
 
-    def _handle_follow(
+    def _handle_liveness_subscription(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (follower,) = fields
-        self._followers[NodeId(follower)] = None
-        live = self._linked_local_nodes()
+        self._liveness_subscribers[NodeId(follower)] = None
+        live = self._connected_nodes_in_region()
         connection.reply(request_id, [live], 16 * len(live))
 
-    def _handle_seen(
+    def _handle_live_nodes_report(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         sender, live = fields
         if sender not in self._rings.region_of:
-            raise ValueError(f"SEEN must come from a node, not from {sender!r}")
+            raise ValueError(f"a report of live nodes must come from a node, not from {sender!r}")
         self._record_live_nodes(NodeId(sender), [msgspec.convert(live, list[str])])
         connection.reply(request_id, [], 0)
 
-    def _linked_local_nodes(self) -> list[NodeId]:
+    def _connected_nodes_in_region(self) -> list[NodeId]:
         region_of = self._rings.region_of
         local_nodes = [node for node in region_of if region_of[node] == self._region]
         return [node for node in local_nodes if node == self._node or self._transport.linked(node)]
 
-    def _notify_followers(self) -> None:
+    def _notify_subscribers(self) -> None:
         self._notification_scheduled = False
-        live = self._linked_local_nodes()
+        live = self._connected_nodes_in_region()
         # A disconnected follower has switched to another node.
-        self._followers = dict.fromkeys(filter(self._transport.linked, self._followers))
-        for follower in self._followers:
+        self._liveness_subscribers = dict.fromkeys(
+            filter(self._transport.linked, self._liveness_subscribers)
+        )
+        for follower in self._liveness_subscribers:
             self._transport.request(
                 follower, Op.SEEN, self._deadline_s(), [live], 16 * len(live), ignore
             )
@@ -210,21 +212,24 @@ class Neighbours(Component):
         In a large cluster, the other nodes of this region are told to do the same (rule 3).
         ``token`` is the random id of that message, or None if the suspicion starts on this node.
         """
-        if region != self._region and self._uses_lazy_links:
+        if region != self._region and self._connects_on_demand:
             if token is None:
-                token = self._context.entropy.random_bytes(_TOKEN_BYTES)
-            self._recent_tokens.append(token)
+                token = self._context.entropy.random_bytes(_SUSPICION_ID_BYTES)
+            self._recent_suspicion_ids.append(token)
             self.broadcast(Op.SILENT, [region, token], 32, ignore)
         region_of = self._rings.region_of
         self._transport.doubt([node for node in region_of if region_of[node] == region])
 
-    def _handle_silent(
+    def _handle_region_unresponsive(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         region, token = fields
         if region not in self._rings.by_region or not isinstance(token, bytes):
-            raise ValueError("SILENT needs a known region and a token of bytes")
-        if token not in self._recent_tokens:
+            raise ValueError(
+                "a report of an unresponsive region needs a known region name and a message id "
+                f"in bytes, got {region!r:.40} and {token!r:.40}"
+            )
+        if token not in self._recent_suspicion_ids:
             self.suspect_region(region, token)
         connection.reply(request_id, [], 0)
 
@@ -232,20 +237,20 @@ class Neighbours(Component):
         self.needs_refresh = True
         region = self._rings.region_of[peer]
         if region == self._region:
-            if self._followers and not self._notification_scheduled:
+            if self._liveness_subscribers and not self._notification_scheduled:
                 self._notification_scheduled = True
-                asyncio.get_running_loop().call_later(_NOTIFY_DELAY_S, self._notify_followers)
+                asyncio.get_running_loop().call_later(_NOTIFY_DELAY_S, self._notify_subscribers)
             return
-        if self._followed.get(region) == peer:
-            del self._followed[region]
+        if self._liveness_source_by_region.get(region) == peer:
+            del self._liveness_source_by_region[region]
         if region in self._live_nodes:
             nodes = self._rings.nodes_of(region)
             if not any(map(self._transport.linked, nodes)):
                 del self._live_nodes[region]
-                self._update_transport()
+                self._pass_live_nodes_to_transport()
 
 
-def _follow_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
+def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
     """Return the nodes of each other region, in the order in which a node would follow them."""
     nodes: dict[str, list[NodeId]] = {}
     for peer, region in rings.region_of.items():

@@ -28,8 +28,8 @@ from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, U
 from kvnode.topology.ids import NodeId
 
 #: How long to wait for idle connections to be reopened. Opening a thousand takes 10 s.
-LINK_TIMEOUT_S: Final = 15.0
-_POLL_S: Final = 0.1
+RECONNECT_TIMEOUT_S: Final = 15.0
+_POLL_INTERVAL_S: Final = 0.1
 
 
 class Upgrade(Component):
@@ -57,12 +57,13 @@ class Upgrade(Component):
         peer, number = fields
         if not (isinstance(number, int) and OLDEST_FORMAT <= number <= NEWEST_FORMAT):
             raise ValueError(
-                f"this release supports formats {OLDEST_FORMAT} to {NEWEST_FORMAT} only"
+                f"unsupported data format {number!r:.20}: this release supports formats "
+                f"{OLDEST_FORMAT} to {NEWEST_FORMAT} only"
             )
-        self._raise_to(number, source=peer)
+        self._raise_format_to(number, source=peer)
         connection.reply(request_id, [self._format.number], 0)
 
-    def _raise_to(self, number: int, *, source: str) -> None:
+    def _raise_format_to(self, number: int, *, source: str) -> None:
         if self._format.raise_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
             self._transport.require_format(number)
@@ -78,7 +79,7 @@ class Upgrade(Component):
             return before
         if self._replica.out_of_space:
             raise Refused(f"the disk of {self._node} is full: free space on it first")
-        self._raise_to(NEWEST_FORMAT, source="an operator")
+        self._raise_format_to(NEWEST_FORMAT, source="an operator")
         await self._replica.durable()
         return await self.view()
 
@@ -86,10 +87,10 @@ class Upgrade(Component):
         """Return which members support the newest format, and which format each one uses."""
         is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
-        await self._link_all(members)
+        await self._reopen_idle_connections(members)
         supported = self._transport.formats()
         queried = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
-        replies = await self._asker.send_all(queried, Op.FORMAT, [self._format.number])
+        replies = await self._requester.send_all(queried, Op.FORMAT, [self._format.number])
         used: dict[str, int] = {self._node: self._format.number}
         used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
 
@@ -107,11 +108,11 @@ class Upgrade(Component):
         number, nodes = self._format.number, [*map(participant, [*members, *others])]
         return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
 
-    async def _link_all(self, members: list[NodeId]) -> None:
+    async def _reopen_idle_connections(self, members: list[NodeId]) -> None:
         """Reopen all idle connections, because only a handshake reveals a peer's release."""
         resting = self._transport.resting
         resting.link_all()
-        for _ in range(round(LINK_TIMEOUT_S / _POLL_S)):
+        for _ in range(round(RECONNECT_TIMEOUT_S / _POLL_INTERVAL_S)):
             if not any(node in resting for node in members):
                 return
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)

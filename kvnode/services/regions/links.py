@@ -38,7 +38,7 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
 
-_NAME_LENGTH_MAX: Final = 32
+_REGION_NAME_LENGTH_MAX: Final = 32
 
 
 class RegionLinks(Component):
@@ -50,36 +50,40 @@ class RegionLinks(Component):
         self._region_states = context.replica.region_states
         self._outbox = context.replica.outbox
         #: The states that each peer has sent on its current connection.
-        self._peer_states: dict[NodeId, Mapping[str, int]] = {}
+        self._region_states_by_peer: dict[NodeId, Mapping[str, int]] = {}
 
     def peer_linked(self, peer: NodeId) -> None:
         """Send the declared states to a peer on a new connection (rule 2)."""
-        self._peer_states.pop(peer, None)
+        self._region_states_by_peer.pop(peer, None)
         if self._region_states.declared:
             self._send_states(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.STANDING: self._handle_standing}
+        return {Op.STANDING: self._handle_region_states}
 
-    def _handle_standing(
+    def _handle_region_states(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, rows = fields
         states: dict[str, int] = {}
         for region, declared in rows:
-            if not (isinstance(region, str) and 0 < len(region) <= _NAME_LENGTH_MAX):
-                raise ValueError(f"a region name must have 1 to {_NAME_LENGTH_MAX} characters")
+            if not (isinstance(region, str) and 0 < len(region) <= _REGION_NAME_LENGTH_MAX):
+                raise ValueError(
+                    f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters"
+                )
             if not (isinstance(declared, int) and 0 < declared <= REVISION_MAX):
-                raise ValueError(f"a region's declared state must be from 1 to {REVISION_MAX}")
+                raise ValueError(
+                    f"the revision number of a region's state must be from 1 to {REVISION_MAX}"
+                )
             states[region] = declared
-        self._peer_states[NodeId(peer)] = states
+        self._region_states_by_peer[NodeId(peer)] = states
         self._merge_states(states, source=NodeId(peer))
         self._transport.review()
         connection.reply(request_id, [], 0)
 
     def may_talk(self, peer: NodeId) -> bool:
         """Return whether the region states allow this node and a peer to communicate (rule 1)."""
-        states = self._peer_states.get(peer, {})
+        states = self._region_states_by_peer.get(peer, {})
         regions = (self._region_states.own, self._rings.region_of[peer])
         return all(
             states.get(region, 0) == self._region_states.declared_of(region)
@@ -97,7 +101,7 @@ class RegionLinks(Component):
 
     def knows_region_states(self, peer: NodeId) -> bool:
         """Return whether a peer has reported the same state of every region as this node has."""
-        return self._peer_states.get(peer, {}) == self._region_states.declared
+        return self._region_states_by_peer.get(peer, {}) == self._region_states.declared
 
     @property
     def outdated_nodes(self) -> list[NodeId]:

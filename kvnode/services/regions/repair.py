@@ -30,11 +30,11 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: The time between two polls of the replicas, in shipping intervals.
-_POLL_INTERVALS: Final = 5
+_SHIP_INTERVALS_PER_POLL: Final = 5
 #: The most partitions in one request.
 _REQUEST_PARTITIONS_MAX: Final = 512
 #: Outbox bytes dropped per call of ``run_once``.
-_SHED_BYTES: Final = 64 * 1024
+_DROPPED_BYTES_PER_RUN: Final = 64 * 1024
 
 
 class RegionRepair(OutboxReader):
@@ -44,16 +44,16 @@ class RegionRepair(OutboxReader):
 
     def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
         super().__init__(context)
-        self.interval_s = _POLL_INTERVALS * context.settings.regions.ship_interval_s
+        self.interval_s = _SHIP_INTERVALS_PER_POLL * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._ledger = ledger
         #: For each pending repair and replica, the replica's incarnation and its ledger's sequence
         #: number at the first poll (``kvnode.services.repair.ledger``).
-        self._baselines: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
+        self._sequence_at_first_poll: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
 
     async def run_once(self) -> Work:
         self._outbox.trim()
-        if self._outbox.overflowing and await self._shed_oldest():
+        if self._outbox.overflowing and await self._drop_oldest_entries():
             return Work.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
             # A repair covers only the writes that were durable when it started.
@@ -69,23 +69,25 @@ class RegionRepair(OutboxReader):
             for region in self._outbox.regions
             for repair in self._outbox.pending_repairs(region)
         }
-        self._baselines = {
-            key: baseline for key, baseline in self._baselines.items() if key[0] in pending
+        self._sequence_at_first_poll = {
+            key: baseline
+            for key, baseline in self._sequence_at_first_poll.items()
+            if key[0] in pending
         }
         return Work.IDLE
 
-    async def _shed_oldest(self) -> bool:
+    async def _drop_oldest_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""
-        entries = self._outbox.oldest(_SHED_BYTES)
+        entries = self._outbox.oldest(_DROPPED_BYTES_PER_RUN)
         # A record that only the outbox has must reach a replica first.
         only_copies = []
         for entry in entries:
             if entry.record is not None and is_unsupported(entry.document_id, entry.record):
-                self._keep_unsupported(entry.document_id, entry.record)
+                self._preserve_unsupported_record(entry.document_id, entry.record)
             elif entry.record is not None:
                 only_copies.append((entry, entry.record))
         rows = [
-            (self._owner_of(entry.document_id), entry.document_id, record)
+            (self._preferred_replica_of(entry.document_id), entry.document_id, record)
             for entry, record in only_copies
         ]
         outcomes = await deliver(self._merges, rows, self._deadline_s())
@@ -100,7 +102,7 @@ class RegionRepair(OutboxReader):
         self._log.warning("outbox.overflowed", dropped=len(entries))
         return True
 
-    def _owner_of(self, document_id: DocumentId) -> NodeId:
+    def _preferred_replica_of(self, document_id: DocumentId) -> NodeId:
         partition = partition_of(document_id, self._rings.partitions)
         owners = self._rings.owners_in(self._region, partition)
         return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
@@ -113,8 +115,8 @@ class RegionRepair(OutboxReader):
             for owner in self._rings.owners_in(self._region, repair.partition):
                 by_owner.setdefault(owner, []).append(repair)
         sent = {
-            owner: self._asker.send(
-                owner, Op.COMPARED_SINCE, [region, self._request_rows(owner, owner_repairs)]
+            owner: self._requester.send(
+                owner, Op.COMPARED_SINCE, [region, self._poll_request_rows(owner, owner_repairs)]
             )
             for owner, owner_repairs in by_owner.items()
             if owner != self._node
@@ -125,26 +127,28 @@ class RegionRepair(OutboxReader):
             else:
                 response = [
                     b"",
-                    *self._ledger.repair_status(region, self._request_rows(owner, owner_repairs)),
+                    *self._ledger.repair_status(
+                        region, self._poll_request_rows(owner, owner_repairs)
+                    ),
                 ]
-            self._apply_response(owner, owner_repairs, response, incomplete)
+            self._collect_incomplete_repairs(owner, owner_repairs, response, incomplete)
         for repair in repairs:
             if repair.number not in incomplete:
                 self._outbox.complete_repair(repair)
 
-    def _request_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
+    def _poll_request_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
         """Return the rows of a request that polls a replica for the progress of repairs.
 
         Each row has a partition and the replica's repair sequence number at the first poll, or None
         if this is the first poll.
         """
-        baselines = self._baselines
+        baselines = self._sequence_at_first_poll
         return [
             [repair.partition, baselines.get((repair.number, owner), (b"", None))[1]]
             for repair in repairs
         ]
 
-    def _apply_response(
+    def _collect_incomplete_repairs(
         self,
         owner: NodeId,
         repairs: Sequence[PendingRegionRepair],
@@ -161,8 +165,8 @@ class RegionRepair(OutboxReader):
             return
         incarnation_id, sequence, done = response
         for repair, is_done in zip(repairs, done, strict=True):
-            known = self._baselines.get((repair.number, owner))
+            known = self._sequence_at_first_poll.get((repair.number, owner))
             if known is None or known[0] != incarnation_id:
-                self._baselines[repair.number, owner] = (incarnation_id, sequence)
+                self._sequence_at_first_poll[repair.number, owner] = (incarnation_id, sequence)
             if known is None or known[0] != incarnation_id or not is_done:
                 incomplete[repair.number] = None

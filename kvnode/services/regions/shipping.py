@@ -44,9 +44,9 @@ from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partitio
 from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
 
 #: The most batches in flight at once.
-_IN_FLIGHT_MAX: Final = 4
+_BATCHES_IN_FLIGHT_MAX: Final = 4
 #: Batches sent in one round.
-_UNIT_BATCHES: Final = 32
+_BATCHES_PER_ROUND: Final = 32
 #: The most trace ids in one log line.
 _LOGGED_TRACES_MAX: Final = 10
 
@@ -64,7 +64,7 @@ class _Batch(msgspec.Struct):
 class OutboxReader(Component):
     """Base class of the services that remove entries from the outbox."""
 
-    def _keep_unsupported(self, document_id: DocumentId, record: bytes) -> None:
+    def _preserve_unsupported_record(self, document_id: DocumentId, record: bytes) -> None:
         """Save a record that a newer release wrote, before its outbox entry is removed.
 
         The outbox may have the only copy, so the record is stored as a hint or in quarantine.
@@ -83,13 +83,13 @@ class Shipping(OutboxReader):
         self.interval_s = context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._target_region = region
-        self._failures = 0
+        self._failure_count = 0
         self._packer = Packer()
         self._backoff = Backoff(max_s=10.0)
         self._log_sampler = Sampler(per_s=1)
         #: The record count and the trace ids that the next log line will report.
-        self._unlogged_count = 0
-        self._unlogged_traces: dict[str, None] = {}
+        self._shipped_since_last_log = 0
+        self._trace_ids_since_last_log: dict[str, None] = {}
         self.shipped_count = 0
         self.shipped_bytes = 0
 
@@ -97,25 +97,30 @@ class Shipping(OutboxReader):
         work = await self._ship()
         self._log_progress()
         has_outbox = self._target_region in self._outbox.regions
-        if self._unlogged_count or (has_outbox and self._outbox.waiting(self._target_region)):
+        if self._shipped_since_last_log or (
+            has_outbox and self._outbox.waiting(self._target_region)
+        ):
             return work
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._outbox.at_next_entry(partial(wake, written))
         return written
 
     async def _ship(self) -> Work:
-        target = self._target()
+        target = self._choose_target_node()
         if target is None or self._clock.monotonic_s() < self._backoff.until_s:
             return Work.IDLE
-        batches = islice(self._batches(), _UNIT_BATCHES)
+        batches = islice(self._batches(), _BATCHES_PER_ROUND)
         in_flight: deque[tuple[_Batch, asyncio.Future[Outcome] | None]] = deque()
         count = 0
         while True:
-            while len(in_flight) < _IN_FLIGHT_MAX and (batch := next(batches, None)) is not None:
+            while (
+                len(in_flight) < _BATCHES_IN_FLIGHT_MAX
+                and (batch := next(batches, None)) is not None
+            ):
                 in_flight.append((batch, self._send(target, batch)))
                 count += 1
             if not in_flight:
-                return Work.BUSY if count == _UNIT_BATCHES else Work.IDLE
+                return Work.BUSY if count == _BATCHES_PER_ROUND else Work.IDLE
             batch, pending = in_flight.popleft()
             response = await pending if pending is not None else []
             if isinstance(response, Lost):
@@ -125,11 +130,11 @@ class Shipping(OutboxReader):
             assert batch.last is not None
             self._outbox.acknowledge(self._target_region, batch.last)
             self.shipped_count += len(batch.records)
-            self._unlogged_count += len(batch.records)
+            self._shipped_since_last_log += len(batch.records)
             for context in batch.contexts:
-                self._unlogged_traces[context[:TRACE_ID_BYTES].hex()] = None
+                self._trace_ids_since_last_log[context[:TRACE_ID_BYTES].hex()] = None
 
-    def _target(self) -> NodeId | None:
+    def _choose_target_node(self) -> NodeId | None:
         """Return the connected node to ship to, or None if the region is unreachable.
 
         Each local node starts with a different remote node, and moves to the next after a failure.
@@ -137,7 +142,7 @@ class Shipping(OutboxReader):
         local_nodes = self._rings.nodes_of(self._region)
         nodes = self._rings.nodes_of(self._target_region)
         position = local_nodes.index(self._node) if self._node in local_nodes else 0
-        first = (position + self._failures) % len(nodes)
+        first = (position + self._failure_count) % len(nodes)
         return next(filter(self._transport.connected, nodes[first:] + nodes[:first]), None)
 
     def _batches(self) -> Iterator[_Batch]:
@@ -179,7 +184,7 @@ class Shipping(OutboxReader):
         except UnsupportedFormat:
             has_expired = False
             if entry.record is not None:
-                self._keep_unsupported(entry.document_id, entry.record)
+                self._preserve_unsupported_record(entry.document_id, entry.record)
         if not has_expired:
             self._outbox.schedule_repair(self._target_region, partition, entry.coordinated_ms)
         return None
@@ -190,7 +195,7 @@ class Shipping(OutboxReader):
         codec, packed = self._packer.pack(batch.records)
         self.shipped_bytes += len(packed)
         if not batch.contexts:
-            return self._asker.send(target, Op.SHIP, [codec, packed], len(packed))
+            return self._requester.send(target, Op.SHIP, [codec, packed], len(packed))
         spans = [
             self._context.tracer.begin("rpc.ship", "client", parent=context)
             for context in batch.contexts[:CONTEXTS_MAX]
@@ -199,27 +204,30 @@ class Shipping(OutboxReader):
             span.note(peer=target, region=self._target_region, records=len(batch.records))
         contexts = b"".join(span.context for span in spans)
         op, fields = traced(contexts, Op.SHIP, [codec, packed])
-        response = self._asker.send(target, op, fields, len(packed))
+        response = self._requester.send(target, op, fields, len(packed))
         response.add_done_callback(partial(_end_spans, spans))
         return response
 
     def _log_progress(self) -> None:
         """Log how many records were shipped since the last line, at most once a second."""
-        if not self._unlogged_count or self._log_sampler.admit(self._clock.monotonic_s()) is None:
+        if (
+            not self._shipped_since_last_log
+            or self._log_sampler.admit(self._clock.monotonic_s()) is None
+        ):
             return
-        traces = list(self._unlogged_traces)[:_LOGGED_TRACES_MAX]
+        traces = list(self._trace_ids_since_last_log)[:_LOGGED_TRACES_MAX]
         trace_field = {"trace_ids": traces} if traces else {}
         self._log.info(
             "document.replicated",
             region=self._target_region,
-            documents=self._unlogged_count,
+            documents=self._shipped_since_last_log,
             **trace_field,
         )
-        self._unlogged_count, self._unlogged_traces = 0, {}
+        self._shipped_since_last_log, self._trace_ids_since_last_log = 0, {}
 
     def _back_off(self, target: NodeId, lost: Lost) -> None:
         self._backoff.fail(self._clock.monotonic_s())
-        self._failures += 1
+        self._failure_count += 1
         self._log.info(
             "shipping.postponed",
             region=self._target_region,

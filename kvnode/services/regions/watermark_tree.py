@@ -39,12 +39,12 @@ from kvnode.topology.watching import is_large
 
 #: The time between two direct watermarks, and between two reports in the tree, in shipping
 #: intervals.
-_WATERMARK_INTERVALS: Final = 5
-_REPORT_INTERVALS: Final = 10
+_SHIP_INTERVALS_PER_WATERMARK: Final = 5
+_SHIP_INTERVALS_PER_REPORT: Final = 10
 #: The most children of one node in the tree.
 CHILDREN_MAX: Final = 8
 #: A report expires after this many intervals, because its sender may have a new parent.
-_FRESH_INTERVALS: Final = 3.0
+_REPORT_TTL_INTERVALS: Final = 3.0
 #: The approximate size of a report and of its response.
 _REPORT_BYTES: Final = 512
 
@@ -83,7 +83,7 @@ class WatermarkTree(Component):
 
     Args:
         neighbours: Returns this node's neighbours in all regions.
-        confirmed_by: Returns those of the given peers that have confirmed this node's disk.
+        checked_in_peers: Returns those of the given peers that have confirmed this node's disk.
         observe_clock: Receives the clock readings in responses.
     """
 
@@ -95,35 +95,35 @@ class WatermarkTree(Component):
         watermarks: Watermarks,
         *,
         neighbours: Callable[[], Sequence[NodeId]],
-        confirmed_by: Callable[[Sequence[NodeId]], list[NodeId]],
+        checked_in_peers: Callable[[Sequence[NodeId]], list[NodeId]],
         observe_clock: ObserveClock,
     ) -> None:
         super().__init__(context)
         self._neighbours = neighbours
-        self._confirmed_by = confirmed_by
+        self._checked_in_peers = checked_in_peers
         self._observe_clock = observe_clock
-        self.interval_s = _WATERMARK_INTERVALS * context.settings.regions.ship_interval_s
+        self.interval_s = _SHIP_INTERVALS_PER_WATERMARK * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
         #: The other regions' watermarks in the parent's last response.
-        self._known_to_parent: tuple[RegionWatermark, ...] = ()
+        self._watermarks_from_parent: tuple[RegionWatermark, ...] = ()
         #: For each child, the arrival time and the content of its latest report.
         self._child_reports: dict[NodeId, tuple[float, Report]] = {}
         #: For each other region, the last watermark of all members that was sent. Only the root has
         #: any.
-        self._region_watermarks: dict[str, RegionWatermark] = {}
+        self._last_sent_watermarks: dict[str, RegionWatermark] = {}
 
     async def run_once(self) -> Work:
         if not self._outbox.regions:
             return Work.IDLE
         if not is_large(len(self._rings.region_of)):
-            await self._send_directly()
+            await self._send_watermarks_directly()
             return Work.IDLE
-        self.interval_s = _REPORT_INTERVALS * self._settings.regions.ship_interval_s
+        self.interval_s = _SHIP_INTERVALS_PER_REPORT * self._settings.regions.ship_interval_s
         own: tuple[MinWatermark, ...] = ()
         neighbours = self._neighbours()
         # See rule 1. A node without neighbours has not been confirmed by anyone.
-        if 0 < len(neighbours) == len(self._confirmed_by(neighbours)):
+        if 0 < len(neighbours) == len(self._checked_in_peers(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(
                 MinWatermark(region, self._outbox.publish_watermark(region), node)
@@ -135,24 +135,24 @@ class WatermarkTree(Component):
         parent = parent_of(self._node, [peer for peer in peers if region_of[peer] == self._region])
         if parent is not None:
             known = self._watermarks.region_watermarks()
-            self._send(
+            self._send_report(
                 parent,
                 report,
-                [watermark for watermark in known if watermark not in self._known_to_parent],
+                [watermark for watermark in known if watermark not in self._watermarks_from_parent],
             )
             return Work.IDLE
         for peer in self._neighbours():
             region = region_of[peer]
             if region in self._outbox.regions:
-                self._send(peer, None, [self._watermark_for(region, report)])
+                self._send_report(peer, None, [self._watermark_for(region, report)])
         return Work.IDLE
 
-    async def _send_directly(self) -> None:
+    async def _send_watermarks_directly(self) -> None:
         """Send this node's watermark to each node of another region that accepted its check-in."""
         watermarks = {
             peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions
-            for peer in self._confirmed_by(self._rings.nodes_of(region))
+            for peer in self._checked_in_peers(self._rings.nodes_of(region))
         }
         await self._replica.durable()
         for peer, watermark_ms in watermarks.items():
@@ -169,7 +169,7 @@ class WatermarkTree(Component):
     def _combine_reports(self, own: tuple[MinWatermark, ...]) -> Report:
         """Combine this node's watermarks with its children's recent reports."""
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
-        oldest_s = now_s - _FRESH_INTERVALS * self.interval_s
+        oldest_s = now_s - _REPORT_TTL_INTERVALS * self.interval_s
         self._child_reports = {
             node: received
             for node, received in self._child_reports.items()
@@ -205,17 +205,17 @@ class WatermarkTree(Component):
         missing = [node for index, node in enumerate(ids) if not members >> index & 1]
         minimum = report.for_region(region)
         if missing or minimum is None:
-            known = self._region_watermarks.get(region)
+            known = self._last_sent_watermarks.get(region)
             until_ms = known.until_ms if known is not None and known.epoch == report.epoch else 0
             slowest = missing[0] if missing else self._node
         else:
             until_ms, slowest = minimum.until_ms, minimum.node
         now_ms = self._clock.wall_ms()
         watermark = RegionWatermark(self._region, report.epoch, now_ms, until_ms, slowest)
-        self._region_watermarks[region] = watermark
+        self._last_sent_watermarks[region] = watermark
         return watermark
 
-    def _send(
+    def _send_report(
         self, peer: NodeId, report: Report | None, regions: Sequence[RegionWatermark]
     ) -> None:
         fields = msgspec.to_builtins([report, regions], builtin_types=(bytes,))
@@ -228,9 +228,9 @@ class WatermarkTree(Component):
         if isinstance(outcome, Lost):
             # The next report has later watermarks anyway.
             return
-        wall_ms, self._known_to_parent = msgspec.convert(outcome, _ReportResponse)
+        wall_ms, self._watermarks_from_parent = msgspec.convert(outcome, _ReportResponse)
         self._observe_clock(peer, sent_ms, wall_ms)
-        self._record_watermarks(self._known_to_parent)
+        self._record_watermarks(self._watermarks_from_parent)
 
     def _record_watermarks(self, regions: Sequence[RegionWatermark]) -> None:
         for watermark in regions:

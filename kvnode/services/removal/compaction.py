@@ -23,9 +23,9 @@ from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
 
 #: Partitions are compacted when at most this many records remain for each removed record.
-_LEFT_PER_REMOVED: Final = 3
+_REMAINING_PER_REMOVED_RECORD_MAX: Final = 3
 #: The target number of records in a group of partitions, which is a few LevelDB tables.
-_GROUP_RECORDS: Final = 32_000
+_RECORDS_PER_COMPACTION: Final = 32_000
 
 
 class Compaction(Component):
@@ -40,7 +40,7 @@ class Compaction(Component):
         self.compacted_count = 0
 
     async def run_once(self) -> Work:
-        due = self._due_group()
+        due = self._next_partitions_to_compact()
         if not due:
             return Work.IDLE
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
@@ -54,7 +54,7 @@ class Compaction(Component):
         )
         return Work.BUSY
 
-    def _due_group(self) -> Sequence[int]:
+    def _next_partitions_to_compact(self) -> Sequence[int]:
         """Return the sorted partitions of the first group that needs compaction, if any."""
         removed = self._sweep.removed
         # Partitions that this node has handed over are included.
@@ -62,11 +62,14 @@ class Compaction(Component):
         if not removed:
             return ()
         left = self._replica.records.count / len(partitions)
-        group_size = ceil(_GROUP_RECORDS / max(1, left))
+        group_size = ceil(_RECORDS_PER_COMPACTION / max(1, left))
         for start in range(0, len(partitions), group_size):
             group = partitions[start : start + group_size]
             removed_count = sum(removed.get(partition, 0) for partition in group)
-            is_enough = removed_count and removed_count * _LEFT_PER_REMOVED >= left * len(group)
+            is_enough = (
+                removed_count
+                and removed_count * _REMAINING_PER_REMOVED_RECORD_MAX >= left * len(group)
+            )
             if is_enough and not any(map(self._sweep.is_due, group)):
                 return group
         return ()

@@ -35,38 +35,42 @@ from kvnode.topology.settings import LifecycleSettings
 #: A key range, from the start key up to the stop key.
 Range = tuple[bytes, bytes]
 
-STEP_BYTES: Final = 256 * 1024 * 1024
+REWRITE_STEP_BYTES_MAX: Final = 256 * 1024 * 1024
 #: Rewriting a gap of this size between two slots is cheaper than another step.
-GAP_BYTES: Final = 32 * 1024 * 1024
+REWRITE_GAP_BYTES_MAX: Final = 32 * 1024 * 1024
 #: Fractions of the deadline: the latest start of a pass, its intended end, and the check interval,
 #: which is also the minimum time between two passes.
-_START_SHARE: Final = 1 / 2
-_END_SHARE: Final = 3 / 4
-CHECK_SHARE: Final = 1 / 16
+_PASS_START_DEADLINE_FRACTION: Final = 1 / 2
+_PASS_END_DEADLINE_FRACTION: Final = 3 / 4
+CHECK_DEADLINE_FRACTION: Final = 1 / 16
 
 
 def check_interval_s(settings: LifecycleSettings) -> float:
     """Return the polling interval of the services that must meet the erasure deadline."""
-    return min(settings.sweep_interval_s, CHECK_SHARE * settings.erasure_deadline_s)
+    return min(settings.sweep_interval_s, CHECK_DEADLINE_FRACTION * settings.erasure_deadline_s)
 
 
-def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], int]) -> int:
+def count_ranges_in_next_step(
+    ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], int]
+) -> int:
     """Return how many of the sorted key ranges to rewrite together, at least one (rule 3).
 
     Ranges are combined while the gaps between them are small and their total size is within
-    STEP_BYTES.
+    REWRITE_STEP_BYTES_MAX.
     """
     first = ranges[0][0]
     limit = bisect_right(
-        ranges, STEP_BYTES, lo=1, key=lambda key_range: size_bytes(first, key_range[1])
+        ranges, REWRITE_STEP_BYTES_MAX, lo=1, key=lambda key_range: size_bytes(first, key_range[1])
     )
 
-    def reach(length: int) -> int:
+    def extend_over_small_gaps(length: int) -> int:
         stop = ranges[length - 1][1]
-        return bisect_right(ranges, GAP_BYTES, length, limit, key=lambda r: size_bytes(stop, r[0]))
+        return bisect_right(
+            ranges, REWRITE_GAP_BYTES_MAX, length, limit, key=lambda r: size_bytes(stop, r[0])
+        )
 
     length = 1
-    while (further := reach(length)) > length:
+    while (further := extend_over_small_gaps(length)) > length:
         length = further
     return length
 
@@ -81,14 +85,14 @@ class Erasure(Component):
         lifecycle = context.settings.lifecycle
         self._residue = context.replica.residue
         self._erasure_deadline_s = lifecycle.erasure_deadline_s
-        self._check_s = check_interval_s(lifecycle)
-        self.interval_s = self._check_s
+        self._check_interval_s = check_interval_s(lifecycle)
+        self.interval_s = self._check_interval_s
         #: Held during a step, from claiming its slots until their marks are cleared.
         self._step_lock = asyncio.Lock()
         #: The ranges that the current pass has yet to rewrite.
-        self._ranges: list[Range] = []
-        self._started_s = -inf
-        self._bytes_before = 0
+        self._ranges_to_rewrite: list[Range] = []
+        self._pass_started_at_s = -inf
+        self._rewritten_bytes_at_pass_start = 0
         self.rewritten_bytes = 0
 
     @property
@@ -99,27 +103,30 @@ class Erasure(Component):
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
 
     async def run_once(self) -> Work:
-        self.interval_s = self._check_s
+        self.interval_s = self._check_interval_s
         now_s = self._clock.monotonic_s()
-        if not self._ranges:
-            if not self._is_due(now_s):
+        if not self._ranges_to_rewrite:
+            if not self._is_pass_due(now_s):
                 return Work.IDLE
-            self._ranges = self._ranges_of(self._residue.slots())
-            self._started_s, self._bytes_before = now_s, self.rewritten_bytes
-        before = len(self._ranges)
+            self._ranges_to_rewrite = self._key_ranges_of(self._residue.slots())
+            self._pass_started_at_s, self._rewritten_bytes_at_pass_start = (
+                now_s,
+                self.rewritten_bytes,
+            )
+        before = len(self._ranges_to_rewrite)
         try:
-            size_bytes = await self._step(self._ranges)
+            size_bytes = await self._rewrite_next_ranges(self._ranges_to_rewrite)
         except NotExpunged as error:
             self._log.warning("erasure.postponed", reason=str(error))
             return Work.IDLE
-        if not self._ranges:
-            took_s = round(self._clock.monotonic_s() - self._started_s, 3)
-            size_bytes = self.rewritten_bytes - self._bytes_before
+        if not self._ranges_to_rewrite:
+            took_s = round(self._clock.monotonic_s() - self._pass_started_at_s, 3)
+            size_bytes = self.rewritten_bytes - self._rewritten_bytes_at_pass_start
             self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
             return Work.IDLE
         paced_s = size_bytes / self._settings.antientropy.rate_bytes_per_s
-        left_s = _END_SHARE * self._erasure_deadline_s - self.pending_s
-        allowed_s = left_s * (before - len(self._ranges)) / before
+        left_s = _PASS_END_DEADLINE_FRACTION * self._erasure_deadline_s - self.pending_s
+        allowed_s = left_s * (before - len(self._ranges_to_rewrite)) / before
         self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
         return Work.IDLE if self.interval_s > 0 else Work.BUSY
 
@@ -128,32 +135,34 @@ class Erasure(Component):
 
         Returns the number of bytes written. Raises NotExpunged.
         """
-        ranges = self._ranges_of([slot for slot in ROW_SLOTS if self._residue.is_marked(slot)])
+        ranges = self._key_ranges_of([slot for slot in ROW_SLOTS if self._residue.is_marked(slot)])
         ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
         ranges.sort()
         size_bytes = 0
         while ranges:
-            size_bytes += await self._step(ranges)
+            size_bytes += await self._rewrite_next_ranges(ranges)
         return size_bytes
 
-    def _is_due(self, now_s: float) -> bool:
-        if now_s - self._started_s < CHECK_SHARE * self._erasure_deadline_s:
+    def _is_pass_due(self, now_s: float) -> bool:
+        if now_s - self._pass_started_at_s < CHECK_DEADLINE_FRACTION * self._erasure_deadline_s:
             return False
         nodes = self._rings.nodes_of(self._region)
         turn = nodes.index(self._node) if self._node in nodes else 0
-        share = _START_SHARE - CHECK_SHARE * (turn % self._settings.replication.copies % 3)
+        share = _PASS_START_DEADLINE_FRACTION - CHECK_DEADLINE_FRACTION * (
+            turn % self._settings.replication.copies % 3
+        )
         return self.pending_s >= share * self._erasure_deadline_s
 
-    def _ranges_of(self, slots: Sequence[bytes]) -> list[Range]:
+    def _key_ranges_of(self, slots: Sequence[bytes]) -> list[Range]:
         return [(slot, self._residue.stop_of(slot)) for slot in slots]
 
-    async def _step(self, ranges: list[Range]) -> int:
+    async def _rewrite_next_ranges(self, ranges: list[Range]) -> int:
         """Rewrite the files of the first few key ranges, and remove those ranges from the list.
 
         Returns the number of bytes written.
         """
         async with self._step_lock:
-            length = step_length(ranges, self._replica.size_bytes)
+            length = count_ranges_in_next_step(ranges, self._replica.size_bytes)
             slots = [start for start, _ in ranges[:length]]
             size_bytes = await self._replica.expunge(slots, ranges[length - 1][1])
         del ranges[:length]

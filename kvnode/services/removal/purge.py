@@ -105,7 +105,7 @@ class Agreement:
             partition,
             state.purged_up_to,
             due,
-            self._digest(partition, state.purged_up_to, due),
+            self._tombstones_digest(partition, state.purged_up_to, due),
             self._newest_deleted_ms(partition, due),
         )
 
@@ -121,7 +121,9 @@ class Agreement:
             return "fenced"
         if state.purged_up_to != proposal.after:
             return "floor"
-        if proposal.digest != self._digest(partition, state.purged_up_to, proposal.bucket):
+        if proposal.digest != self._tombstones_digest(
+            partition, state.purged_up_to, proposal.bucket
+        ):
             return "differs"
         return self.pending_writes_veto(proposal)
 
@@ -159,7 +161,7 @@ class Agreement:
             proposal.partition, state.advance(proposal.bucket, proposal.newest_deleted_ms)
         )
 
-    def _digest(self, partition: int, after: int, bucket: int) -> int:
+    def _tombstones_digest(self, partition: int, after: int, bucket: int) -> int:
         buckets = self._replica.records.forest.buckets(DELETED, partition, after)
         return reduce(xor, (digest for number, digest in buckets if number < bucket), 0)
 
@@ -196,33 +198,33 @@ class Purge(Component):
         self._is_absent = context.is_absent
         self._region_states = context.replica.region_states
         self._agreement = Agreement(context.replica, context.rings)
-        self._owned: tuple[PartitionId, ...] = ()
-        self._next_index = 0
-        self._purged_partitions = 0
+        self._owned_partitions: tuple[PartitionId, ...] = ()
+        self._next_partition_index = 0
+        self._purged_partition_count = 0
         #: The latest veto for each partition whose purge is due but blocked.
         self.vetoes: dict[int, Veto] = {}
 
     async def run_once(self) -> Work:
-        if not self._next_index:
-            self._owned = self._rings.partitions_of(self._node)
+        if not self._next_partition_index:
+            self._owned_partitions = self._rings.partitions_of(self._node)
             self.vetoes = {
                 partition: self.vetoes[partition]
-                for partition in self._owned
+                for partition in self._owned_partitions
                 if partition in self.vetoes
             }
-        while self._next_index < len(self._owned):
-            partition = self._owned[self._next_index]
-            self._next_index += 1
+        while self._next_partition_index < len(self._owned_partitions):
+            partition = self._owned_partitions[self._next_partition_index]
+            self._next_partition_index += 1
             leader = next(filter(self._is_up, self._rings.owners(partition)), None)
             proposal = self._agreement.propose(partition) if leader == self._node else None
             if proposal is not None:
                 await self._run_proposal(proposal)
                 return Work.BUSY
             self.vetoes.pop(partition, None)
-        self._next_index = 0
-        if self._purged_partitions:
-            self._log.info("purge.agreed", partitions=self._purged_partitions)
-            self._purged_partitions = 0
+        self._next_partition_index = 0
+        if self._purged_partition_count:
+            self._log.info("purge.agreed", partitions=self._purged_partition_count)
+            self._purged_partition_count = 0
         return Work.IDLE
 
     async def _run_proposal(self, proposal: Proposal) -> None:
@@ -245,7 +247,7 @@ class Purge(Component):
         state_changes = self._region_states.changes
         aware = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
-        responses = await self._asker.send_all(others, Op.PROMISE, fields)
+        responses = await self._requester.send_all(others, Op.PROMISE, fields)
         remote_veto = self._find_veto(proposal.partition, responses, aware)
         if remote_veto is not None:
             self._record_veto(proposal, *remote_veto)
@@ -262,8 +264,8 @@ class Purge(Component):
         await self._replica.durable()
         fields = [proposal.partition, proposal.bucket, proposal.newest_deleted_ms]
         # A node that misses this message learns of the purge from the next repair.
-        await self._asker.send_all(others, Op.PURGED, fields)
-        self._purged_partitions += 1
+        await self._requester.send_all(others, Op.PURGED, fields)
+        self._purged_partition_count += 1
 
     def _find_veto(
         self, partition: int, responses: Sequence[tuple[NodeId, Outcome]], aware: Container[NodeId]
@@ -315,9 +317,9 @@ class Purge(Component):
     # Handlers for other nodes' proposals.
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.PROMISE: self._handle_promise, Op.PURGED: self._handle_purged}
+        return {Op.PROMISE: self._handle_purge_proposal, Op.PURGED: self._handle_purge_commit}
 
-    def _handle_promise(
+    def _handle_purge_proposal(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         *proposed, layouts = fields
@@ -336,7 +338,7 @@ class Purge(Component):
         self._replica.require_space()
         self._replica.when_durable(promised, deferrable=False)
 
-    def _handle_purged(
+    def _handle_purge_commit(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         partition, bucket, newest_deleted_ms = fields

@@ -50,7 +50,7 @@ class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     set_aside: list[str] = []
 
 
-_Request = tuple[bytes, Tombstone]
+_EraseRequestKey = tuple[bytes, Tombstone]
 
 
 class EraseRequests(Component):
@@ -62,8 +62,8 @@ class EraseRequests(Component):
     def __init__(self, context: ServiceContext, erasure: Erasure) -> None:
         super().__init__(context)
         self._erasure = erasure
-        self._requests: dict[_Request, Progress] = {}
-        self._arrival: asyncio.Future[None] | None = None
+        self._requests: dict[_EraseRequestKey, Progress] = {}
+        self._request_arrived: asyncio.Future[None] | None = None
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.ERASE: self._handle_erase}
@@ -74,10 +74,10 @@ class EraseRequests(Component):
         document_id, encoded = fields
         check_id(document_id)
         if not isinstance(encoded, bytes):
-            raise TypeError("the record is not bytes")
+            raise TypeError(f"the record in ERASE must be bytes, not {type(encoded).__name__}")
         tombstone = decode(document_id, encoded).tombstone
         if tombstone is None or not tombstone.erased:
-            raise ValueError("the record is not an erasing tombstone")
+            raise ValueError("the record in ERASE must be a tombstone with the erased flag set")
         progress = self.request(document_id, tombstone)
         connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
 
@@ -95,15 +95,15 @@ class EraseRequests(Component):
                     raise Overloaded(f"{REQUESTS_MAX} erasures are in progress: try again later")
                 del self._requests[oldest]
             self._requests[request] = Progress()
-            if self._arrival is not None:
-                wake(self._arrival)
+            if self._request_arrived is not None:
+                wake(self._request_arrived)
         return self._requests[request]
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
         batch = {key: state for key, state in self._requests.items() if state.ended_ms is None}
         if not batch:
-            self._arrival = asyncio.get_running_loop().create_future()
-            return self._arrival
+            self._request_arrived = asyncio.get_running_loop().create_future()
+            return self._request_arrived
         failure, set_aside = "", []
         try:
             await self._erase_all(batch)
@@ -115,17 +115,22 @@ class EraseRequests(Component):
             progress.failure, progress.set_aside = failure, set_aside
         return Work.BUSY
 
-    async def _erase_all(self, batch: Mapping[_Request, Progress]) -> None:
-        await self._drop_rows(batch)
+    async def _erase_all(self, batch: Mapping[_EraseRequestKey, Progress]) -> None:
+        await self._remove_content_from_all_rows(batch)
         for _ in range(_ATTEMPTS_MAX):
             size_bytes = await self._erasure.erase_now([document_id for document_id, _ in batch])
             for progress in batch.values():
                 progress.rewritten_bytes += size_bytes
-            if not await self._drop_rows(batch):
+            if not await self._remove_content_from_all_rows(batch):
                 return
-        raise NotExpunged("copies of the document keep arriving: stop creating it")
+        raise NotExpunged(
+            "the document was written again during erasure; stop the client that creates it, "
+            "and then erase it again"
+        )
 
-    async def _drop_rows(self, batch: Mapping[_Request, Progress]) -> bool:
+    async def _remove_content_from_all_rows(
+        self, batch: Mapping[_EraseRequestKey, Progress]
+    ) -> bool:
         """Durably remove the documents' content from records, hints, the outbox and quarantine.
 
         Returns whether any content was found.

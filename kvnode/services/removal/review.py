@@ -28,8 +28,8 @@ from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import record_in
-from kvnode.services.removal.erasure import CHECK_SHARE, check_interval_s
-from kvnode.services.removal.window import ROUND_SHARE
+from kvnode.services.removal.erasure import CHECK_DEADLINE_FRACTION, check_interval_s
+from kvnode.services.removal.window import ROUND_DEADLINE_FRACTION
 from kvnode.services.service import Work
 from kvnode.topology.ids import partition_of
 
@@ -44,47 +44,49 @@ class CopyReview(Component):
         self._erasure_deadline_s = context.settings.lifecycle.erasure_deadline_s
         self._lifecycle = context.replica.lifecycle
         self.interval_s = check_interval_s(context.settings.lifecycle)
-        self._due_s = -inf
+        self._next_round_at_s = -inf
         self._pages: Iterator[list[Copy]] | None = None
-        self._started_s, self._started_ms = -inf, 0
-        self._is_complete = True
+        self._round_started_at_s, self._round_cutoff_ms = -inf, 0
+        self._is_round_complete = True
         #: All content that was erased or expired before this time has been dropped. Initially it is
         #: the start time of the process.
-        self.done_until_ms = self._clock.wall_ms()
+        self.processed_until_ms = self._clock.wall_ms()
 
     async def run_once(self) -> Work:
         if self._pages is None:
-            if self._clock.monotonic_s() < self._due_s:
+            if self._clock.monotonic_s() < self._next_round_at_s:
                 return Work.IDLE
             self._start_round()
             self._pages = pages_of_copies(self._replica)
         page = next(self._pages, None)
         if page is not None:
             await self._review_page(page)
-        elif not self._drop_moved_votes():
+        elif not self._drop_votes_of_moved_partitions():
             self._end_round()
             return Work.IDLE
         await self._replica.durable()
         return Work.BUSY
 
     def _start_round(self) -> None:
-        self._started_s = self._clock.monotonic_s()
-        self._started_ms = self._lifecycle.safe_past_ms()
-        self._is_complete = self._started_ms > 0
+        self._round_started_at_s = self._clock.monotonic_s()
+        self._round_cutoff_ms = self._lifecycle.safe_past_ms()
+        self._is_round_complete = self._round_cutoff_ms > 0
         # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
-        met_before_ms = self._started_ms - 2 * CHECK_SHARE * self._erasure_deadline_s * 1000
+        met_before_ms = (
+            self._round_cutoff_ms - 2 * CHECK_DEADLINE_FRACTION * self._erasure_deadline_s * 1000
+        )
         self._replica.conflicts.erase_fingerprints(
             lambda conflict: conflict.met_at_ms < met_before_ms
         )
 
     def _end_round(self) -> None:
         self._pages = None
-        share = ROUND_SHARE if self._is_complete else CHECK_SHARE
-        self._due_s = self._started_s + share * self._erasure_deadline_s
-        if self._is_complete:
-            self.done_until_ms = max(self.done_until_ms, self._started_ms)
+        share = ROUND_DEADLINE_FRACTION if self._is_round_complete else CHECK_DEADLINE_FRACTION
+        self._next_round_at_s = self._round_started_at_s + share * self._erasure_deadline_s
+        if self._is_round_complete:
+            self.processed_until_ms = max(self.processed_until_ms, self._round_cutoff_ms)
 
-    def _drop_moved_votes(self) -> bool:
+    def _drop_votes_of_moved_partitions(self) -> bool:
         # A layout change may still be reverted, and then the votes count again.
         is_stable = self._rings.layouts[self._region].is_stable
         return is_stable and self._replica.drop_moved_votes()
@@ -92,18 +94,18 @@ class CopyReview(Component):
     async def _review_page(self, page: list[Copy]) -> None:
         pending = []
         for copy in page:
-            record = _decoded(copy.document_id, copy.encoded)
-            if record.create is not None and not self._drop_if_ended(copy, record):
+            record = _decode_or_empty(copy.document_id, copy.encoded)
+            if record.create is not None and not self._drop_if_retention_ended(copy, record):
                 pending.append((copy, record, self._fetch_from_region(copy)))
         for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
-            self._is_complete &= any(map(_is_conclusive, responses))
+            self._is_round_complete &= any(map(_is_found_or_absent, responses))
             for encoded in filter(None, map(record_in, responses)):
-                tombstone = _decoded(copy.document_id, encoded).tombstone
+                tombstone = _decode_or_empty(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
                     break
 
-    def _drop_if_ended(self, copy: Copy, record: Record) -> bool:
+    def _drop_if_retention_ended(self, copy: Copy, record: Record) -> bool:
         """Remove a copy's content if its TTL or recovery window is over. Return whether it did."""
         lifecycle, tombstone = self._lifecycle, record.tombstone
         ends_ms = lifecycle.content_ends_ms(record)
@@ -144,14 +146,16 @@ class CopyReview(Component):
         owners = [
             owner for owner in self._rings.owners_in(self._region, partition) if owner != self._node
         ]
-        return [self._asker.send(owner, Op.FETCH, [copy.document_id, header]) for owner in owners]
+        return [
+            self._requester.send(owner, Op.FETCH, [copy.document_id, header]) for owner in owners
+        ]
 
 
-def _is_conclusive(response: Outcome) -> bool:
+def _is_found_or_absent(response: Outcome) -> bool:
     return not isinstance(response, Lost) and response[0] != FetchResult.UNKNOWN
 
 
-def _decoded(document_id: bytes, encoded: bytes) -> Record:
+def _decode_or_empty(document_id: bytes, encoded: bytes) -> Record:
     """Return a record, or an empty one if it is corrupt or of a later release."""
     try:
         return decode(document_id, encoded)

@@ -30,7 +30,7 @@ from kvnode.services.delivery import is_absent, record_in
 from kvnode.services.service import Work
 
 #: Copies examined per call of ``run_once``.
-_UNIT_COPIES: Final = 64
+_COPIES_PER_RUN: Final = 64
 
 
 class StaleCopyResolver(Component):
@@ -41,27 +41,27 @@ class StaleCopyResolver(Component):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self.interval_s = context.settings.lifecycle.sweep_interval_s
-        self._after = b""
+        self._resume_after_id = b""
 
     async def run_once(self) -> Work:
         if not self._replica.quarantine.counts[State.ASKED]:
             return Work.IDLE
-        copies = self._replica.quarantine.copies(self._after, _UNIT_COPIES)
-        self._after = copies[-1].document_id if copies else b""
+        copies = self._replica.quarantine.copies(self._resume_after_id, _COPIES_PER_RUN)
+        self._resume_after_id = copies[-1].document_id if copies else b""
         unresolved = [copy for copy in copies if copy.state is State.ASKED]
         pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
         orphans_before = self._replica.quarantine.counts[State.ORPHAN]
-        epochs = [self._purge_epoch(copy.document_id) for copy in unresolved]
+        epochs = [self._purge_state_token(copy.document_id) for copy in unresolved]
         for copy, outcomes, before in zip(unresolved, pending, epochs, strict=True):
             responses = [await outcome for outcome in outcomes.values()]
-            if self._purge_epoch(copy.document_id) == before:
-                self._resolve(copy, responses)
+            if self._purge_state_token(copy.document_id) == before:
+                self._merge_or_mark_orphan(copy, responses)
         await self._replica.durable()
         if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
-        return Work.BUSY if self._after else Work.IDLE
+        return Work.BUSY if self._resume_after_id else Work.IDLE
 
-    def _resolve(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
+    def _merge_or_mark_orphan(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
         known = [record for record in map(record_in, outcomes) if record is not None]
         try:
             if known:

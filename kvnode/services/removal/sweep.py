@@ -24,7 +24,7 @@ from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId
 
 #: Records removed per call of ``run_once``. A call blocks clients, so it must take less than 1 ms.
-_UNIT_RECORDS: Final = 16
+_RECORDS_PER_RUN: Final = 16
 #: The number of removed ids per family that are retained for verification.
 _SAMPLE_SIZE: Final = 256
 
@@ -42,7 +42,7 @@ class Sweep(Component):
         self.interval_s = check_interval_s(context.settings.lifecycle)
         self.expired_count = 0
         self.purged_count = 0
-        self._logged_counts = (0, 0)
+        self._last_logged_counts = (0, 0)
         #: For each family, the most recently removed ids, oldest first. Each maps to a time that
         #: had certainly passed at its removal. A document created after that time is a new one
         #: under the same key.
@@ -55,24 +55,24 @@ class Sweep(Component):
         self._next_partition = 0
 
     async def run_once(self) -> Work:
-        left = _UNIT_RECORDS
+        left = _RECORDS_PER_RUN
         first_kept = self._replica.lifecycle.first_kept()
         for _ in range(self._rings.partitions):
             first_kept_buckets = self._first_kept_buckets(self._next_partition, first_kept)
-            for bucket in self._due_buckets(self._next_partition, first_kept_buckets):
+            for bucket in self._removable_buckets(self._next_partition, first_kept_buckets):
                 if left <= 0:
                     await self._replica.durable()
                     return Work.BUSY
-                left -= self._remove(bucket, first_kept_buckets, left)
+                left -= self._remove_from_bucket(bucket, first_kept_buckets, left)
             self._next_partition = (self._next_partition + 1) % self._rings.partitions
-        if left < _UNIT_RECORDS:
+        if left < _RECORDS_PER_RUN:
             await self._replica.durable()
             return Work.BUSY
         self._log_progress()
         return Work.IDLE
 
     @property
-    def done_until_ms(self) -> int:
+    def processed_until_ms(self) -> int:
         """The Unix time up to which all expired records have been removed."""
         forest = self._replica.records.forest
         numbers = (forest.oldest(EXPIRING, partition) for partition in range(forest.partitions))
@@ -83,7 +83,7 @@ class Sweep(Component):
         """Return whether a partition has expired records or purged tombstones left to remove."""
         lifecycle = self._replica.lifecycle
         return bool(
-            self._due_buckets(
+            self._removable_buckets(
                 partition, self._first_kept_buckets(partition, lifecycle.first_kept())
             )
         )
@@ -95,7 +95,7 @@ class Sweep(Component):
         first_deleted = min(state.purged_up_to, lifecycle.first_compared_expiring())
         return {EXPIRING: first_kept, DELETED: 0 if state.fenced else first_deleted}
 
-    def _due_buckets(self, partition: int, first_kept: dict[Family, int]) -> list[Bucket]:
+    def _removable_buckets(self, partition: int, first_kept: dict[Family, int]) -> list[Bucket]:
         forest = self._replica.records.forest
         return [
             Bucket(family, partition, number)
@@ -103,7 +103,7 @@ class Sweep(Component):
             for number in forest.before(family, partition, first)
         ]
 
-    def _remove(self, bucket: Bucket, first_kept: dict[Family, int], limit: int) -> int:
+    def _remove_from_bucket(self, bucket: Bucket, first_kept: dict[Family, int], limit: int) -> int:
         """Remove up to ``limit`` records of a bucket, or reset its digest if it is empty.
 
         Returns the amount of work done, counted in records.
@@ -118,7 +118,9 @@ class Sweep(Component):
                 expiring=first_kept[EXPIRING],
                 deleted=first_kept[DELETED],
             )
-            self.add_sample(bucket.family, document_id, self._replica.lifecycle.safe_past_ms())
+            self.sample_removed_id(
+                bucket.family, document_id, self._replica.lifecycle.safe_past_ms()
+            )
         corrected = not found and records.correct_bucket(bucket, 0)
         # The digest of the empty bucket still included corrupt or missing records.
         if corrected:
@@ -127,24 +129,24 @@ class Sweep(Component):
             self.purged_count += removed
         else:
             self.expired_count += removed
-        self.note_removed(bucket.partition, removed)
+        self.count_removed_records(bucket.partition, removed)
         return len(found) + corrected
 
-    def note_removed(self, partition: int, count: int) -> None:
+    def count_removed_records(self, partition: int, count: int) -> None:
         self.removed[partition] = self.removed.get(partition, 0) + count
 
     def _log_progress(self) -> None:
         purged, expired = (
-            self.purged_count - self._logged_counts[0],
-            self.expired_count - self._logged_counts[1],
+            self.purged_count - self._last_logged_counts[0],
+            self.expired_count - self._last_logged_counts[1],
         )
         if purged:
             self._log.info("document.purged", documents=purged)
         if expired:
             self._log.info("document.expired", documents=expired)
-        self._logged_counts = (self.purged_count, self.expired_count)
+        self._last_logged_counts = (self.purged_count, self.expired_count)
 
-    def add_sample(self, family: Family, document_id: DocumentId, before_ms: int) -> None:
+    def sample_removed_id(self, family: Family, document_id: DocumentId, before_ms: int) -> None:
         """Retain a removed id for verification, and evict the oldest if there are too many."""
         sampled = self.sampled[family]
         sampled[document_id] = before_ms

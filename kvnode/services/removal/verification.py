@@ -17,7 +17,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, format_document_id, partition_of
 
 #: Ids of each family that one call of ``run_once`` verifies.
-_UNIT_IDS: Final = 16
+_IDS_PER_RUN: Final = 16
 
 
 class RemovalVerifier(Component):
@@ -30,14 +30,14 @@ class RemovalVerifier(Component):
         self.interval_s = context.settings.lifecycle.sweep_interval_s
         self._sweep = sweep
         self.verified_count = 0
-        self.contradicted_count = 0
+        self.surviving_copy_count = 0
 
     async def run_once(self) -> Work:
         # Take the ids out first, because the sweep continues in the meantime and may evict them.
         taken = [
             (family, document_id, before_ms)
             for family, sampled in self._sweep.sampled.items()
-            for document_id, before_ms in list(sampled.items())[:_UNIT_IDS]
+            for document_id, before_ms in list(sampled.items())[:_IDS_PER_RUN]
         ]
         for family, document_id, _ in taken:
             del self._sweep.sampled[family][document_id]
@@ -49,19 +49,21 @@ class RemovalVerifier(Component):
             live = [
                 node
                 for node, response in responses.items()
-                if self._is_live(document_id, response, before_ms)
+                if self._has_surviving_copy(document_id, response, before_ms)
             ]
             if live:
-                self.contradicted_count += 1
+                self.surviving_copy_count += 1
                 document = format_document_id(document_id)
                 self._log.error("purge.contradicted", document=document, holders=live)
             elif all(map(is_absent, responses.values())):
                 self.verified_count += 1
             else:
-                self._sweep.add_sample(family, document_id, before_ms)
+                self._sweep.sample_removed_id(family, document_id, before_ms)
         return Work.IDLE
 
-    def _is_live(self, document_id: DocumentId, response: Outcome, before_ms: int) -> bool:
+    def _has_surviving_copy(
+        self, document_id: DocumentId, response: Outcome, before_ms: int
+    ) -> bool:
         """Return whether a FETCH response has a live copy of a document that this node removed.
 
         A document created after ``before_ms`` does not count, because it is a new one with the same

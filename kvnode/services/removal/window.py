@@ -30,11 +30,11 @@ from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 
 #: The longest time between two rounds, as a fraction of the erasure deadline.
-ROUND_SHARE: Final = 1 / 4
-_REST_FACTOR: Final = 20
+ROUND_DEADLINE_FRACTION: Final = 1 / 4
+_INTERVAL_TO_SCAN_TIME_RATIO: Final = 20
 #: The limits of one call of ``run_once``. A call blocks clients, so it takes only about 1 ms.
-_UNIT_RECORDS: Final = 32
-_UNIT_BUCKETS: Final = 1000
+_RECORDS_PER_RUN: Final = 32
+_BUCKETS_PER_RUN: Final = 1000
 
 
 class RecoveryWindow(Component):
@@ -47,29 +47,29 @@ class RecoveryWindow(Component):
         lifecycle = context.settings.lifecycle
         self._lifecycle = context.replica.lifecycle
         self.interval_s = check_interval_s(lifecycle)
-        self._rest_max_s = ROUND_SHARE * lifecycle.erasure_deadline_s
-        self._due_s = -inf
-        self._round: Iterator[None] | None = None
+        self._round_interval_max_s = ROUND_DEADLINE_FRACTION * lifecycle.erasure_deadline_s
+        self._next_round_at_s = -inf
+        self._current_round: Iterator[None] | None = None
         #: For each partition and bucket number, the bucket's digest at its last scan, and the time
         #: at which its next content is due.
-        self._scanned: dict[int, dict[int, tuple[int, float]]] = {}
+        self._scanned_buckets: dict[int, dict[int, tuple[int, float]]] = {}
         #: All content that was due before this time has been erased. Initially it is the start time
         #: of the process.
-        self.done_until_ms = self._clock.wall_ms()
+        self.processed_until_ms = self._clock.wall_ms()
         self.erased_count = 0
 
     async def run_once(self) -> Work:
         if not self._replica.format.allows_v2:
-            self.done_until_ms = self._clock.wall_ms()
+            self.processed_until_ms = self._clock.wall_ms()
             return Work.IDLE
-        if self._round is None:
-            if self._clock.monotonic_s() < self._due_s:
+        if self._current_round is None:
+            if self._clock.monotonic_s() < self._next_round_at_s:
                 return Work.IDLE
-            self._round = self._run_round()
-        for _ in self._round:
+            self._current_round = self._run_round()
+        for _ in self._current_round:
             await self._replica.durable()
             return Work.BUSY
-        self._round = None
+        self._current_round = None
         return Work.IDLE
 
     def _run_round(self) -> Iterator[None]:
@@ -80,40 +80,43 @@ class RecoveryWindow(Component):
             digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
             scanned = {
                 number: known
-                for number, known in self._scanned.pop(partition, {}).items()
+                for number, known in self._scanned_buckets.pop(partition, {}).items()
                 if digests.get(number) == known[0] and known[1] > past_ms
             }
             seen += len(digests)
-            if len(scanned) < len(digests) or seen >= _UNIT_BUCKETS:
+            if len(scanned) < len(digests) or seen >= _BUCKETS_PER_RUN:
                 # The digests include records that are not durable yet, which a scan would miss.
                 # Yielding makes the caller wait until they are.
                 seen = 0
                 yield
             for number in [number for number in digests if number not in scanned]:
                 ends_ms = inf
-                for earliest_ms in self._erase_ended(Bucket(DELETED, partition, number)):
+                for earliest_ms in self._erase_overdue_content(Bucket(DELETED, partition, number)):
                     ends_ms = min(ends_ms, earliest_ms)
                     yield
                 scanned[number] = digests[number], ends_ms
             if scanned:
-                self._scanned[partition] = scanned
-        self.done_until_ms = max(self.done_until_ms, past_ms)
+                self._scanned_buckets[partition] = scanned
+        self.processed_until_ms = max(self.processed_until_ms, past_ms)
         if erased := self.erased_count - erased_before:
             self._log.info("recovery_window.ended", documents=erased)
-        rest_s = self._rest_max_s
+        round_interval_s = self._round_interval_max_s
         if self._lifecycle.recovery_window_ms is not None:
-            rest_s = min(rest_s, _REST_FACTOR * (self._clock.monotonic_s() - started_s))
+            round_interval_s = min(
+                round_interval_s,
+                _INTERVAL_TO_SCAN_TIME_RATIO * (self._clock.monotonic_s() - started_s),
+            )
         # With a wrong clock there is no confirmed time, so the round did nothing and is repeated.
-        self._due_s = started_s + (rest_s if past_ms > 0 else 0)
+        self._next_round_at_s = started_s + (round_interval_s if past_ms > 0 else 0)
 
-    def _erase_ended(self, bucket: Bucket) -> Iterator[float]:
+    def _erase_overdue_content(self, bucket: Bucket) -> Iterator[float]:
         """Erase the content in a bucket whose recovery window has ended, one page at a time.
 
         After each page, yields the earliest time at which more of that page's content must be
         erased.
         """
         records, after = self._replica.records, b""
-        while page := records.in_bucket(bucket, after, _UNIT_RECORDS):
+        while page := records.in_bucket(bucket, after, _RECORDS_PER_RUN):
             past_ms, earliest_ms, size_bytes = self._lifecycle.safe_past_ms(), inf, 0
             for after, _ in page:
                 try:
@@ -123,13 +126,13 @@ class RecoveryWindow(Component):
                     # The scrub replaces a corrupt record, so it is read again in the next round.
                     earliest_ms = 0
                     continue
-                earliest_ms = min(earliest_ms, self._erase_if_ended(after, record, past_ms))
+                earliest_ms = min(earliest_ms, self._erase_if_window_ended(after, record, past_ms))
                 size_bytes += len(stored or b"")
                 if size_bytes >= PAGE_BYTES:
                     break
             yield earliest_ms
 
-    def _erase_if_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
+    def _erase_if_window_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
         """Erase a deleted record's content if its recovery window or TTL ended by ``past_ms``.
 
         Returns the time at which the content must be erased later, or inf if nothing is left to

@@ -28,11 +28,11 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 
 #: Partitions compared per call of ``run_once``.
-_UNIT_PARTITIONS: Final = 16
+_PARTITIONS_PER_RUN: Final = 16
 #: The most attempts per partition and round. Concurrent writes can make a partition differ again.
 _ATTEMPTS_MAX: Final = 3
 #: How often the service checks for due work.
-_POLL_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 
 
 class Round(msgspec.Struct):
@@ -45,7 +45,7 @@ class Round(msgspec.Struct):
     #: The partitions that the current round has yet to repair.
     left: deque[int]
     #: For each partition, the attempts in this round after which it still differed.
-    tries: dict[int, int]
+    failed_attempts: dict[int, int]
     #: When the current round started, in Unix milliseconds, or 0 if it has not started.
     started_ms: int = 0
     backoff: Backoff = msgspec.field(default_factory=Backoff)
@@ -60,7 +60,7 @@ class AntiEntropy(Component):
     """Schedules anti-entropy repair with other replicas, including those of moving partitions."""
 
     name = "anti-entropy"
-    interval_s = _POLL_S
+    interval_s = _POLL_INTERVAL_S
 
     def __init__(
         self,
@@ -72,12 +72,12 @@ class AntiEntropy(Component):
         self._ledger = ledger
         self._transfer_peers = transfer_peers
         # A random delay keeps the nodes from repairing simultaneously after a full restart.
-        self._initial_delay_share = context.entropy.uniform(0.0, 1.0)
+        self._initial_delay_fraction = context.entropy.uniform(0.0, 1.0)
         self.rounds: dict[NodeId, Round] = {}
         self.totals = RepairStats()
         self._repair_job: Job | None = None
         #: The peers that the operator's repair job is still waiting for.
-        self._pending_peers: dict[NodeId, None] = {}
+        self._peers_pending_for_job: dict[NodeId, None] = {}
         self._totals_before_job = RepairStats()
         self.layout_changed()
 
@@ -93,7 +93,7 @@ class AntiEntropy(Component):
         rounds = {}
         for peer, partitions in sorted(shared.items()):
             interval_s = local_s if self._rings.region_of[peer] == self._region else remote_s
-            first_s = now_s + self._initial_delay_share * interval_s
+            first_s = now_s + self._initial_delay_fraction * interval_s
             round_ = self.rounds.get(peer) or Round((), interval_s, first_s, deque(), {})
             round_.shared = tuple(partitions)
             kept = frozenset(partitions)
@@ -113,10 +113,10 @@ class AntiEntropy(Component):
             round_.started_ms = 0
             round_.due_s = now_s
             round_.backoff.reset()
-            self._pending_peers[peer] = None
+            self._peers_pending_for_job[peer] = None
         if self._repair_job is None or self._repair_job.state is not JobState.RUNNING:
-            total = sum(len(self.rounds[peer].shared) for peer in self._pending_peers)
-            self._repair_job = self._jobs.begin("repair", total, self._pending_peers.clear)
+            total = sum(len(self.rounds[peer].shared) for peer in self._peers_pending_for_job)
+            self._repair_job = self._jobs.begin("repair", total, self._peers_pending_for_job.clear)
             self._totals_before_job = msgspec.structs.replace(self.totals)
         self._update_job(self._repair_job)
         return self._repair_job
@@ -132,19 +132,19 @@ class AntiEntropy(Component):
 
     def _update_job(self, job: Job) -> None:
         active = self._active_peers()
-        for peer in [peer for peer in self._pending_peers if peer not in active]:
-            del self._pending_peers[peer]
+        for peer in [peer for peer in self._peers_pending_for_job if peer not in active]:
+            del self._peers_pending_for_job[peer]
         left = sum(
             len(self.rounds[peer].left) or len(self.rounds[peer].shared)
-            for peer in self._pending_peers
+            for peer in self._peers_pending_for_job
         )
         job.done = job.total - left
         job.detail = {
-            "peers": list(self._pending_peers),
+            "peers": list(self._peers_pending_for_job),
             "pushed": self.totals.pushed - self._totals_before_job.pushed,
             "pulled": self.totals.pulled - self._totals_before_job.pulled,
         }
-        if not self._pending_peers:
+        if not self._peers_pending_for_job:
             self._jobs.end(job)
 
     async def run_once(self) -> Work:
@@ -158,7 +158,7 @@ class AntiEntropy(Component):
             if not self._is_up(peer) or now_s < round_.backoff.until_s:
                 continue
             priority = self._ledger.next_priority_batch(
-                peer, round_.shared, _UNIT_PARTITIONS, now_s
+                peer, round_.shared, _PARTITIONS_PER_RUN, now_s
             )
             if priority:
                 session = await self._run_session(peer, round_, priority)
@@ -178,9 +178,9 @@ class AntiEntropy(Component):
     async def _continue_round(self, peer: NodeId, round_: Round) -> None:
         if not round_.left:
             round_.left.extend(round_.shared)
-            round_.tries.clear()
+            round_.failed_attempts.clear()
             round_.started_ms = self._clock.wall_ms()
-        unit = [round_.left.popleft() for _ in range(min(_UNIT_PARTITIONS, len(round_.left)))]
+        unit = [round_.left.popleft() for _ in range(min(_PARTITIONS_PER_RUN, len(round_.left)))]
         session = await self._run_session(peer, round_, unit)
         if round_.backoff.wait_s or not round_.started_ms:
             # The peer stopped responding, or an operator has restarted the round.
@@ -188,13 +188,18 @@ class AntiEntropy(Component):
         round_.left.extendleft(reversed(session.unfinished))
         for partition in unit:
             if partition not in session.complete and partition not in session.unfinished:
-                round_.tries[partition] = tries = round_.tries.get(partition, 0) + 1
-                if tries < _ATTEMPTS_MAX:
+                round_.failed_attempts[partition] = failed_attempts = (
+                    round_.failed_attempts.get(partition, 0) + 1
+                )
+                if failed_attempts < _ATTEMPTS_MAX:
                     round_.left.append(partition)
         if not round_.left:
-            self._pending_peers.pop(peer, None)
+            self._peers_pending_for_job.pop(peer, None)
             round_.due_s = self._clock.monotonic_s() + round_.interval_s
-            if all(tries < _ATTEMPTS_MAX for tries in round_.tries.values()):
+            if all(
+                failed_attempts < _ATTEMPTS_MAX
+                for failed_attempts in round_.failed_attempts.values()
+            ):
                 round_.complete_ms = round_.started_ms
 
     async def _run_session(

@@ -46,7 +46,7 @@ from kvnode.rpc.operations import FetchResult, Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import deliver
 from kvnode.services.repair.tree_reader import (
-    LISTED_BYTES,
+    LISTING_RECORD_BYTES_MAX,
     PAGE_ENTRIES,
     Segment,
     TreeReader,
@@ -59,11 +59,11 @@ from kvnode.topology.ids import DocumentId, NodeId
 _BATCH_RECORDS: Final = 128
 #: The size of the first batch of fetches when records may be large, since their size is not known
 #: in advance.
-_FIRST_FETCHES: Final = 8
+_INITIAL_FETCH_BATCH_SIZE: Final = 8
 #: The number of pages that are prefetched.
-_PAGES_AHEAD: Final = 16
+_PREFETCHED_PAGES: Final = 16
 #: The most Merkle tree nodes in one request.
-_SPANS: Final = 1024
+_TREE_NODES_PER_REQUEST: Final = 1024
 #: The estimated size of a row of digests, and of one entry in a listing.
 _ROW_BYTES: Final = 32
 _ENTRY_BYTES: Final = 26
@@ -77,10 +77,10 @@ class Difference(msgspec.Struct):
     #: Records that are missing here, or that differ while this side is fenced.
     pull: list[DocumentId] = []
     #: Records that only this replica has while it is fenced. Their documents may have been purged.
-    aside: list[DocumentId] = []
+    to_quarantine: list[DocumentId] = []
 
     def __len__(self) -> int:
-        return len(self.push) + len(self.pull) + len(self.aside)
+        return len(self.push) + len(self.pull) + len(self.to_quarantine)
 
     @property
     def is_full(self) -> bool:
@@ -109,7 +109,7 @@ class Difference(msgspec.Struct):
             elif document_id in theirs:
                 missing.append(document_id)
             else:
-                self.aside.append(document_id)
+                self.to_quarantine.append(document_id)
         if pull:
             self.pull += missing
 
@@ -142,19 +142,19 @@ class RepairSession(Component):
         super().__init__(context)
         self._reader = TreeReader(context.replica)
         self._peer = peer
-        self._kind = kind
+        self._service_name = kind
         self.outcomes = RepairStats()
         #: The partitions that matched or were fully repaired.
         self.complete: list[int] = []
         self.fenced_on_peer: list[int] = []
         #: The bucket up to which both sides had purged when the current partition's repair started,
         #: or None before the first repair.
-        self._purged_up_to: int | None = None
+        self._purged_up_to_bucket: int | None = None
         #: The partitions that were left incomplete because the byte budget was exhausted.
         self.unfinished: list[int] = []
         #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
-            _FIRST_FETCHES if self._replica.format.allows_v2 else _BATCH_RECORDS
+            _INITIAL_FETCH_BATCH_SIZE if self._replica.format.allows_v2 else _BATCH_RECORDS
         )
 
     async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
@@ -171,7 +171,7 @@ class RepairSession(Component):
             (differing,) = await self._request(
                 Op.COMPARE, [first_expiring, rows], _ROW_BYTES * len(rows)
             )
-            self._charge(_ROW_BYTES * len(differing))
+            self._count_transferred_bytes(_ROW_BYTES * len(differing))
             complete = dict.fromkeys(partitions)
             for row in differing:
                 partition, equal = self._compare_root(row, first_expiring)
@@ -205,10 +205,10 @@ class RepairSession(Component):
         pull = partition not in self.fenced_on_peer and self._replica.owns(partition)
         if not (push or pull):
             return False
-        if self._purged_up_to is not None and self._is_budget_exhausted():
+        if self._purged_up_to_bucket is not None and self._is_rate_limit_reached():
             self.unfinished.append(partition)
             return False
-        self._purged_up_to = self._replica.lifecycle.purge_state(partition).purged_up_to
+        self._purged_up_to_bucket = self._replica.lifecycle.purge_state(partition).purged_up_to
         segments = deque(await self._differing_segments(partition, first_expiring))
         difference, succeeded = Difference(), True
         async with aclosing(self._pages(segments)) as pages:
@@ -217,7 +217,7 @@ class RepairSession(Component):
                 if not difference.is_full:
                     continue
                 succeeded &= await self._reconcile(partition, difference, pull=pull)
-                if difference.pull or self._is_budget_exhausted():
+                if difference.pull or self._is_rate_limit_reached():
                     self.unfinished.append(partition)
                     return False
                 difference = Difference()
@@ -232,7 +232,7 @@ class RepairSession(Component):
         """Yield the local records and the peer's digests for each page of the segments."""
         prefetched: deque[tuple[Segment, bytes, asyncio.Future[Outcome]]] = deque()
         while segments or prefetched:
-            while segments and len(prefetched) < _PAGES_AHEAD:
+            while segments and len(prefetched) < _PREFETCHED_PAGES:
                 segment = segments.popleft()
                 prefetched.append(
                     (segment, b"", self._send(Op.PAGE, [segment_to_wire(segment), b""]))
@@ -240,7 +240,7 @@ class RepairSession(Component):
             segment, after, pending = prefetched.popleft()
             rows, *is_truncated = _require_response(await pending)
             theirs = {DocumentId(check_id(raw_id)): digest for raw_id, digest in rows}
-            self._charge(_ENTRY_BYTES * len(theirs))
+            self._count_transferred_bytes(_ENTRY_BYTES * len(theirs))
             upto = list(theirs)[-1] if is_truncated or len(theirs) == PAGE_ENTRIES else None
             ours, stopped_at = self._reader.list_page(segment, after, upto)
             # This side may have several pages in a range where the peer has few records.
@@ -269,7 +269,7 @@ class RepairSession(Component):
         for _, number, _ in rows:
             check_bucket(number)
         their_buckets = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
-        self._charge(_ROW_BYTES * len(rows))
+        self._count_transferred_bytes(_ROW_BYTES * len(rows))
         segments: list[Segment] = [
             bucket
             for bucket in sorted({*our_buckets, *their_buckets})
@@ -277,10 +277,10 @@ class RepairSession(Component):
         ]
         spans = [self._replica.records.forest.span_of(partition)]
         while spans:
-            requested, spans = spans[:_SPANS], spans[_SPANS:]
+            requested, spans = spans[:_TREE_NODES_PER_REQUEST], spans[_TREE_NODES_PER_REQUEST:]
             wire = [[span.first, span.width] for span in requested]
             (packed,) = await self._request(Op.TREE, [wire], _ROW_BYTES * len(wire))
-            self._charge(sum(map(len, packed)))
+            self._count_transferred_bytes(sum(map(len, packed)))
             for span, ours, digests in zip(
                 requested, reader.children(requested), packed, strict=True
             ):
@@ -303,14 +303,14 @@ class RepairSession(Component):
             if self._replica.fenced[partition]:
                 raise PeerLost("this replica was fenced during the repair")
             succeeded &= await self._push(batch, pull=pull)
-        for document_id in difference.aside:
+        for document_id in difference.to_quarantine:
             self.outcomes.quarantined += self._replica.quarantine_if_late(document_id)
         # Reads see only durable state, and the partition may be unfenced right after this.
-        if difference.aside:
+        if difference.to_quarantine:
             await self._replica.durable()
-        stop_bytes = self.outcomes.size_bytes + LISTED_BYTES
+        stop_bytes = self.outcomes.size_bytes + LISTING_RECORD_BYTES_MAX
         while difference.pull:
-            if self.outcomes.size_bytes > stop_bytes and self._is_budget_exhausted():
+            if self.outcomes.size_bytes > stop_bytes and self._is_rate_limit_reached():
                 return False
             ids, difference.pull = (
                 difference.pull[: self._fetch_batch_size],
@@ -321,10 +321,10 @@ class RepairSession(Component):
 
     async def _push(self, records: dict[DocumentId, bytes], *, pull: bool) -> bool:
         succeeded = True
-        self._charge(sum(map(len, records.values())))
+        self._count_transferred_bytes(sum(map(len, records.values())))
         rows = [(self._peer, document_id, encoded) for document_id, encoded in records.items()]
         outcomes = await deliver(
-            self._merges, rows, self._deadline_s(), sender_purged=self._purged_up_to
+            self._merges, rows, self._deadline_s(), sender_purged=self._purged_up_to_bucket
         )
         for document_id, held in zip(records, outcomes, strict=True):
             if isinstance(held, Lost):
@@ -338,7 +338,7 @@ class RepairSession(Component):
 
     async def _pull(self, ids: Sequence[DocumentId]) -> bool:
         pending = [
-            (document_id, self._asker.send(self._peer, Op.FETCH, [document_id, None]))
+            (document_id, self._requester.send(self._peer, Op.FETCH, [document_id, None]))
             for document_id in ids
         ]
         succeeded, before_bytes = True, self.outcomes.size_bytes
@@ -355,8 +355,8 @@ class RepairSession(Component):
 
     def _merge_from_peer(self, document_id: DocumentId, encoded: bytes) -> bool:
         """Merge a record from the peer, and return whether that succeeded."""
-        self._charge(len(encoded))
-        if self._replica.purged_up_to(document_id) != self._purged_up_to:
+        self._count_transferred_bytes(len(encoded))
+        if self._replica.purged_up_to(document_id) != self._purged_up_to_bucket:
             return False
         try:
             verify(document_id, encoded)
@@ -370,12 +370,12 @@ class RepairSession(Component):
         self.outcomes.pulled += 1
         return True
 
-    def _is_budget_exhausted(self) -> bool:
-        return self._budget.allowed_bytes(self._kind, self._clock.monotonic_s()) <= 0
+    def _is_rate_limit_reached(self) -> bool:
+        return self._budget.allowed_bytes(self._service_name, self._clock.monotonic_s()) <= 0
 
-    def _charge(self, size_bytes: int) -> None:
+    def _count_transferred_bytes(self, size_bytes: int) -> None:
         self.outcomes.size_bytes += size_bytes
-        self._budget.spend(self._kind, size_bytes)
+        self._budget.spend(self._service_name, size_bytes)
 
     async def _request(self, op: Op, fields: Fields, size_bytes: int) -> Fields:
         return _require_response(await self._send(op, fields, size_bytes))
@@ -383,8 +383,8 @@ class RepairSession(Component):
     def _send(
         self, op: Op, fields: Fields, size_bytes: int = _ROW_BYTES
     ) -> "asyncio.Future[Outcome]":
-        self._charge(size_bytes)
-        return self._asker.send(self._peer, op, fields, size_bytes)
+        self._count_transferred_bytes(size_bytes)
+        return self._requester.send(self._peer, op, fields, size_bytes)
 
 
 def _batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, bytes]]:

@@ -42,7 +42,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
 #: The most hints in one batch.
-BATCH_HINTS: Final = 128
+HINTS_PER_BATCH: Final = 128
 
 
 class _Delivery(NamedTuple):
@@ -76,30 +76,32 @@ class Handoff(Component):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._hints = self._replica.hints
-        self._states: dict[NodeId, _TargetState] = {}
+        self._target_states: dict[NodeId, _TargetState] = {}
         #: The target that was served last. The next one in order is served first.
-        self._last_served: NodeId | None = None
+        self._last_served_target: NodeId | None = None
         #: The time at which ``flush`` gives up, once this node is stopping.
         self._flush_deadline_s = inf
 
     def peer_connected(self, node: NodeId) -> None:
         """Reset the backoff of a target that has reconnected, because it has likely recovered."""
-        if node in self._states:
-            self._states[node].backoff.reset()
+        if node in self._target_states:
+            self._target_states[node].backoff.reset()
 
     def layout_changed(self) -> None:
-        for state in self._states.values():
+        for state in self._target_states.values():
             state.needs_scan = True
 
     def backoff_remaining_s(self, target: NodeId) -> float:
         """Return the time until a failed target is retried, or 0 if it is not in backoff."""
-        state = self._states.get(target)
+        state = self._target_states.get(target)
         return max(0.0, state.backoff.until_s - self._clock.monotonic_s()) if state else 0.0
 
     async def run_once(self) -> Work:
         work = self._start_batches()
         in_flight = {
-            target: state.in_flight for target, state in self._states.items() if state.in_flight
+            target: state.in_flight
+            for target, state in self._target_states.items()
+            if state.in_flight
         }
         if not in_flight:
             return work
@@ -108,7 +110,7 @@ class Handoff(Component):
         )
         for target, task in in_flight.items():
             if task.done():
-                self._states[target].in_flight = None
+                self._target_states[target].in_flight = None
                 # Re-raise the task's exception, so that a bug in it stops the node.
                 task.result()
         return Work.BUSY
@@ -122,24 +124,26 @@ class Handoff(Component):
                 return
             if work is Work.THROTTLED:
                 await asyncio.sleep(self.interval_s / 10)
-        in_flight = [state.in_flight for state in self._states.values() if state.in_flight]
+        in_flight = [state.in_flight for state in self._target_states.values() if state.in_flight]
         for task in in_flight:
             task.cancel()
         await asyncio.gather(*in_flight, return_exceptions=True)
 
     def _start_batches(self) -> Work:
         work = Work.IDLE
-        ready = [target for target in self._targets_round_robin() if self._is_ready(target)]
+        ready = [
+            target for target in self._targets_round_robin() if self._should_process_target(target)
+        ]
         for number, target in enumerate(ready):
             left_bytes = self._budget.allowed_bytes(self.name, self._clock.monotonic_s())
             if left_bytes <= 0:
                 return Work.THROTTLED if work is Work.IDLE else work
             batch = self._next_batch(target, max(1, left_bytes // (len(ready) - number)))
-            state = self._states[target]
+            state = self._target_states[target]
             work = Work.BUSY if batch or state.after else work
             if batch:
                 self._budget.spend(self.name, sum(len(delivery.value) for delivery in batch))
-                self._last_served = target
+                self._last_served_target = target
                 state.in_flight = asyncio.get_running_loop().create_task(
                     self._deliver(target, batch), name=f"handoff to {target}"
                 )
@@ -148,17 +152,21 @@ class Handoff(Component):
     def _targets_round_robin(self) -> list[NodeId]:
         targets = [target for target, _ in self._hints.targets()]
         for target in targets:
-            self._states.setdefault(target, _TargetState())
-        start = targets.index(self._last_served) + 1 if self._last_served in targets else 0
+            self._target_states.setdefault(target, _TargetState())
+        start = (
+            targets.index(self._last_served_target) + 1
+            if self._last_served_target in targets
+            else 0
+        )
         return targets[start:] + targets[:start]
 
-    def _is_ready(self, target: NodeId) -> bool:
+    def _should_process_target(self, target: NodeId) -> bool:
         """Return whether to process a target's hints now.
 
         Hints are sent while the target is up. While it is down, they are scanned only for expired
         hints and moved partitions (rules 5 and 6).
         """
-        state = self._states[target]
+        state = self._target_states[target]
         if state.in_flight or self._clock.monotonic_s() < state.backoff.until_s:
             return False
         # A round that has started is finished even if its target goes down, so that the age of the
@@ -175,7 +183,7 @@ class Handoff(Component):
 
         Hints that are corrupt or no longer needed are dropped along the way.
         """
-        state, hints, now_ms = self._states[target], self._hints, self._clock.wall_ms()
+        state, hints, now_ms = self._target_states[target], self._hints, self._clock.wall_ms()
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
         if not state.after:
             state.needs_scan = False
@@ -183,7 +191,7 @@ class Handoff(Component):
         batch: list[_Delivery] = []
         dropped: Counter[Fate] = Counter()
         kept = 0
-        found = hints.page_after(target, state.after, BATCH_HINTS)
+        found = hints.page_after(target, state.after, HINTS_PER_BATCH)
         for document_id, value in found:
             if size_bytes <= 0:
                 break
@@ -206,7 +214,7 @@ class Handoff(Component):
                 hints.postpone(target, confirmed_ms)
             else:
                 hints.seen(target, held_at_ms)
-            receiver = self._receiver(None if is_expired or is_moved else target, partition)
+            receiver = self._choose_receiver(None if is_expired or is_moved else target, partition)
             if receiver is not None:
                 batch.append(_Delivery(receiver, document_id, value, fate))
                 size_bytes -= len(value)
@@ -214,14 +222,14 @@ class Handoff(Component):
                 kept += 1
                 state.needs_scan = state.needs_scan or is_moved
         else:
-            if is_last_page(found, BATCH_HINTS):
+            if is_last_page(found, HINTS_PER_BATCH):
                 state.after = b""
         self._log_results(target, dropped, kept)
         if kept and not batch:
             state.backoff.fail(self._clock.monotonic_s())
         return batch
 
-    def _receiver(self, target: NodeId | None, partition: PartitionId) -> NodeId | None:
+    def _choose_receiver(self, target: NodeId | None, partition: PartitionId) -> NodeId | None:
         """Return the live node to send a hint to: its target if given, or else any replica."""
         owners = self._rings.by_region[self._region].voters(partition)
         receivers = (
@@ -246,7 +254,11 @@ class Handoff(Component):
             for delivery in batch
         ]
         outcomes = await deliver(self._merges, records, deadline_s)
-        state, arrived, lost = self._states[target], Counter[Fate](), list[tuple[_Delivery, Lost]]()
+        state, arrived, lost = (
+            self._target_states[target],
+            Counter[Fate](),
+            list[tuple[_Delivery, Lost]](),
+        )
         for delivery, held in zip(batch, outcomes, strict=True):
             if isinstance(held, Lost):
                 lost.append((delivery, held))

@@ -51,7 +51,7 @@ class RepairAttempt(msgspec.Struct, frozen=True):
     peer: NodeId
     number: int
     #: For each partition, the repair that was pending for the peer's lost hints at the start.
-    owed: dict[int, PendingRepair]
+    lost_hint_repairs: dict[int, PendingRepair]
 
 
 class RepairLedger(Component):
@@ -62,41 +62,41 @@ class RepairLedger(Component):
         #: The sequence number of the latest attempt (rule 1).
         self.sequence = 0
         #: For each partition and peer, the sequence number of the last complete repair.
-        self._completed: dict[tuple[int, NodeId], int] = {}
+        self._last_completed_sequence: dict[tuple[int, NodeId], int] = {}
         #: For each peer, the partitions for which a repair has been requested.
-        self._requested: dict[NodeId, dict[int, None]] = {}
+        self._requested_partitions: dict[NodeId, dict[int, None]] = {}
         #: The sequence number at the time when partitions were last fenced.
-        self._fenced_at = 0
+        self._sequence_when_fenced = 0
         #: For each fenced partition, the replicas contacted since it was fenced. The value is
         #: whether the repair was complete, which it is not if that replica is fenced too.
         self._rebuild_sources: dict[int, dict[NodeId, bool]] = {}
         #: For each peer and partition, the time of the last priority repair.
-        self._attempted_s: dict[NodeId, dict[int, float]] = {}
+        self._last_attempt_at_s: dict[NodeId, dict[int, float]] = {}
 
     def is_complete(self, partition: int, peer: NodeId, since: int) -> bool:
         """Return whether a partition was repaired with a peer after sequence number ``since``."""
-        return self._completed.get((partition, peer), 0) > since
+        return self._last_completed_sequence.get((partition, peer), 0) > since
 
     def request(self, partition: int, peer: NodeId) -> None:
         """Request a repair of a partition with a peer ahead of the regular schedule."""
-        self._requested.setdefault(peer, {})[partition] = None
+        self._requested_partitions.setdefault(peer, {})[partition] = None
 
     def layout_changed(self) -> None:
         """Discard all completed and requested repairs, after a layout change (rule 3)."""
-        self._completed.clear()
-        self._requested.clear()
+        self._last_completed_sequence.clear()
+        self._requested_partitions.clear()
         for repair in self._replica.hints.pending_repairs():
-            if not self._is_between_owners(repair):
+            if not self._both_nodes_are_replicas(repair):
                 self._replica.hints.complete_repair(repair)
 
-    def _is_between_owners(self, repair: PendingRepair) -> bool:
+    def _both_nodes_are_replicas(self, repair: PendingRepair) -> bool:
         owners = self._rings.owners(repair.partition)
         return self._replica.owns(repair.partition) and repair.target in owners
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.COMPARED_SINCE: self._handle_compared_since}
+        return {Op.COMPARED_SINCE: self._handle_repair_status_poll}
 
-    def _handle_compared_since(
+    def _handle_repair_status_poll(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         region, rows = fields
@@ -118,11 +118,13 @@ class RepairLedger(Component):
         for partition, since in msgspec.convert(rows, list[tuple[int, int | None]]):
             check_partition(partition, self._rings.partitions)
             done.append(
-                self._is_repaired(region, partition, self.sequence if since is None else since)
+                self._check_and_request_repairs(
+                    region, partition, self.sequence if since is None else since
+                )
             )
         return [self.sequence, done]
 
-    def _is_repaired(self, region: str, partition: int, since: int) -> bool:
+    def _check_and_request_repairs(self, region: str, partition: int, since: int) -> bool:
         owners = self._rings.owners_in(region, partition)
         missing = [peer for peer in owners if not self.is_complete(partition, peer, since)]
         if self._replica.owns(partition):
@@ -135,7 +137,9 @@ class RepairLedger(Component):
         """Whether any partition is fenced or has a pending or requested repair."""
         fenced = any(self._replica.fenced)
         return bool(
-            fenced or self._replica.hints.pending_repairs() or any(self._requested.values())
+            fenced
+            or self._replica.hints.pending_repairs()
+            or any(self._requested_partitions.values())
         )
 
     def next_priority_batch(
@@ -155,7 +159,7 @@ class RepairLedger(Component):
         ] or self.requested(peer)
         # Retries are delayed, because an attempt can keep failing: the peer may be fenced or
         # unresponsive, or clients may be writing to the partition.
-        attempted_s = self._attempted_s.setdefault(peer, {})
+        attempted_s = self._last_attempt_at_s.setdefault(peer, {})
         ready = [
             partition
             for partition in missing
@@ -168,16 +172,16 @@ class RepairLedger(Component):
     def clear_retry_delay(self, peer: NodeId, partitions: Sequence[int]) -> None:
         """Allow an immediate retry for partitions whose repair was cut short by the rate limit."""
         for partition in partitions:
-            self._attempted_s[peer].pop(partition, None)
+            self._last_attempt_at_s[peer].pop(partition, None)
 
     def requested(self, peer: NodeId) -> list[PartitionId]:
         """Return the sorted partitions that are waiting for a priority repair with a peer."""
         # A fenced partition must be rebuilt first (rule 2).
         fenced = self._replica.fenced
-        found = {*self._pending_for_lost_hints(peer), *self._requested.get(peer, ())}
+        found = {*self._repairs_for_lost_hints(peer), *self._requested_partitions.get(peer, ())}
         return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
-    def _pending_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
+    def _repairs_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
         """Return, by partition, the repairs that a peer needs because its hints were lost.
 
         Only partitions that both nodes still replicate are included.
@@ -185,13 +189,13 @@ class RepairLedger(Component):
         return {
             repair.partition: repair
             for repair in self._replica.hints.pending_repairs()
-            if repair.target == peer and self._is_between_owners(repair)
+            if repair.target == peer and self._both_nodes_are_replicas(repair)
         }
 
     def start_attempt(self, peer: NodeId) -> RepairAttempt:
         """Assign the next sequence number to a repair session that is about to start."""
         self.sequence += 1
-        return RepairAttempt(peer, self.sequence, self._pending_for_lost_hints(peer))
+        return RepairAttempt(peer, self.sequence, self._repairs_for_lost_hints(peer))
 
     def finish_attempt(
         self, attempt: RepairAttempt, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
@@ -200,14 +204,14 @@ class RepairLedger(Component):
         peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
-                if attempt.number > self._fenced_at:
+                if attempt.number > self._sequence_when_fenced:
                     self._rebuild_sources.setdefault(partition, {})[peer] = partition in complete
                     self._unfence_if_rebuilt(partition)
             elif partition in complete:
-                self._completed[partition, peer] = attempt.number
-                self._requested.get(peer, {}).pop(partition, None)
-                if partition in attempt.owed:
-                    self._replica.hints.complete_repair(attempt.owed[partition])
+                self._last_completed_sequence[partition, peer] = attempt.number
+                self._requested_partitions.get(peer, {}).pop(partition, None)
+                if partition in attempt.lost_hint_repairs:
+                    self._replica.hints.complete_repair(attempt.lost_hint_repairs[partition])
 
     def fenced_partitions(self) -> list[PartitionId]:
         owned = self._rings.partitions_of(self._node)
@@ -221,7 +225,7 @@ class RepairLedger(Component):
         for partition in partitions:
             self._replica.set_fenced(partition, True)
             self._rebuild_sources.pop(partition, None)
-        self._fenced_at = self.sequence
+        self._sequence_when_fenced = self.sequence
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
         """Let a fenced partition serve again if enough replicas have repaired it (rule 5)."""

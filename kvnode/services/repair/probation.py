@@ -24,7 +24,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
 #: The margin allows for clocks that run at slightly different rates.
-WAIT_S: Final = 1.1 * TAKE_MAX_S
+IN_FLIGHT_TAKES_WAIT_S: Final = 1.1 * TAKE_MAX_S
 
 
 class ProbationReview(Component):
@@ -38,7 +38,7 @@ class ProbationReview(Component):
         self._ledger = ledger
         #: For each partition, the start of its probation and the sequence number of the last repair
         #: that is too early to count.
-        self._waiting: dict[int, tuple[float, int]] = {}
+        self._partitions_awaiting_repair: dict[int, tuple[float, int]] = {}
 
     async def run_once(self) -> Work:
         replica, now_s = self._replica, self._clock.elapsed_s()
@@ -47,15 +47,15 @@ class ProbationReview(Component):
             if not replica.owns(partition):
                 # If the partition returns to this node, it is fenced and starts another probation.
                 replica.probation.end(partition)
-            elif not replica.fenced[partition] and now_s >= since_s + WAIT_S:
-                known = self._waiting.get(partition)
+            elif not replica.fenced[partition] and now_s >= since_s + IN_FLIGHT_TAKES_WAIT_S:
+                known = self._partitions_awaiting_repair.get(partition)
                 after = (
                     known[1] if known is not None and known[0] == since_s else self._ledger.sequence
                 )
                 waiting[partition] = since_s, after
                 if self._has_enough_repairs(PartitionId(partition), after):
                     replica.probation.end(partition)
-        self._waiting = waiting
+        self._partitions_awaiting_repair = waiting
         return Work.IDLE
 
     def _has_enough_repairs(self, partition: PartitionId, after: int) -> bool:

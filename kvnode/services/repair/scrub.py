@@ -32,10 +32,10 @@ from kvnode.storage.keys import LEAVES, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
 
 #: The most leaves read per call of ``run_once``.
-_UNIT_LEAVES: Final = 16_384
+_LEAVES_PER_RUN: Final = 16_384
 #: After this many records, ``run_once`` stops at the next leaf or bucket boundary. A call blocks
 #: clients, so it takes only about 2 ms.
-_UNIT_RECORDS: Final = 48
+_RECORDS_PER_RUN: Final = 48
 
 _Page = list[tuple[DocumentId, bytes]]
 
@@ -45,7 +45,7 @@ class _BucketCheck(msgspec.Struct):
 
     bucket: Bucket
     #: The bucket's digest in the Merkle trees when the check started.
-    listed: int
+    digest_at_start: int
     digest: int = 0
     after: bytes = b""
 
@@ -59,9 +59,9 @@ class Scrub(Component):
         super().__init__(context)
         self.interval_s = context.settings.antientropy.interval_s
         self._next_leaf = 0
-        self._buckets: list[Bucket] = []
+        self._buckets_to_check: list[Bucket] = []
         #: The bucket check that the next call of ``run_once`` continues.
-        self._unfinished: _BucketCheck | None = None
+        self._unfinished_bucket_check: _BucketCheck | None = None
         self.passes = 0
         self.corrupt_count = 0
         self.healed_count = 0
@@ -74,13 +74,17 @@ class Scrub(Component):
     async def run_once(self) -> Work:
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
             return Work.THROTTLED
-        if self._buckets or self._unfinished:
-            check, self._unfinished = self._unfinished, None
+        if self._buckets_to_check or self._unfinished_bucket_check:
+            check, self._unfinished_bucket_check = self._unfinished_bucket_check, None
             if check is None:
                 await self._check_buckets()
             else:
                 self._check_bucket(check)
-            return Work.BUSY if self._buckets or self._unfinished else self._finish_pass()
+            return (
+                Work.BUSY
+                if self._buckets_to_check or self._unfinished_bucket_check
+                else self._finish_pass()
+            )
         corrupt: list[DocumentId] = []
         first = self._next_leaf
         size_bytes = self._check_leaves(corrupt)
@@ -89,8 +93,8 @@ class Scrub(Component):
             await self._replace_corrupt(document_id)
         if self._next_leaf < LEAVES:
             return Work.BUSY
-        self._buckets = list(self._replica.records.forest.all_buckets())
-        return Work.BUSY if self._buckets else self._finish_pass()
+        self._buckets_to_check = list(self._replica.records.forest.all_buckets())
+        return Work.BUSY if self._buckets_to_check else self._finish_pass()
 
     def _finish_pass(self) -> Work:
         self._next_leaf = 0
@@ -98,13 +102,15 @@ class Scrub(Component):
         return Work.IDLE
 
     async def _check_buckets(self) -> None:
-        left, forest = _UNIT_RECORDS, self._replica.records.forest
-        while self._buckets and left > 0 and self._unfinished is None:
-            bucket = self._buckets.pop()
+        left, forest = _RECORDS_PER_RUN, self._replica.records.forest
+        while self._buckets_to_check and left > 0 and self._unfinished_bucket_check is None:
+            bucket = self._buckets_to_check.pop()
             left -= 1 + self._check_bucket(_BucketCheck(bucket, forest.digest_of_bucket(bucket)))
-        if self._unfinished is not None:
+        if self._unfinished_bucket_check is not None:
             # Writes that the digest includes may not have been on disk yet, so start again.
-            self._unfinished = replace(self._unfinished, digest=0, after=b"")
+            self._unfinished_bucket_check = replace(
+                self._unfinished_bucket_check, digest=0, after=b""
+            )
             await self._replica.durable()
 
     def _check_bucket(self, check: _BucketCheck) -> int:
@@ -113,13 +119,13 @@ class Scrub(Component):
         The digest is left unchanged if any record in the bucket is unreadable.
         """
         records, bucket = self._replica.records, check.bucket
-        if records.forest.digest_of_bucket(bucket) != check.listed:
+        if records.forest.digest_of_bucket(bucket) != check.digest_at_start:
             return 0
         count = size_bytes = 0
-        while page := records.in_bucket(bucket, check.after, _UNIT_RECORDS):
+        while page := records.in_bucket(bucket, check.after, _RECORDS_PER_RUN):
             for document_id, _ in page:
                 if size_bytes >= PAGE_BYTES:
-                    self._unfinished = check
+                    self._unfinished_bucket_check = check
                     return count
                 count, check.after = count + 1, document_id
                 try:
@@ -176,9 +182,9 @@ class Scrub(Component):
         Returns the records, and the number of the first leaf that was not read.
         """
         in_span = self._replica.records.in_span
-        stop = min(first + _UNIT_LEAVES, LEAVES)
-        page = in_span(Span(first, stop - first), b"", _UNIT_RECORDS)
-        if is_last_page(page, _UNIT_RECORDS):
+        stop = min(first + _LEAVES_PER_RUN, LEAVES)
+        page = in_span(Span(first, stop - first), b"", _RECORDS_PER_RUN)
+        if is_last_page(page, _RECORDS_PER_RUN):
             return page, stop
         # The last leaf may continue beyond this page.
         last = tail_of(page[-1][0])
@@ -186,7 +192,7 @@ class Scrub(Component):
         if complete:
             return complete, last
         after = page[-1][0]
-        while more := in_span(Span(last, 1), after, _UNIT_RECORDS):
+        while more := in_span(Span(last, 1), after, _RECORDS_PER_RUN):
             page += more
             after = more[-1][0]
         return page, last + 1
@@ -194,10 +200,10 @@ class Scrub(Component):
     async def _replace_corrupt(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        epoch = self._purge_epoch(document_id)
+        epoch = self._purge_state_token(document_id)
         for owner, pending in self._fetch_from_replicas(document_id).items():
             response = await pending
-            if self._purge_epoch(document_id) != epoch:
+            if self._purge_state_token(document_id) != epoch:
                 break
             encoded = record_in(response)
             if encoded is None:

@@ -45,7 +45,7 @@ Segment = Span | Bucket
 #: The most entries in one page. Such a response is below a tenth of the frame size limit.
 PAGE_ENTRIES: Final = 2000
 #: The most record bytes read for one page (rule 4).
-LISTED_BYTES: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
+LISTING_RECORD_BYTES_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
 #: The most Merkle tree nodes that a peer may request at once.
 SPANS_MAX: Final = 4096
 
@@ -175,7 +175,7 @@ class TreeReader:
                 break
             found[document_id] = encoded
             size_bytes += len(encoded)
-            if len(found) == PAGE_ENTRIES or size_bytes >= LISTED_BYTES:
+            if len(found) == PAGE_ENTRIES or size_bytes >= LISTING_RECORD_BYTES_MAX:
                 return found, document_id
         return found, None
 
@@ -202,7 +202,7 @@ class TreeReader:
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= PAGE_BYTES:
                     break
-        found = [row for row in rows if self._belongs(segment, *row)]
+        found = [row for row in rows if self._is_valid_record_of_segment(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
     def _read(self, document_id: bytes) -> bytes:
@@ -212,7 +212,9 @@ class TreeReader:
         except CorruptRecord:
             return b""
 
-    def _belongs(self, segment: Segment, document_id: bytes, encoded: bytes) -> bool:
+    def _is_valid_record_of_segment(
+        self, segment: Segment, document_id: bytes, encoded: bytes
+    ) -> bool:
         if not is_valid(document_id, encoded):
             return False
         lifetime = lifetime_of(encoded)
@@ -231,5 +233,8 @@ def span_from_wire(raw: object) -> Span:
     """Decode a span from [first leaf, width]. Raises ValueError if it is malformed."""
     first, width = msgspec.convert(raw, tuple[int, int])
     if width < 1 or width & (width - 1) or first % width or not 0 <= first <= LEAVES - width:
-        raise ValueError(f"no such span: first leaf {first}, width {width}")
+        raise ValueError(
+            f"no such span of Merkle tree leaves: first leaf {first}, width {width}; the width "
+            "must be a power of two that divides the first leaf, and the span must fit the tree"
+        )
     return Span(first, width)

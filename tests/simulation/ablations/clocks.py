@@ -75,7 +75,7 @@ def jumps_during_a_write_ignored(self, original, results):
 
 @instead(
     DocumentWrite,
-    "_is_disregarded",
+    "_had_no_effect",
     "DID NOT RAISE",
     partial(test_clocks.test_write_that_replicas_discard_is_not_acknowledged, 0),
 )

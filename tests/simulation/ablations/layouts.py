@@ -5,7 +5,7 @@ from functools import partial
 import msgspec
 
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.coordinator.idempotency import judge
+from kvnode.coordinator.idempotency import election_verdict
 from kvnode.replica.replica import Replica
 from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.services.layout.transfer import Transfer
@@ -78,9 +78,9 @@ def stale_layout_used_after_restart(self, peer):
 
 
 @instead(Transfer, "__init__", "I3", first_failing(_UNDER_WAY))
-def repair_starts_with_writes_in_flight(self, original, *args, all_settled):
+def repair_starts_with_writes_in_flight(self, original, *args, all_finished_earlier_requests):
     """A new replica starts its repair in phase LEVEL while earlier writes are still in flight."""
-    original(self, *args, all_settled=lambda: True)
+    original(self, *args, all_finished_earlier_requests=lambda: True)
 
 
 @ablation("I23", first_failing(_GIVEN))
@@ -107,9 +107,9 @@ def ties_decided_while_voters_change(patch):
     """A new replica's vote counts as if the set of voters had never changed."""
 
     def decided(fingerprint, votes, voters, **_):
-        return judge(fingerprint, votes, voters)
+        return election_verdict(fingerprint, votes, voters)
 
-    patch.setattr("kvnode.coordinator.idempotency.judge", decided)
+    patch.setattr("kvnode.coordinator.idempotency.election_verdict", decided)
 
 
 def _without_work(patch, phase):
@@ -118,6 +118,6 @@ def _without_work(patch, phase):
     def nothing_left(self):
         review(self)
         if self._layout.phase is phase:
-            self._moved = dict.fromkeys(self._moved, ())
+            self._repair_peers_by_partition = dict.fromkeys(self._repair_peers_by_partition, ())
 
     patch.setattr(Transfer, "layout_changed", nothing_left)

@@ -137,7 +137,9 @@ def local_miss_treated_as_absent(self, document_id):
     return []
 
 
-@instead(EachRegion, "_request_all", "assert|is absent|still", first_failing(_EACH_REGION))
+@instead(
+    EachRegion, "_request_other_regions", "assert|is absent|still", first_failing(_EACH_REGION)
+)
 async def each_quorum_acknowledged_early(self, original, op, document_id, fields, *rest):
     """A write at ``each_quorum`` is acknowledged when it is on its way to the other regions."""
     if op is not Op.WRITE_HERE:

@@ -145,10 +145,10 @@ def reads_return_uncommitted_data(self, key):
 
 
 @instead(ReadTally, "__init__", "I2: ", played(random_history, 0))
-def absence_guessed_from_one_replica(self, original, required, copies, askable):
+def absence_guessed_from_one_replica(self, original, required, copies, queryable_count):
     """A read returns 404 once R replicas report the document absent, even without a majority."""
-    original(self, required, copies, askable)
-    self.absent_required = required
+    original(self, required, copies, queryable_count)
+    self.absent_responses_required = required
 
 
 @instead(Replica, "fetch", "I2: ", played(random_history, 0))
@@ -188,7 +188,7 @@ async def election_skipped(self, document_id, record, *_):
 def keys_assumed_unused(patch):
     """A create with a key is written without a lookup of the key or an election."""
     patch.setattr(KeyedCreates, "needs_election", lambda *_: False)
-    patch.setattr(KeyedCreates, "_is_unused_here", lambda *_: True)
+    patch.setattr(KeyedCreates, "_is_key_unused_locally", lambda *_: True)
 
 
 _RACE = partial(test_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2)
@@ -281,7 +281,7 @@ def read_repair_skips_matching_replicas(patch):
 
 @instead(
     DocumentWrite,
-    "_keep_hint",
+    "_store_hint_locally",
     "0 == 3",
     partial(test_handoff.test_hints_are_delivered_when_the_target_returns, 0),
 )
@@ -335,14 +335,14 @@ healthy = first_failing(test_reading.test_next_request_sees_an_acknowledged_writ
 @instead(ReadTally, "miss", "I29: not found", healthy)
 def a_majority_is_enough_for_absence(self, original):
     """A read returns 404 as soon as a majority lacks the document, without waiting for the rest."""
-    self.had_time = True
+    self.straggler_wait_expired = True
     original(self)
 
 
 @instead(Write, "start", "I29: still there", healthy)
 def delete_waits_only_for_its_quorum(self, original, **options):
     """A delete returns before the remaining healthy replicas have the tombstone."""
-    self.awaits_all = False
+    self.waits_for_all_replicas = False
     original(self, **options)
 
 
@@ -399,7 +399,7 @@ def deadline_reset_by_each_retry(patch):
 @ablation("not on its disk", partial(test_regions.test_watermark_is_durable_before_it_is_sent, 0))
 def watermark_sent_before_it_is_durable(patch):
     """A watermark is sent to another region before it is on disk."""
-    original = WatermarkTree._send_directly
+    original = WatermarkTree._send_watermarks_directly
 
     async def at_once():
         pass
@@ -411,7 +411,7 @@ def watermark_sent_before_it_is_durable(patch):
         finally:
             self._replica = replica
 
-    patch.setattr(WatermarkTree, "_send_directly", tell)
+    patch.setattr(WatermarkTree, "_send_watermarks_directly", tell)
 
 
 class _Unlisted(list[Any]):

@@ -115,12 +115,12 @@ def probation_ends_without_repairs(self, partition, after):
 )
 def probation_shorter_than_a_take(patch):
     """Repairs count towards ending probation even if a take may still be in flight."""
-    patch.setattr(probation, "WAIT_S", 0.0)
+    patch.setattr(probation, "IN_FLIGHT_TAKES_WAIT_S", 0.0)
 
 
 @instead(
     _Attempt,
-    "_release",
+    "_release_reservations",
     "'unavailable'",
     _played(test_takes.test_taking_an_absent_expired_or_deleted_document_changes_nothing),
 )

@@ -16,7 +16,7 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from kvnode.topology.settings import NODES_MAX
-from kvnode.topology.watching import LINKED_NODES
+from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
 #: Each coefficient has its unit and its source: a row of ``make bench``, ``make growth`` (the
 #: difference between 12 and 3 nodes) or ``make repair-cost``, or the section on large databases in
@@ -151,7 +151,7 @@ def cores(workload: Workload, nodes: int) -> float:
         + created * _coefficient("create")
         + arriving * _coefficient("ship")
     )
-    links = min(nodes * workload.regions, LINKED_NODES) - 1
+    links = min(nodes * workload.regions, FULL_MESH_NODES_MAX) - 1
     return work_us / 1e6 + _coefficient("rest") + _coefficient("link") * links
 
 

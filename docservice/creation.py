@@ -11,7 +11,7 @@ from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, StoredAttributes, encode_attributes
 from kvnode.codec import encode
 from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, V1_CONTENT_BYTES_MAX, Create, Record
-from kvnode.store import TOGETHER_MAX
+from kvnode.store import BATCH_RECORDS_MAX
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
@@ -25,7 +25,7 @@ from kvnode.topology.ids import (
 #: client-visible ids.
 BuiltRecords = tuple[list[bytes], list[tuple[DocumentId, Create]]]
 #: The size limit of a batch of creates, unless it has only one document.
-BATCH_BYTES_MAX: Final = TOGETHER_MAX * V1_CONTENT_BYTES_MAX
+BATCH_BYTES_MAX: Final = BATCH_RECORDS_MAX * V1_CONTENT_BYTES_MAX
 
 
 class NewDocument(msgspec.Struct, frozen=True, gc=False):

@@ -74,7 +74,7 @@ from kvnode.store import (
     UniformResults,
     WriteOptions,
     describe_gone,
-    stored_in,
+    single_result_or_raise,
     write_now,
 )
 from kvnode.topology.ids import (
@@ -88,7 +88,7 @@ from kvnode.topology.ids import (
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
 from kvnode.tracing import CURRENT
-from kvnode.work import all_of
+from kvnode.work import run_concurrently
 
 #: A document to create, with the session and the origin of its request.
 _CreateItem = tuple[NewDocument, Session, Origin]
@@ -308,7 +308,8 @@ class DocumentService:
         """Create several documents for one client, and return a result or an error for each.
 
         Args:
-            wanted: At most TOGETHER_MAX documents, either all with distinct keys or all without.
+            wanted: At most BATCH_RECORDS_MAX documents, either all with distinct keys or all
+                without.
         """
         if wanted and wanted[0].key is not None:
             options = _with_keyed_flag(options)
@@ -322,7 +323,7 @@ class DocumentService:
         )
         if len(batches) == 1:
             return await next(writes)
-        results = chain.from_iterable(await all_of(writes))
+        results = chain.from_iterable(await run_concurrently(writes))
         by_index = dict(zip(chain.from_iterable(batches), results, strict=True))
         return [by_index[index] for index in range(len(wanted))]
 
@@ -429,7 +430,9 @@ class DocumentService:
         replica. Raises StoreError.
         """
         records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
-        stored_in(await self._store.create(records, _with_keyed_flag(options), deadline_s))
+        single_result_or_raise(
+            await self._store.create(records, _with_keyed_flag(options), deadline_s)
+        )
 
     def read_local(
         self, document_id: DocumentId, options: ReadOptions, session: Session

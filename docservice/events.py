@@ -38,7 +38,7 @@ class DocumentEvents:
 
         Returns True if they were skipped. The next log line then reports them as ``unlogged``.
         """
-        return self._create_log_sampler.leave_out(self._now_s(), count)
+        return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 
     def created(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
         """Log an acknowledged create."""

@@ -31,10 +31,10 @@ from kvnode.capacity.limits import (
     MemoryMonitor,
     fit_to_file_limit,
     raise_file_limit,
-    refusals_within,
+    rejection_slots_within_file_limit,
 )
 from kvnode.errors import CannotStart
-from kvnode.process import FINISH_WITHIN_S, Program
+from kvnode.process import SHUTDOWN_GRACE_S, Program
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
 from kvnode.security.tokens import Verifier
@@ -80,7 +80,9 @@ class Process:
             self.settings.http,
             self.clock.monotonic_s,
             MemoryMonitor().left,
-            refused_max=refusals_within(self.settings, open_files_max, tables=tables),
+            rejection_slots_max=rejection_slots_within_file_limit(
+                self.settings, open_files_max, tables=tables
+            ),
         )
         self.registry = CollectorRegistry()
         self.metrics = HttpMetrics(self.registry, self.clock)
@@ -184,7 +186,7 @@ class Process:
                 reload=certificates.reload if certificates else lambda: None,
             )
             yield listener
-            await listener.stop(FINISH_WITHIN_S)
+            await listener.stop(SHUTDOWN_GRACE_S)
             await admin.cleanup()
 
     async def _serve_redis(self, service: Service, listener: Listener, host: str) -> None:

@@ -52,16 +52,16 @@ _V2_FLAGS: Final = frozenset({_HAS_CREATE, _HAS_CREATE | _HAS_TOMBSTONE, _HAS_TO
 
 _CRC: Final = struct.Struct(">I")
 #: crc, version, flags
-_START: Final = struct.Struct(">IBB")
+_HEADER_START: Final = struct.Struct(">IBB")
 #: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, purge_at_ms
-_BODY: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
-HEADER_BYTES: Final = _CRC.size + _BODY.size
-_FINGERPRINT_AT: Final = _CRC.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
+_HEADER_AFTER_CRC: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
+HEADER_BYTES: Final = _CRC.size + _HEADER_AFTER_CRC.size
+_FINGERPRINT_OFFSET: Final = _CRC.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
 #: In version 2, the length of the attributes follows the header.
-_LENGTH: Final = struct.Struct(">H")
-_ATTRIBUTES_AT: Final = HEADER_BYTES + _LENGTH.size
+_ATTRIBUTES_LENGTH: Final = struct.Struct(">H")
+_ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH.size
 V1_RECORD_BYTES_MAX: Final = HEADER_BYTES + V1_CONTENT_BYTES_MAX
-RECORD_BYTES_MAX: Final = _ATTRIBUTES_AT + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
+RECORD_BYTES_MAX: Final = _ATTRIBUTES_OFFSET + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
 _NO_CREATE: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
 _NO_TOMBSTONE: Final = Tombstone(0, 0)
 
@@ -78,10 +78,13 @@ def encode(document_id: bytes, record: Record) -> bytes:
     version, rest = 1, create.content
     if create.attributes or tombstone.erased or len(rest) > V1_CONTENT_BYTES_MAX:
         assert record.create is None or not tombstone.erased, "an erased record has no create"
-        version, rest = 2, _LENGTH.pack(len(create.attributes)) + create.attributes + rest
+        version, rest = (
+            2,
+            _ATTRIBUTES_LENGTH.pack(len(create.attributes)) + create.attributes + rest,
+        )
         flags |= _ERASED if tombstone.erased else 0
     body = (
-        _BODY.pack(
+        _HEADER_AFTER_CRC.pack(
             version,
             flags,
             create.created_at_ms,
@@ -104,10 +107,10 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         UnsupportedFormat: The record is intact, but was written by a later release.
     """
     size = len(encoded)
-    if size < _START.size:
+    if size < _HEADER_START.size:
         msg = f"record of {size} bytes, expected at least {HEADER_BYTES}"
         raise CorruptRecord(msg)
-    crc, version, flags = _START.unpack_from(encoded)
+    crc, version, flags = _HEADER_START.unpack_from(encoded)
     # For a small record, copying the body costs a third as much as creating a memoryview.
     computed = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
     if computed != crc:
@@ -132,11 +135,11 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
         )
         raise UnsupportedFormat(msg)
     size = len(encoded)
-    if version == 0 or flags not in _V2_FLAGS or size < _ATTRIBUTES_AT:
+    if version == 0 or flags not in _V2_FLAGS or size < _ATTRIBUTES_OFFSET:
         msg = f"invalid record: version {version}, flags {flags:#x}, {size} bytes"
         raise CorruptRecord(msg)
-    (attributes,) = _LENGTH.unpack_from(encoded, HEADER_BYTES)
-    content = size - _ATTRIBUTES_AT - attributes
+    (attributes,) = _ATTRIBUTES_LENGTH.unpack_from(encoded, HEADER_BYTES)
+    content = size - _ATTRIBUTES_OFFSET - attributes
     if flags & _ERASED:
         valid = attributes == content == 0
     else:
@@ -155,17 +158,17 @@ def version_of(encoded: bytes) -> int:
 
 def is_erased(encoded: bytes) -> bool:
     """Return whether an encoded record or header belongs to an erased document."""
-    return encoded[_TIMES_AT] & _ERASED > 0
+    return encoded[_FLAGS_OFFSET] & _ERASED > 0
 
 
 def has_tombstone(encoded: bytes) -> bool:
     """Return whether an encoded record belongs to a deleted document."""
-    return encoded[_TIMES_AT] & _HAS_TOMBSTONE > 0
+    return encoded[_FLAGS_OFFSET] & _HAS_TOMBSTONE > 0
 
 
 def fingerprint_of(encoded: bytes) -> bytes:
     """Return the fingerprint in the header of an encoded record."""
-    return encoded[_FINGERPRINT_AT : _FINGERPRINT_AT + FINGERPRINT_BYTES]
+    return encoded[_FINGERPRINT_OFFSET : _FINGERPRINT_OFFSET + FINGERPRINT_BYTES]
 
 
 def decode(document_id: bytes, encoded: bytes) -> Record:
@@ -190,14 +193,16 @@ def decode_verified(encoded: bytes) -> Record:
         fingerprint,
         deleted_at_ms,
         purge_at_ms,
-    ) = _BODY.unpack_from(encoded, _CRC.size)
+    ) = _HEADER_AFTER_CRC.unpack_from(encoded, _CRC.size)
     create = tombstone = None
     if flags & _HAS_CREATE:
         if version == 1:
             attributes, content = b"", encoded[HEADER_BYTES:]
         else:
-            content_at = _ATTRIBUTES_AT + _LENGTH.unpack_from(encoded, HEADER_BYTES)[0]
-            attributes, content = encoded[_ATTRIBUTES_AT:content_at], encoded[content_at:]
+            content_at = (
+                _ATTRIBUTES_OFFSET + _ATTRIBUTES_LENGTH.unpack_from(encoded, HEADER_BYTES)[0]
+            )
+            attributes, content = encoded[_ATTRIBUTES_OFFSET:content_at], encoded[content_at:]
         create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes)
     if flags & _HAS_TOMBSTONE:
         tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _ERASED > 0)
@@ -210,9 +215,9 @@ def header_of(encoded: bytes) -> bytes:
 
 
 #: flags, created_at_ms, expires_at_ms, (checksum, fingerprint), deleted_at_ms, purge_at_ms
-_TIMES: Final = struct.Struct(">BQQ48xQQ")
-_TIMES_AT: Final = 5
-assert _TIMES_AT + _TIMES.size == HEADER_BYTES
+_FLAGS_AND_TIMESTAMPS: Final = struct.Struct(">BQQ48xQQ")
+_FLAGS_OFFSET: Final = 5
+assert _FLAGS_OFFSET + _FLAGS_AND_TIMESTAMPS.size == HEADER_BYTES
 
 
 class Family(IntEnum):
@@ -241,8 +246,8 @@ class Lifetime(msgspec.Struct, frozen=True, gc=False):
 
 def lifetime_of(encoded: bytes) -> Lifetime:
     """Read the lifetime of an encoded record, which must have been verified."""
-    flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = _TIMES.unpack_from(
-        encoded, _TIMES_AT
+    flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = (
+        _FLAGS_AND_TIMESTAMPS.unpack_from(encoded, _FLAGS_OFFSET)
     )
     if flags & _HAS_TOMBSTONE:
         return Lifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)
@@ -250,6 +255,6 @@ def lifetime_of(encoded: bytes) -> Lifetime:
     return Lifetime(family, expires_at_ms, created_at_ms, 0)
 
 
-def first_open(now_ms: int, bucket_ms: int) -> int:
+def time_bucket_of(now_ms: int, bucket_ms: int) -> int:
     """Return the number of the time bucket that contains ``now_ms``."""
     return now_ms // bucket_ms

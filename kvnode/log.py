@@ -37,9 +37,9 @@ class LogFile:
     def __init__(self, descriptor: int = _STDERR) -> None:
         self._descriptor = descriptor
         self._path = _path_of(descriptor)
-        self._lost_count = 0
+        self._lost_line_count = 0
         #: Whether the last line was only partly written.
-        self._torn = False
+        self._is_last_line_partial = False
         if self._path is not None:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
             fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
@@ -51,20 +51,20 @@ class LogFile:
 
     def write(self, text: str) -> int:
         line = text.encode("utf-8", "backslashreplace")
-        if self._lost_count:
-            notice = {"event": "log.lines_lost", "level": "warning", "count": self._lost_count}
+        if self._lost_line_count:
+            notice = {"event": "log.lines_lost", "level": "warning", "count": self._lost_line_count}
             line = json.dumps(notice).encode() + b"\n" + line
-        if self._torn:
+        if self._is_last_line_partial:
             line = b"\n" + line
         written = 0
         try:
             while written < len(line):
                 written += os.write(self._descriptor, line[written:])
         except OSError:
-            self._lost_count += 1
-            self._torn = self._torn or written > 0
+            self._lost_line_count += 1
+            self._is_last_line_partial = self._is_last_line_partial or written > 0
         else:
-            self._lost_count, self._torn = 0, False
+            self._lost_line_count, self._is_last_line_partial = 0, False
         return len(text)
 
     def flush(self) -> None:
@@ -144,8 +144,8 @@ class Sampler:
     def __init__(self, per_s: int) -> None:
         self._per_s = per_s
         self._window_start_s = float("-inf")
-        self._admitted = 0
-        self._suppressed = 0
+        self._admitted_count = 0
+        self._suppressed_count = 0
 
     def admit(self, now_s: float) -> int | None:
         """Try to admit one event.
@@ -155,17 +155,17 @@ class Sampler:
         """
         if now_s - self._window_start_s >= 1.0:
             self._window_start_s = now_s
-            self._admitted = 0
-        if self._admitted >= self._per_s:
-            self._suppressed += 1
+            self._admitted_count = 0
+        if self._admitted_count >= self._per_s:
+            self._suppressed_count += 1
             return None
-        self._admitted += 1
-        suppressed, self._suppressed = self._suppressed, 0
+        self._admitted_count += 1
+        suppressed, self._suppressed_count = self._suppressed_count, 0
         return suppressed
 
-    def leave_out(self, now_s: float, count: int) -> bool:
+    def suppress_if_over_limit(self, now_s: float, count: int) -> bool:
         """Suppress ``count`` events if the limit is already reached, and return whether it was."""
-        is_full = now_s - self._window_start_s < 1.0 and self._admitted >= self._per_s
+        is_full = now_s - self._window_start_s < 1.0 and self._admitted_count >= self._per_s
         if is_full:
-            self._suppressed += count
+            self._suppressed_count += count
         return is_full

@@ -66,7 +66,12 @@ from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.services.runner import Periodic, Runner
 from kvnode.services.service import Service
 from kvnode.storage.commit import Engine
-from kvnode.storage.identity import Identity, begin_incarnation, raise_incarnation, take_replaced
+from kvnode.storage.identity import (
+    Identity,
+    begin_incarnation,
+    pop_replacement_marker,
+    raise_incarnation,
+)
 from kvnode.topology.ids import DocumentId, NodeId, mask_of_tenant, masked
 from kvnode.topology.layout import Layout
 from kvnode.topology.rings import Rings, Version
@@ -256,7 +261,7 @@ class Node:
         return identity
 
     async def _fence_if_database_replaced(self) -> None:
-        replaced = take_replaced(self._engine)
+        replaced = pop_replacement_marker(self._engine)
         if replaced is None:
             return
         self.background.ledger.fence_all()
@@ -307,7 +312,9 @@ class Node:
         self, context: ServiceContext, raise_incarnation: Callable[[int], None]
     ) -> None:
         self.clocks = ClockWatch(context, self.watermarks)
-        self.access.confirmed_s = lambda: self.replica.clock_guard.confirmed_ms() / 1000
+        self.access.certainly_passed_s = lambda: (
+            self.replica.clock_guard.certainly_passed_ms() / 1000
+        )
         self.gossip = Gossip(context, self.placement.refresh, self.clocks.observe)
         self.access_sync = AccessSync(context, self.access)
         self.access.changed.append(self._apply_address_overrides)
@@ -371,7 +378,9 @@ class Node:
             on_request=self._on_request,
             on_peer_change=self._on_peer_change,
             on_linked=self._on_handshake_completed,
-            may_talk=lambda peer: self.region_links.may_talk(peer) and self.layouts.may_talk(peer),
+            may_communicate=lambda peer: (
+                self.region_links.may_communicate(peer) and self.layouts.may_communicate(peer)
+            ),
             on_refused=lambda peer, why: self.log.warning(
                 "peer.refused", peer=peer or "unknown", reason=why
             ),
@@ -379,7 +388,7 @@ class Node:
             tls=self.certificates.contexts if self.certificates else None,
             release=self._release,
             coalescing=self._coalescing,
-            may_rest=LazyDialPolicy(self.rings, self.own.node_id),
+            may_go_idle=LazyDialPolicy(self.rings, self.own.node_id),
             process=incarnation_id,
         )
 

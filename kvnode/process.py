@@ -31,9 +31,9 @@ from kvnode.errors import CannotStart
 from kvnode.log import Log, LogFile, process_log
 from kvnode.system import SystemEntropy, exit_immediately
 
-_REOPEN: Final = (signal.SIGHUP, signal.SIGUSR1)
+_LOG_REOPEN_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: The grace period for requests in flight at shutdown.
-FINISH_WITHIN_S: Final = 5.0
+SHUTDOWN_GRACE_S: Final = 5.0
 
 
 class Signals:
@@ -48,15 +48,15 @@ class Signals:
     def __init__(self, log: Log, file: LogFile, end: Callable[[str], None]) -> None:
         self._log = log
         self._file = file
-        self._end = end
+        self._exit_during_startup = end
         self._reload: Callable[[], None] = lambda: None
-        self._terminating = {signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
+        self._terminating_signals = {signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
         # A process that was started with nohup must survive the closing of its terminal.
         if file.is_terminal and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            self._terminating.add(signal.SIGHUP)
-        for number in (*self._terminating, *_REOPEN, signal.SIGUSR2):
+            self._terminating_signals.add(signal.SIGHUP)
+        for number in (*self._terminating_signals, *_LOG_REOPEN_SIGNALS, signal.SIGUSR2):
             signal.signal(number, self._handle_during_startup)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*_REOPEN, signal.SIGUSR2))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*_LOG_REOPEN_SIGNALS, signal.SIGUSR2))
 
     def begin_serving(
         self,
@@ -83,9 +83,9 @@ class Signals:
             drain()
             loop.call_later(drain_s, stop)
 
-        for number in _REOPEN:
+        for number in _LOG_REOPEN_SIGNALS:
             loop.add_signal_handler(number, self._reopen, number.name)
-        for number in sorted(self._terminating):
+        for number in sorted(self._terminating_signals):
             loop.add_signal_handler(number, stop)
         if drain_s > 0:
             loop.add_signal_handler(signal.SIGTERM, start_draining)
@@ -103,9 +103,9 @@ class Signals:
             self._reload()
 
     def _handle_during_startup(self, number: int, _: FrameType | None) -> None:
-        if number in self._terminating:
-            self._end(signal.Signals(number).name)
-        elif number in _REOPEN:
+        if number in self._terminating_signals:
+            self._exit_during_startup(signal.Signals(number).name)
+        elif number in _LOG_REOPEN_SIGNALS:
             # Do not log here: the signal may have interrupted the writing of a line.
             self._file.reopen()
 

@@ -20,25 +20,29 @@ class RecentCache(Generic[T]):
 
     def __init__(self, bytes_max: int) -> None:
         self._generation_bytes = bytes_max // 2
-        self._young: dict[Hashable, tuple[T, int]] = {}
-        self._old: dict[Hashable, tuple[T, int]] = {}
-        self._young_bytes = 0
+        self._new_generation: dict[Hashable, tuple[T, int]] = {}
+        self._old_generation: dict[Hashable, tuple[T, int]] = {}
+        self._new_generation_bytes = 0
 
     def get(self, key: Hashable) -> T | None:
-        entry = self._young.get(key)
+        entry = self._new_generation.get(key)
         if entry is None:
-            entry = self._old.get(key)
+            entry = self._old_generation.get(key)
             if entry is None:
                 return None
             self.keep(key, *entry)
         return entry[0]
 
     def keep(self, key: Hashable, value: T, size_bytes: int) -> None:
-        self._old.pop(key, None)
-        entry = self._young.pop(key, None)
+        self._old_generation.pop(key, None)
+        entry = self._new_generation.pop(key, None)
         if entry is not None:
-            self._young_bytes -= entry[1]
-        if self._young_bytes + size_bytes > self._generation_bytes:
-            self._young, self._old, self._young_bytes = {}, self._young, 0
-        self._young[key] = value, size_bytes
-        self._young_bytes += size_bytes
+            self._new_generation_bytes -= entry[1]
+        if self._new_generation_bytes + size_bytes > self._generation_bytes:
+            self._new_generation, self._old_generation, self._new_generation_bytes = (
+                {},
+                self._new_generation,
+                0,
+            )
+        self._new_generation[key] = value, size_bytes
+        self._new_generation_bytes += size_bytes

@@ -26,7 +26,7 @@ R = TypeVar("R")
 _YEAR_9999_S: Final = 253_402_300_799
 #: The limit on records in one ``create`` call. This many documents of the default maximum size fit
 #: in one message to each other replica.
-TOGETHER_MAX: Final = 64
+BATCH_RECORDS_MAX: Final = 64
 
 
 class ReadOptions(msgspec.Struct, frozen=True):
@@ -187,7 +187,7 @@ def write_now(
     start(run(), lambda _: None)
 
 
-def stored_in(results: Sequence[Result]) -> Stored:
+def single_result_or_raise(results: Sequence[Result]) -> Stored:
     """Return the result of a single write, or raise it if it is an error."""
     (result,) = results
     if isinstance(result, StoreError):
@@ -319,8 +319,8 @@ class DocumentStore(Protocol):
         unknown.
 
         Args:
-            records: At most TOGETHER_MAX records with distinct ids. Without ``keyed``, all are in
-                one partition.
+            records: At most BATCH_RECORDS_MAX records with distinct ids. Without ``keyed``, all are
+                in one partition.
         """
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:

@@ -40,15 +40,15 @@ class SystemEntropy:
 
     def __init__(self) -> None:
         self._pool = b""
-        self._used = 0
+        self._used_bytes = 0
         self._random = random.SystemRandom()
 
     def random_bytes(self, count: int) -> bytes:
-        end = self._used + count
+        end = self._used_bytes + count
         if end > len(self._pool):
-            self._pool, self._used, end = os.urandom(max(_POOL_BYTES, count)), 0, count
-        drawn = self._pool[self._used : end]
-        self._used = end
+            self._pool, self._used_bytes, end = os.urandom(max(_POOL_BYTES, count)), 0, count
+        drawn = self._pool[self._used_bytes : end]
+        self._used_bytes = end
         return drawn
 
     def uniform(self, low: float, high: float) -> float:

@@ -46,9 +46,9 @@ BUFFER_SPANS_MAX: Final = 8192
 TRACE_SPANS_MAX: Final = 512
 #: Room for the contexts of about 2,000 outbox entries. A region that is down for a day must not
 #: exhaust memory.
-_HOPS_BYTES: Final = 48 * 1024
+_OUTBOX_CONTEXTS_BYTES_MAX: Final = 48 * 1024
 #: Smaller offsets between the clocks are ignored, because the wall clock is read in milliseconds.
-_EPOCH_ERROR_US: Final = 2000
+_CLOCK_OFFSET_TOLERANCE_US: Final = 2000
 
 #: The value of a span's attribute.
 Value = str | int | float | bool
@@ -165,18 +165,18 @@ class Tracer:
         self.entropy = entropy
         self.store = TraceStore()
         #: The context of the span that appended each outbox entry, by sequence number.
-        self.hops: RecentCache[bytes] = RecentCache(_HOPS_BYTES)
+        self.hops: RecentCache[bytes] = RecentCache(_OUTBOX_CONTEXTS_BYTES_MAX)
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
         self.slow_s = settings.slow_ms / 1000
         #: The wall time at which the monotonic clock read 0.
         self._epoch_us = 0
-        self._ratio = settings.sample_ratio
+        self._sample_ratio = settings.sample_ratio
         #: The number of requests until the next sampled one; 0 or less if sampling is off.
         #: ``should_sample`` decrements it, and so do fast paths that bypass that method.
-        self.until_next_sample = round(1 / self._ratio) if self._ratio else 0
+        self.until_next_sample = round(1 / self._sample_ratio) if self._sample_ratio else 0
         self._trace_limiter = Sampler(settings.per_s_max)
-        self._late_span_limiter = Sampler(settings.per_s_max)
+        self._unsampled_span_limiter = Sampler(settings.per_s_max)
         self.span_count = 0
 
     def should_sample(self) -> bool:
@@ -188,7 +188,7 @@ class Tracer:
         self.until_next_sample -= 1
         if self.until_next_sample:
             return False
-        low, high = 0.5 / self._ratio, 1.5 / self._ratio
+        low, high = 0.5 / self._sample_ratio, 1.5 / self._sample_ratio
         self.until_next_sample = max(1, round(self.entropy.uniform(low, high)))
         return True
 
@@ -196,9 +196,9 @@ class Tracer:
         """Return whether the rate limit allows a new trace. Clients could request too many."""
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
-    def admits_late(self) -> bool:
+    def admits_unsampled_span(self) -> bool:
         """Return whether the rate limit allows a span for a slow or failed unsampled request."""
-        return self._late_span_limiter.admit(self.clock.monotonic_s()) is not None
+        return self._unsampled_span_limiter.admit(self.clock.monotonic_s()) is not None
 
     def begin(
         self,
@@ -219,7 +219,7 @@ class Tracer:
         trace_id = parent[:TRACE_ID_BYTES] or trace_id or self.entropy.random_bytes(TRACE_ID_BYTES)
         context = trace_id + self.entropy.random_bytes(SPAN_ID_BYTES)
         epoch_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
-        if not 0 <= self._epoch_us - epoch_us <= _EPOCH_ERROR_US:
+        if not 0 <= self._epoch_us - epoch_us <= _CLOCK_OFFSET_TOLERANCE_US:
             # The wall clock is rounded down, so the largest offset is the most accurate.
             self._epoch_us = epoch_us
         began_s = self.clock.monotonic_s() if started_s is None else started_s

@@ -78,7 +78,7 @@ async def await_callback(begin: Callable[[Callable[[T | Exception], None]], None
     return result
 
 
-async def all_of(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
+async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
     """Run coroutines concurrently, and return their results in order.
 
     Each starts before the next one is taken from ``coroutines``. They must catch their exceptions.

@@ -43,9 +43,9 @@ from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import StoreError
 from kvnode.security.tokens import Scope
-from kvnode.store import TOGETHER_MAX
+from kvnode.store import BATCH_RECORDS_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
-from kvnode.work import all_of
+from kvnode.work import run_concurrently
 
 #: The limit on operations in flight, shared by all bulk requests. Without it, several large
 #: requests could keep the event loop busy for seconds while other clients wait.
@@ -120,7 +120,7 @@ class BulkRunner:
                 )
                 # If the client has disconnected, the remaining operations are not started.
                 if free_slots > 0 and at < len(operations) and request.reserve_memory(0):
-                    group = _next_group(operations[at : at + min(free_slots, TOGETHER_MAX)])
+                    group = _next_group(operations[at : at + min(free_slots, BATCH_RECORDS_MAX)])
                     running = self._run_group(group, request)
                     in_flight.append((len(group), loop.create_task(running)))
                     at += len(group)
@@ -215,7 +215,7 @@ class BulkRunner:
                     request.used_python_path = True
                     yield read(document_id)
 
-        remote_results = iter(await all_of(remote_reads()))
+        remote_results = iter(await run_concurrently(remote_reads()))
         return [next(remote_results) if result is _PENDING else result for result in results]
 
     async def _create(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:

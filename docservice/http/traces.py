@@ -46,7 +46,7 @@ class RequestTraces:
         self, request: Request, reply: Reply, started_s: float, seconds: float
     ) -> None:
         """Record a span afterwards for an untraced request that was slow or failed."""
-        if reply.is_traced or not self.tracer.admits_late():
+        if reply.is_traced or not self.tracer.admits_unsampled_span():
             return
         parent = trace_parent(request.headers)
         span = self.tracer.begin(

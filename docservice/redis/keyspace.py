@@ -38,7 +38,7 @@ from kvnode.record import NEVER_MS, Create
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
-from kvnode.work import all_of, await_callback
+from kvnode.work import await_callback, run_concurrently
 
 #: The reply, or a coroutine that returns it.
 Outcome = bytes | Coroutine[Any, Any, bytes]
@@ -257,7 +257,7 @@ class KeyCommands:
                 return error
 
         for start in range(0, len(keys), self.concurrency):
-            yield await all_of(map(attempt, keys[start : start + self.concurrency]))
+            yield await run_concurrently(map(attempt, keys[start : start + self.concurrency]))
 
 
 def _id_of(documents: DocumentService, key: bytes) -> DocumentId:

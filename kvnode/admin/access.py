@@ -119,7 +119,7 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
         token = node.signer.sign(grant)
     except ValueError as error:
         raise Malformed(str(error)) from error
-    node.access_sync.note_issued(grant)
+    node.access_sync.record_issued_token(grant)
     node.log.info(
         "token.issued",
         name=grant.name,

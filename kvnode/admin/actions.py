@@ -87,7 +87,7 @@ def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
     known = {member.id: member for member in (*members, *node.settings.node)}
     if name not in known:
         raise Refused(f"there is no node {name!r}; the nodes are {', '.join(known)}")
-    other = node.access.placed(known[name])
+    other = node.access.with_current_address(known[name])
     url = f"http{'s' if node.certificates else ''}://{host_and_port(other.host, other.ops_port)}"
     raise Refused(
         f"this is {node.own.id}, not {name}; send the request to {url}/admin/nodes/{name}/drain"

@@ -87,7 +87,7 @@ def check(node: Node) -> list[Check]:
         node.placement.serves_reads[partition]
         for partition in node.background.ledger.fenced_partitions()
     )
-    is_gone = node.replica.region_states.is_own_gone
+    is_gone = node.replica.region_states.is_own_region_gone
     unready = {
         "draining": _DRAIN_REASONS[node.background.drain.stage],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
@@ -137,7 +137,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     guard = replica.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
-    jump = Values(jump_s=abs(jump_s), left_s=guard.confirmed_in_s)
+    jump = Values(jump_s=abs(jump_s), left_s=guard.seconds_until_confirmed)
 
     def finding_if(code: Code, applies: object, **values: Unpack[Values]) -> list[Finding]:
         return [make_finding(code, own, **values)] if applies else []
@@ -155,11 +155,13 @@ def findings(node: Node) -> dict[str, list[Finding]]:
         "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
         "clock": list(_clock_findings(node)),
         "jump": [
-            *finding_if("clock-ahead", jump_s > 0 and guard.has_stepped, **jump),
+            *finding_if("clock-ahead", jump_s > 0 and guard.has_jumped_while_running, **jump),
             *finding_if("clock-back", jump_s < 0, **jump),
         ],
         "downtime": finding_if(
-            "downtime", jump_s > _DOWNTIME_REPORT_MIN_S and not guard.has_stepped, **jump
+            "downtime",
+            jump_s > _DOWNTIME_REPORT_MIN_S and not guard.has_jumped_while_running,
+            **jump,
         ),
         "capacity": [
             make_finding(resource.value, own, why=text)
@@ -276,7 +278,7 @@ def _startup_problem(node: Node) -> str:
 
 def _region_problem(node: Node) -> str:
     region_states = node.replica.region_states
-    others = [] if region_states.is_own_gone else region_states.others
+    others = [] if region_states.is_own_region_gone else region_states.others
     since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
@@ -306,7 +308,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
     guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
     far = guard.far
     if 2 * len(far) > len(guard.skews):
-        apart_s = max(skew.least_s for skew in far.values())
+        apart_s = max(skew.min_offset_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         values = Values(apart_s=apart_s, others=sorted(far), most_s=most_s)
         yield make_finding("clock", node.own.id, severity=severity, **values)

@@ -18,7 +18,7 @@ from kvnode.errors import KeyDeleted, Refused, StoreError
 from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
-from kvnode.store import WriteOptions, stored_in
+from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
 from kvnode.views.backup import Line, RecordsRequest, Rows
 from kvnode.views.nodes import (
@@ -60,7 +60,7 @@ async def recover(
     deadline_s = node.clock.monotonic_s() + _RECOVERY_TIMEOUT_S
     try:
         records = [(node.stored_id(new_id, tenant), Record(create))]
-        stored_in(await node.coordinator.create(records, options, deadline_s))
+        single_result_or_raise(await node.coordinator.create(records, options, deadline_s))
     except KeyDeleted as error:
         raise Refused(
             f"{id_text} was already recovered as {new_id_text}, which no longer exists"
@@ -95,7 +95,7 @@ async def _fetch_deleted_content(
         raise Refused(f"{id_text} is not deleted")
     if Record(record.create).status(now_ms) is not Status.ACTIVE:
         raise Refused(f"{id_text} cannot be recovered: its TTL has passed")
-    recoverable_until_ms = node.replica.lifecycle.content_ends_ms(record)
+    recoverable_until_ms = node.replica.lifecycle.content_expiry_ms(record)
     if (
         recoverable_until_ms is not None
         and recoverable_until_ms <= now_ms

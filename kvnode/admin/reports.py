@@ -19,7 +19,7 @@ from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.native import WITHOUT_CORE
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_fields
-from kvnode.replica.handlers import Held, Inspection, from_wire, inspect
+from kvnode.replica.handlers import Inspection, RecordMetadata, from_wire, inspect
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
@@ -211,7 +211,7 @@ def backup(node: Node) -> BackupInfo:
         },
         secret_id=node.secret_id,
         now_ms=node.clock.wall_ms(),
-        access=node.access.portable(),
+        access=node.access.entries_for_restore(),
         record_version=2 if node.replica.format.allows_v2 else 1,
         content_bytes_max=node.settings.documents.content_bytes_max,
     )
@@ -270,7 +270,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
 
     ``gossiped`` is the member's gossip state. It is None for a member of another region.
     """
-    name, member = member.node_id, node.access.placed(member)
+    name, member = member.node_id, node.access.with_current_address(member)
     skew = node.replica.clock_guard.skews.get(name)
     view = nodes.MemberView(
         id=member.id,
@@ -338,7 +338,7 @@ def _replica_view(name: NodeId, region: str, response: Outcome | Inspection) -> 
     return nodes.ReplicaView(name, region, answered=True, **fields)
 
 
-def _record_view(held: Held | None) -> nodes.RecordView | None:
+def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
     if held is None:
         return None
     fields: dict[str, Any] = asdict(held)
@@ -349,7 +349,7 @@ def _record_view(held: Held | None) -> nodes.RecordView | None:
 def regions(node: Node) -> nodes.RegionsView:
     """Report the state of replication with each other region, and the regions declared gone."""
     region_states = node.replica.region_states
-    others = [] if region_states.is_own_gone else region_states.others
+    others = [] if region_states.is_own_region_gone else region_states.others
     return nodes.RegionsView(
         region=node.region,
         regions={region: _region_view(node, region) for region in others},

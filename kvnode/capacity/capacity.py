@@ -23,11 +23,11 @@ from kvnode.views.nodes import CapacityView
 #: This many connections are accepted however low memory is, so that reads remain possible.
 CONNECTIONS_MIN: Final = 128
 #: A process can always be rejecting this many connections, in addition to those that it serves.
-REFUSED_MIN: Final = 64
+REJECTION_SLOTS_MIN: Final = 64
 #: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
-SPARE_BYTES: Final = 64 * 1024 * 1024
+MEMORY_HEADROOM_BYTES: Final = 64 * 1024 * 1024
 #: Requests up to this size are accepted however low memory is. Rejecting one would cost as much.
-SMALL_BYTES: Final = 64 * 1024
+SMALL_REQUEST_BYTES: Final = 64 * 1024
 #: How long a rejection keeps its warning active.
 WARNING_TTL_S: Final = 30.0
 _MIB: Final = 1024 * 1024
@@ -46,7 +46,7 @@ class Capacity:
     Args:
         memory_left: Returns how many more bytes the process can allocate, or None if that is
             unknown.
-        refused_max: The limit on connections that are open only to receive their rejection.
+        rejection_slots_max: The limit on connections that are open only to receive their rejection.
     """
 
     def __init__(
@@ -54,10 +54,10 @@ class Capacity:
         http: HttpSettings,
         now_s: Callable[[], float],
         memory_left: Callable[[], int | None] = lambda: None,
-        refused_max: int = REFUSED_MIN,
+        rejection_slots_max: int = REJECTION_SLOTS_MIN,
     ) -> None:
         self.connections_max = http.connections_max
-        self.refused_max = refused_max
+        self.rejection_slots_max = rejection_slots_max
         self.held_bytes_max = http.memory_bytes_max
         self.held_bytes = 0
         #: Returns the number of connections, including those that are being rejected or closed. The
@@ -65,16 +65,16 @@ class Capacity:
         self.connection_count: Callable[[], int] = lambda: 0
         self.evicted_count = 0
         self.refused_count = dict.fromkeys(Resource, 0)
-        self._refused_s = dict.fromkeys(Resource, -inf)
+        self._last_rejection_s = dict.fromkeys(Resource, -inf)
         self._now_s = now_s
         self.memory_left = memory_left
-        self._left_bytes: int | None = None
+        self._available_memory_bytes: int | None = None
 
     def measure_memory(self) -> None:
-        self._left_bytes = self.memory_left()
+        self._available_memory_bytes = self.memory_left()
 
     @property
-    def admitted_max(self) -> int:
+    def effective_connections_max(self) -> int:
         """The current connection limit, which is lower while memory is short (rule 2)."""
         if self._has_memory(0):
             return self.connections_max
@@ -83,7 +83,7 @@ class Capacity:
     def take(self, size: int) -> bool:
         """Reserve memory for a client. Returns False and counts a rejection if there is none."""
         if self.held_bytes + size > self.held_bytes_max or (
-            size > SMALL_BYTES and not self._has_memory(size)
+            size > SMALL_REQUEST_BYTES and not self._has_memory(size)
         ):
             self.refuse(Resource.MEMORY)
             return False
@@ -98,7 +98,7 @@ class Capacity:
         self.refused_count[resource] += 1
         # A machine-wide shortage is reported by ``troubles`` for as long as it lasts.
         if resource is not Resource.MEMORY or self._has_memory(0):
-            self._refused_s[resource] = self._now_s()
+            self._last_rejection_s[resource] = self._now_s()
 
     @property
     def troubles(self) -> dict[Resource, str]:
@@ -107,14 +107,14 @@ class Capacity:
         if not self._has_memory(0):
             warnings[Resource.MEMORY] = (
                 "is rejecting large requests and new clients: only "
-                f"{(self._left_bytes or 0) // _MIB:,} MiB of memory are left"
+                f"{(self._available_memory_bytes or 0) // _MIB:,} MiB of memory are left"
             )
-        elif self._refused_s[Resource.MEMORY] > since_s:
+        elif self._last_rejection_s[Resource.MEMORY] > since_s:
             warnings[Resource.MEMORY] = (
                 "recently rejected large requests: clients reached their memory limit of "
                 f"{self.held_bytes_max // _MIB:,} MiB"
             )
-        if self._refused_s[Resource.CONNECTIONS] > since_s:
+        if self._last_rejection_s[Resource.CONNECTIONS] > since_s:
             warnings[Resource.CONNECTIONS] = (
                 "recently rejected new clients: "
                 f"all {self.connections_max:,} connections were in use"
@@ -132,7 +132,7 @@ class Capacity:
             connections_max=self.connections_max,
             held_bytes=self.held_bytes,
             held_bytes_max=self.held_bytes_max,
-            memory_left_bytes=self._left_bytes,
+            memory_left_bytes=self._available_memory_bytes,
             refused={resource.value: count for resource, count in self.refused_count.items()},
             made_room=self.evicted_count,
             trouble=self.trouble,
@@ -140,7 +140,10 @@ class Capacity:
         )
 
     def _has_memory(self, size: int) -> bool:
-        return self._left_bytes is None or self._left_bytes >= SPARE_BYTES + size
+        return (
+            self._available_memory_bytes is None
+            or self._available_memory_bytes >= MEMORY_HEADROOM_BYTES + size
+        )
 
 
 class MemoryReservation:

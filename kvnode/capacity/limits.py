@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.capacity.capacity import REFUSED_MIN
+from kvnode.capacity.capacity import REJECTION_SLOTS_MIN
 from kvnode.errors import CannotStart
 from kvnode.log import Log
 from kvnode.topology.settings import ClusterSettings
@@ -38,12 +38,12 @@ _UNRECLAIMABLE_V1: Final = ("total_rss",)
 #: In cgroup v1, a limit of at least this size means unlimited.
 _UNLIMITED: Final = 1 << 60
 #: LevelDB may use the file limit divided by this for its tables.
-_TABLES_DIVISOR: Final = 5
+_LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
-#: REFUSED_MIN rejected clients.
+#: REJECTION_SLOTS_MIN rejected clients.
 _RESERVED_FILES: Final = 192
 #: If descriptors allow, a full accept backlog of clients can be rejected at once.
-_REFUSED_MAX: Final = 1024
+_REJECTION_SLOTS_MAX: Final = 1024
 #: A node that cannot serve this many concurrent clients does not start.
 _CONNECTIONS_MIN: Final = 16
 
@@ -54,11 +54,11 @@ class MemoryMonitor:
     def __init__(self, proc: Path = _PROC, groups: Path = _CGROUPS) -> None:
         self._proc = proc
         #: For each cgroup with a limit: the limit, its ``memory.stat``, and the entries that count.
-        self._groups = list(_limited_cgroups(proc, groups))
+        self._cgroup_limits = list(_limited_cgroups(proc, groups))
         limits = (
             resource.getrlimit(which)[0] for which in (resource.RLIMIT_AS, resource.RLIMIT_DATA)
         )
-        self._size_max, self._data_max = limits
+        self._address_space_bytes_max, self._data_segment_bytes_max = limits
 
     def left(self) -> int | None:
         """Return the available memory in bytes; None if the system is not Linux."""
@@ -69,13 +69,16 @@ class MemoryMonitor:
         for line in _lines(self._proc / "meminfo"):
             if line.startswith("MemAvailable:"):
                 yield int(line.split()[1]) * 1024
-        for limit, stat, entries in self._groups:
+        for limit, stat, entries in self._cgroup_limits:
             usage = dict(line.split() for line in _lines(stat))
             yield limit - sum(int(usage.get(name, 0)) for name in entries)
-        if self._size_max == self._data_max == resource.RLIM_INFINITY:
+        if self._address_space_bytes_max == self._data_segment_bytes_max == resource.RLIM_INFINITY:
             return
         size, _, _, _, _, data, _ = map(int, "".join(_lines(self._proc / "self/statm")).split())
-        for limit, pages in ((self._size_max, size), (self._data_max, data)):
+        for limit, pages in (
+            (self._address_space_bytes_max, size),
+            (self._data_segment_bytes_max, data),
+        ):
             if limit != resource.RLIM_INFINITY:
                 yield limit - pages * resource.getpagesize()
 
@@ -118,15 +121,19 @@ def raise_file_limit() -> int:
     return hard
 
 
-def connections_within(limit: int, peers: int, *, tables: bool) -> int:
+def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> int:
     """Return how many client connections fit within a file limit. The result may be negative."""
-    return limit - (limit // _TABLES_DIVISOR if tables else 0) - peers - _RESERVED_FILES
+    return limit - (limit // _LEVELDB_FILE_LIMIT_DIVISOR if tables else 0) - peers - _RESERVED_FILES
 
 
-def refusals_within(settings: ClusterSettings, limit: int, *, tables: bool) -> int:
+def rejection_slots_within_file_limit(
+    settings: ClusterSettings, limit: int, *, tables: bool
+) -> int:
     """Return how many connections can be rejected at once, in addition to those being served."""
-    room = connections_within(limit, len(settings.node), tables=tables)
-    return min(_REFUSED_MAX, REFUSED_MIN + max(0, room - settings.http.connections_max))
+    room = connections_within_file_limit(limit, len(settings.node), tables=tables)
+    return min(
+        _REJECTION_SLOTS_MAX, REJECTION_SLOTS_MIN + max(0, room - settings.http.connections_max)
+    )
 
 
 def fit_to_file_limit(
@@ -138,13 +145,17 @@ def fit_to_file_limit(
         CannotStart: The limit leaves almost no descriptors for clients.
     """
     wanted = settings.http.connections_max
-    room = connections_within(limit, len(settings.node), tables=tables)
+    room = connections_within_file_limit(limit, len(settings.node), tables=tables)
     if room >= wanted:
         return settings
     needed = limit + wanted - room
     if tables:
         # LevelDB also takes its share of any additional descriptors.
-        needed = limit + -(-(wanted - room) * _TABLES_DIVISOR // (_TABLES_DIVISOR - 1)) + 1
+        needed = (
+            limit
+            + -(-(wanted - room) * _LEVELDB_FILE_LIMIT_DIVISOR // (_LEVELDB_FILE_LIMIT_DIVISOR - 1))
+            + 1
+        )
     remedy = (
         f"http.connections_max = {wanted} needs {needed}: run `ulimit -n {needed}` as root in the "
         f"shell that starts it, or set LimitNOFILE={needed} in its systemd unit"

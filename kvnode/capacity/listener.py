@@ -6,11 +6,11 @@ deadlines of all connections.
 Rules
 -----
 1. At the connection limit, a new connection evicts the longest idle one, provided that it has been
-   idle for IDLE_S. Clients keep connections that they do not need, and could otherwise fill a node
-   without using it.
+   idle for EVICT_AFTER_IDLE_S. Clients keep connections that they do not need, and could otherwise
+   fill a node without using it.
 2. If none can be evicted, the new connection gets an error, and stays open briefly so that the
-   client can read it. When such connections approach ``Capacity.refused_max``, the oldest is
-   closed. Beyond that limit, a new connection is closed without a response.
+   client can read it. When such connections approach ``Capacity.rejection_slots_max``, the oldest
+   is closed. Beyond that limit, a new connection is closed without a response.
 """
 
 import asyncio
@@ -34,11 +34,11 @@ CHECK_INTERVAL_S: Final = 1.0
 _SWEEPS_PER_DEADLINE: Final = 4
 _BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
-_LINGERING_MAX: Final = 8
-#: The fraction of ``refused_max`` that may be waiting for the client to close.
-_LEAVING_SHARE: Final = 0.75
+_LINGERING_CLIENTS_MAX: Final = 8
+#: The fraction of ``rejection_slots_max`` that may be waiting for the client to close.
+_CLOSING_FRACTION_MAX: Final = 0.75
 #: A connection may be evicted after this idle time. Shorter pauses are normal in active use.
-IDLE_S: Final = 2.0
+EVICT_AFTER_IDLE_S: Final = 2.0
 
 
 class Client(Protocol):
@@ -72,18 +72,18 @@ class ConnectionLimit:
         self.leaving: dict[Client, None] = {}
         #: The connections that were idle when last checked. The longest idle one is last.
         self._idle: list[tuple[float, Client]] = []
-        self._checked_s = -1.0
+        self._last_check_s = -1.0
 
     def admit(self, new: Client, now_s: float) -> Admission:
         present, capacity = len(self._connections), self._capacity
-        if present - len(self.leaving) < capacity.admitted_max:
+        if present - len(self.leaving) < capacity.effective_connections_max:
             return Admission.SERVED
-        if len(self.leaving) >= _LEAVING_SHARE * capacity.refused_max:
+        if len(self.leaving) >= _CLOSING_FRACTION_MAX * capacity.rejection_slots_max:
             next(iter(self.leaving)).close_now()
-        can_respond = present < capacity.connections_max + capacity.refused_max
+        can_respond = present < capacity.connections_max + capacity.rejection_slots_max
         if can_respond and self._evict_idle(now_s):
             return Admission.SERVED
-        is_low_on_memory = capacity.admitted_max < capacity.connections_max
+        is_low_on_memory = capacity.effective_connections_max < capacity.connections_max
         capacity.refuse(Resource.MEMORY if is_low_on_memory else Resource.CONNECTIONS)
         if not can_respond:
             return Admission.CUT_OFF
@@ -92,11 +92,11 @@ class ConnectionLimit:
 
     def _evict_idle(self, now_s: float) -> bool:
         # Scan all connections at most once per tick, so that a flood of new ones stays cheap.
-        if self._checked_s != now_s:
-            self._checked_s = now_s
+        if self._last_check_s != now_s:
+            self._last_check_s = now_s
             idle = ((client.idle_since_s, client) for client in self._connections)
             found = [(since_s, client) for since_s, client in idle if since_s is not None]
-            self._idle = [pair for pair in found if now_s - pair[0] >= IDLE_S]
+            self._idle = [pair for pair in found if now_s - pair[0] >= EVICT_AFTER_IDLE_S]
             # The sort is stable, so connections that are equally idle stay in order of arrival.
             self._idle.sort(key=lambda pair: pair[0])
             self._idle.reverse()
@@ -125,18 +125,18 @@ class ClientListener:
         self.limit = ConnectionLimit(capacity, self.connections)
         #: The number of requests in flight.
         self.in_flight = 0
-        self._empty: asyncio.Future[None] | None = None
+        self._all_closed: asyncio.Future[None] | None = None
         #: Whether the listener is stopping, and takes no more connections.
         self.draining = False
         #: Returns whether clients should move to other nodes, because this one is about to stop.
-        self._is_leaving: Callable[[], bool] = lambda: False
+        self._should_shed_clients: Callable[[], bool] = lambda: False
         #: Whether each connection is closed after its next response, for either of those reasons.
         self.closes_after_response = False
         #: The addresses of clients that sent requests while being shed, with the time; newest last.
-        self._lingering: dict[str, float] = {}
+        self._lingering_clients: dict[str, float] = {}
         #: The coarse clock: the monotonic time of the last tick. This is exact enough for
         #: deadlines, and takes no system call to read.
-        self.now_s = self._checked_s = clock.monotonic_s()
+        self.now_s = self._last_check_s = clock.monotonic_s()
         self._log = log
         self._rejection_log = Sampler(per_s=1)
         self._servers: list[asyncio.Server | SecureServer] = []
@@ -207,8 +207,8 @@ class ClientListener:
 
     async def _wait_until_empty(self) -> None:
         if self.connections:
-            self._empty = asyncio.get_running_loop().create_future()
-            await self._empty
+            self._all_closed = asyncio.get_running_loop().create_future()
+            await self._all_closed
 
     def note_refused(self, address: str, reason: str) -> None:
         """Log a client's failed TLS handshake, at a limited rate."""
@@ -221,37 +221,37 @@ class ClientListener:
 
     def shed_clients_while(self, is_leaving: Callable[[], bool]) -> None:
         """Close each connection between two requests for as long as ``is_leaving()`` is true."""
-        self._is_leaving = is_leaving
+        self._should_shed_clients = is_leaving
 
     def note_lingering(self, address: str) -> None:
         """Record that a client still sends requests although this node is draining."""
-        self._lingering.pop(address, None)
-        self._lingering[address] = self.now_s
-        if len(self._lingering) > _LINGERING_MAX:
-            del self._lingering[next(iter(self._lingering))]
+        self._lingering_clients.pop(address, None)
+        self._lingering_clients[address] = self.now_s
+        if len(self._lingering_clients) > _LINGERING_CLIENTS_MAX:
+            del self._lingering_clients[next(iter(self._lingering_clients))]
 
     def staying(self, within_s: float) -> list[str]:
         """Return the clients that sent requests in the last ``within_s`` seconds of draining."""
         since_s = self.now_s - within_s
-        return [address for address, at_s in self._lingering.items() if at_s >= since_s]
+        return [address for address, at_s in self._lingering_clients.items() if at_s >= since_s]
 
     # Callbacks from connections
 
     def forget(self, connection: Client) -> None:
         self.connections.pop(connection, None)
         self.limit.leaving.pop(connection, None)
-        if not self.connections and self._empty is not None and not self._empty.done():
-            self._empty.set_result(None)
+        if not self.connections and self._all_closed is not None and not self._all_closed.done():
+            self._all_closed.set_result(None)
 
     # The coarse clock
 
     def tick(self) -> None:
         """Advance the coarse clock, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
-        if self.now_s - self._checked_s >= CHECK_INTERVAL_S:
-            self._checked_s = self.now_s
+        if self.now_s - self._last_check_s >= CHECK_INTERVAL_S:
+            self._last_check_s = self.now_s
             self.capacity.measure_memory()
-        self.closes_after_response = self.draining or self._is_leaving()
+        self.closes_after_response = self.draining or self._should_shed_clients()
         for connection in tuple(self.connections):
             connection.check()
 

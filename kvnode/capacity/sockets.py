@@ -5,7 +5,7 @@ from typing import Final, cast
 
 #: A TLS transport does not count data that it has passed to the socket. A large response is
 #: therefore written in chunks of this size, so that most of it is counted for a slow reader.
-_WRITE_BYTES: Final = 64 * 1024
+_TLS_WRITE_CHUNK_BYTES: Final = 64 * 1024
 
 
 class ClientSocket(asyncio.Protocol):
@@ -24,7 +24,7 @@ class ClientSocket(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
         self._encrypted = not self.transport.can_write_eof()
         if self._encrypted:
-            self.transport.set_write_buffer_limits(high=_WRITE_BYTES)
+            self.transport.set_write_buffer_limits(high=_TLS_WRITE_CHUNK_BYTES)
 
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 (asyncio's)
         self.transport = None
@@ -42,10 +42,10 @@ class ClientSocket(asyncio.Protocol):
     def _write(self, head: bytes, body: bytes) -> None:
         if self.transport is None or self.transport.is_closing():
             return
-        if self._encrypted and len(body) > _WRITE_BYTES:
+        if self._encrypted and len(body) > _TLS_WRITE_CHUNK_BYTES:
             self.transport.write(head)
-            for offset in range(0, len(body), _WRITE_BYTES):
-                self.transport.write(body[offset : offset + _WRITE_BYTES])
+            for offset in range(0, len(body), _TLS_WRITE_CHUNK_BYTES):
+                self.transport.write(body[offset : offset + _TLS_WRITE_CHUNK_BYTES])
         else:
             self.transport.write(head + body)
 

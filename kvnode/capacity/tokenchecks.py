@@ -27,7 +27,7 @@ INVALID_TTL_S: Final = 10.0
 _VALID_BYTES_MAX: Final = 16 * 1024 * 1024
 _INVALID_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The memory that a cache entry takes in addition to the token's text.
-_ENTRY_BYTES: Final = 512
+_ENTRY_OVERHEAD_BYTES: Final = 512
 
 
 class TooManyInvalidTokens(Exception):
@@ -51,8 +51,8 @@ class TokenCache:
         self._invalid: RecentCache[_InvalidToken] = RecentCache(_INVALID_BYTES_MAX)
         #: The counts of invalid tokens in the current one-second window.
         self._window_start_s = float("-inf")
-        self._count = 0
-        self._by_address: dict[str, int] = {}
+        self._invalid_count = 0
+        self._invalid_count_by_address: dict[str, int] = {}
 
     def grant(self, token: str, address: str) -> Grant:
         """Verify a token or find it in the cache, and return its grant. Revocation is not checked.
@@ -75,12 +75,14 @@ class TokenCache:
         try:
             grant = self._verifier.verify(token, wall_s)
         except Rejected as error:
-            self._count += 1
-            self._by_address[address] = self._by_address.get(address, 0) + 1
+            self._invalid_count += 1
+            self._invalid_count_by_address[address] = (
+                self._invalid_count_by_address.get(address, 0) + 1
+            )
             invalid = _InvalidToken(error.reason, str(error), error.name, now_s + INVALID_TTL_S)
-            self._invalid.keep(token, invalid, len(token) + _ENTRY_BYTES)
+            self._invalid.keep(token, invalid, len(token) + _ENTRY_OVERHEAD_BYTES)
             raise
-        self._valid.keep(token, grant, len(token) + _ENTRY_BYTES)
+        self._valid.keep(token, grant, len(token) + _ENTRY_OVERHEAD_BYTES)
         return grant
 
     def forget(self) -> None:
@@ -90,7 +92,7 @@ class TokenCache:
 
     def _is_rate_limited(self, address: str, now_s: float) -> bool:
         if now_s - self._window_start_s >= 1.0:
-            self._window_start_s, self._count = now_s, 0
-            self._by_address.clear()
-        address_count = self._by_address.get(address, 0)
-        return self._count >= INVALID_PER_S or address_count >= INVALID_PER_ADDRESS_PER_S
+            self._window_start_s, self._invalid_count = now_s, 0
+            self._invalid_count_by_address.clear()
+        address_count = self._invalid_count_by_address.get(address, 0)
+        return self._invalid_count >= INVALID_PER_S or address_count >= INVALID_PER_ADDRESS_PER_S

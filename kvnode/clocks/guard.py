@@ -14,8 +14,8 @@ Rules
    jump. A node that restarts among running peers therefore does not wait, and an operator's
    confirmation spreads.
 5. A node without a stored checkpoint cannot know whether it started during a jump. It adopts the
-   jump of the first peer that does know. Until then, or until ``SETTLE_MS`` has passed, it reports
-   no jump for other nodes to adopt.
+   jump of the first peer that does know. Until then, or until ``PEER_JUMP_WAIT_MS`` has passed, it
+   reports no jump for other nodes to adopt.
 """
 
 from collections.abc import Callable
@@ -30,12 +30,12 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 
 #: The longest wait before a jump is confirmed. It gives an operator time to notice the jump.
-CONFIRMATION_S: Final = 86_400.0
+JUMP_CONFIRMATION_MAX_S: Final = 86_400.0
 #: The minimum tolerance, however small ``clock_skew_max_s`` is.
 TOLERANCE_MIN_S: Final = 1.0
 #: A skew measurement of this age no longer counts in rule 1.
-READING_TTL_MS: Final = 300_000
-SETTLE_MS: Final = 5_000
+SKEW_MEASUREMENT_TTL_MS: Final = 300_000
+PEER_JUMP_WAIT_MS: Final = 5_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
 _CHECK_GAP_MAX_MS: Final = 3_000
@@ -58,22 +58,24 @@ class ClockGuard:
         self._clock = clock
         self._tolerance_s = max(settings.clock_skew_max_s, TOLERANCE_MIN_S)
         self.tolerance_ms = round(self._tolerance_s * 1000)
-        self._warn_s = settings.clock_skew_warning_s
-        self._period_ms = round(min(CONFIRMATION_S, settings.tombstone_retention_s) * 1000)
+        self._skew_warning_s = settings.clock_skew_warning_s
+        self._jump_wait_max_ms = round(
+            min(JUMP_CONFIRMATION_MAX_S, settings.tombstone_retention_s) * 1000
+        )
         #: Both clocks at the last ``check``.
         self._wall_ms, self._elapsed_ms = clock.wall_ms(), round(clock.elapsed_s() * 1000)
         self._jump = Jump()
         self.skews = ClockSkews()
         #: When each peer's skew was last measured, as elapsed time; oldest first.
-        self._read_at_ms: dict[NodeId, int] = {}
+        self._skew_measured_at_ms: dict[NodeId, int] = {}
         #: The peers whose skew is large enough for a warning.
         self.far: dict[NodeId, Skew] = {}
         #: The elapsed time at which this clock first agreed with its peers'.
-        self._agreed_at_ms: int | None = None
+        self._first_agreed_with_peers_ms: int | None = None
         #: Whether the size of the jump is known; see rule 5.
-        self._is_anchored = False
+        self._is_jump_size_known = False
         #: Whether the unconfirmed jump happened while running, and so is not merely downtime.
-        self.has_stepped = False
+        self.has_jumped_while_running = False
         #: The unconfirmed jump; 0 if it is within the tolerance.
         self.jump_ms = 0
         self.is_wrong = False
@@ -92,7 +94,7 @@ class ClockGuard:
         self.check()
         return self._wall_ms
 
-    def confirmed_ms(self) -> int:
+    def certainly_passed_ms(self) -> int:
         """Return a Unix time that has certainly passed, or 0 while the clock is wrong."""
         wall_ms = self.wall_ms()
         if self.is_wrong:
@@ -111,16 +113,18 @@ class ClockGuard:
     @property
     def is_reliable(self) -> bool:
         """Whether peers agree with this clock, and it has not jumped back."""
-        return self._agreed_at_ms is not None and not self.is_suspect
+        return self._first_agreed_with_peers_ms is not None and not self.is_suspect
 
     @property
-    def confirmed_in_s(self) -> float:
-        return self._jump.left_ms(self._period_ms) / 1000
+    def seconds_until_confirmed(self) -> float:
+        return self._jump.left_ms(self._jump_wait_max_ms) / 1000
 
     @property
     def disagreeing_peers(self) -> dict[NodeId, Skew]:
         """The peers whose clocks differ from this one by more than the tolerance."""
-        return {peer: skew for peer, skew in self.far.items() if skew.least_s > self._tolerance_s}
+        return {
+            peer: skew for peer, skew in self.far.items() if skew.min_offset_s > self._tolerance_s
+        }
 
     @property
     def trouble(self) -> str:
@@ -141,15 +145,18 @@ class ClockGuard:
         step_ms = wall_ms - self._wall_ms - passed_ms
         self._wall_ms, self._elapsed_ms = wall_ms, elapsed_ms
         watched_ms = 0 if self.is_wrong else min(passed_ms, _CHECK_GAP_MAX_MS)
-        self._jump.advance(watched_ms, step_ms, self._period_ms)
+        self._jump.advance(watched_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
-            self.has_stepped = True
+            self.has_jumped_while_running = True
             self.skews.shift(step_ms)
             for peer in self.skews:
                 self._classify(peer)
-        self._expire_readings()
-        if self._agreed_at_ms is not None and elapsed_ms - self._agreed_at_ms >= SETTLE_MS:
-            self._is_anchored = True
+        self._expire_skew_measurements()
+        if (
+            self._first_agreed_with_peers_ms is not None
+            and elapsed_ms - self._first_agreed_with_peers_ms >= PEER_JUMP_WAIT_MS
+        ):
+            self._is_jump_size_known = True
         self._update_flags()
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
@@ -157,8 +164,8 @@ class ClockGuard:
         self.check()
         self.skews.observe(peer, sent_ms, self._wall_ms, theirs_ms)
         if peer in self.skews:
-            self._read_at_ms.pop(peer, None)
-            self._read_at_ms[peer] = self._elapsed_ms
+            self._skew_measured_at_ms.pop(peer, None)
+            self._skew_measured_at_ms[peer] = self._elapsed_ms
             self._classify(peer)
             self._update_flags()
 
@@ -176,84 +183,86 @@ class ClockGuard:
             return
         if theirs_ms is msgspec.UNSET:
             # An older release does not track jumps, and would confirm one that it has made too.
-            if self.has_stepped and self.jump_ms > 0:
+            if self.has_jumped_while_running and self.jump_ms > 0:
                 return
             theirs_ms = 0
-        if not self._is_anchored or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms):
-            self._anchor(theirs_ms)
+        if not self._is_jump_size_known or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms):
+            self._set_jump_size(theirs_ms)
 
     def confirm(self) -> None:
         """Accept the current wall time as correct, on an operator's authority."""
         self.check()
-        self._anchor(0)
+        self._set_jump_size(0)
 
-    def stand_alone(self) -> None:
+    def mark_without_peers(self) -> None:
         """Record that this node has no peers to compare clocks with."""
-        if self._agreed_at_ms is None:
-            self._agreed_at_ms = self._elapsed_ms
+        if self._first_agreed_with_peers_ms is None:
+            self._first_agreed_with_peers_ms = self._elapsed_ms
 
     # Probes and restarts ------------------------------------------------------------------------
 
     @property
     def needs_confirmation(self) -> bool:
-        return bool(self.jump_ms) or not self._is_anchored
+        return bool(self.jump_ms) or not self._is_jump_size_known
 
-    def vouched_jump_ms(self) -> int | None:
+    def jump_to_report_ms(self) -> int | None:
         """Return the size of this clock's pending jump, for the reply to a peer's clock probe.
 
         Returns None if this clock is wrong or the size is unknown, so that the peer does not adopt
         it.
         """
         self.check()
-        return self.jump_ms if self._is_anchored and not self.is_wrong else None
+        return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None
 
-    def by_age(self) -> list[NodeId]:
+    def peers_by_measurement_age(self) -> list[NodeId]:
         """Return the peers whose skew has been measured, least recently measured first."""
-        return list(self._read_at_ms)
+        return list(self._skew_measured_at_ms)
 
     def checkpoint(self) -> Checkpoint | None:
         """Return the state to store; None if this clock has never been known to be right."""
-        if not self._is_anchored and (self._agreed_at_ms is None or self.is_wrong):
+        if not self._is_jump_size_known and (
+            self._first_agreed_with_peers_ms is None or self.is_wrong
+        ):
             return None
         jump = self._jump
         return Checkpoint(self._wall_ms - jump.size_ms, jump.waiting_ms, jump.waited_ms)
 
     def restore(self, stored: Checkpoint) -> None:
         self._jump = Jump(self._wall_ms - stored.steady_ms, stored.waiting_ms, stored.waited_ms)
-        self._jump.advance(0, 0, self._period_ms)
-        self._is_anchored = True
+        self._jump.advance(0, 0, self._jump_wait_max_ms)
+        self._is_jump_size_known = True
         self._update_flags()
 
-    def _anchor(self, jump_ms: int) -> None:
+    def _set_jump_size(self, jump_ms: int) -> None:
         self._jump.reset(jump_ms)
-        self._is_anchored = True
+        self._is_jump_size_known = True
         self._update_flags()
 
     def _classify(self, peer: NodeId) -> None:
         skew = self.skews[peer]
-        if skew.least_s > self._warn_s:
+        if skew.min_offset_s > self._skew_warning_s:
             self.far[peer] = skew
         else:
             self.far.pop(peer, None)
 
-    def _expire_readings(self) -> None:
-        while self._read_at_ms:
-            peer, read_at_ms = next(iter(self._read_at_ms.items()))
-            if self._elapsed_ms - read_at_ms < READING_TTL_MS:
+    def _expire_skew_measurements(self) -> None:
+        while self._skew_measured_at_ms:
+            peer, read_at_ms = next(iter(self._skew_measured_at_ms.items()))
+            if self._elapsed_ms - read_at_ms < SKEW_MEASUREMENT_TTL_MS:
                 return
-            del self._read_at_ms[peer], self.skews[peer]
+            del self._skew_measured_at_ms[peer], self.skews[peer]
             self.far.pop(peer, None)
 
     def _update_flags(self) -> None:
         """Recompute ``jump_ms``, ``is_wrong`` and ``is_suspect`` from the latest measurements."""
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
-        self.has_stepped = self.has_stepped and bool(self.jump_ms)
+        self.has_jumped_while_running = self.has_jumped_while_running and bool(self.jump_ms)
         disagreeing = len(self.disagreeing_peers) if self.far else 0
         agreeing = len(self.skews) - disagreeing
-        if agreeing and disagreeing <= agreeing and self._agreed_at_ms is None:
-            self._agreed_at_ms = self._elapsed_ms
-        is_stable = self._agreed_at_ms is not None and not self.jump_ms
+        if agreeing and disagreeing <= agreeing and self._first_agreed_with_peers_ms is None:
+            self._first_agreed_with_peers_ms = self._elapsed_ms
+        is_stable = self._first_agreed_with_peers_ms is not None and not self.jump_ms
         was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
         self.is_suspect = self.is_wrong or self.jump_ms < 0
         if self.is_wrong != was_wrong:

@@ -16,7 +16,7 @@ from kvnode.topology.ids import NodeId
 #: This cannot be mistaken for a real summary, which has 8 bytes.
 PROBE: Final = b"clock"
 #: The error of a reading, because clocks are read in whole milliseconds, rounded down.
-_READING_MS: Final = 1
+_CLOCK_RESOLUTION_MS: Final = 1
 
 
 class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
@@ -45,7 +45,7 @@ class Skew(NamedTuple):
         return (self.high_ms - self.low_ms) / 2000
 
     @property
-    def least_s(self) -> float:
+    def min_offset_s(self) -> float:
         """The smallest absolute offset that is consistent with the bounds."""
         return max(self.low_ms, -self.high_ms, 0) / 1000
 
@@ -66,7 +66,10 @@ class ClockSkews(dict[NodeId, Skew]):
         if received_ms < sent_ms:
             # This node's own clock was set meanwhile.
             return
-        measured = Skew(theirs_ms - received_ms - _READING_MS, theirs_ms - sent_ms + _READING_MS)
+        measured = Skew(
+            theirs_ms - received_ms - _CLOCK_RESOLUTION_MS,
+            theirs_ms - sent_ms + _CLOCK_RESOLUTION_MS,
+        )
         previous = self.get(peer, measured)
         low_ms, high_ms = (
             max(measured.low_ms, previous.low_ms),

@@ -7,7 +7,8 @@ Rules
 -----
 1. Items share a batch if they have the same writer and options, and nearly the same timeout. The
    batch gets the earliest of their deadlines.
-2. A batch has at most TOGETHER_MAX items, and no id twice. A repeated id starts the next batch.
+2. A batch has at most BATCH_RECORDS_MAX items, and no id twice. A repeated id starts the next
+   batch.
 3. A batch starts in the next iteration of the event loop. Under recent concurrent load it waits
    BATCH_DELAY_S instead, because clients that got their responses together send their next requests
    together. The delay is regained later, because the disk commit of a batch does not wait for
@@ -21,7 +22,7 @@ from collections.abc import Hashable
 from typing import Any, Final, TypeVar
 
 from kvnode.ports import Clock
-from kvnode.store import TOGETHER_MAX, Done, WriteBatch, WriteOptions, write_now
+from kvnode.store import BATCH_RECORDS_MAX, Done, WriteBatch, WriteOptions, write_now
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -93,7 +94,7 @@ class Batcher:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
             queue = self._queues[kind] = _Queue(write, options)
-        if not 0 < len(queue.items) < TOGETHER_MAX or document_id in queue.groups:
+        if not 0 < len(queue.items) < BATCH_RECORDS_MAX or document_id in queue.groups:
             self._schedule_next_batch(queue, now_s, deadline_s)
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s

@@ -14,14 +14,14 @@ from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import Reservations
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.liveness import PROBE_RESPONSE_S
-from kvnode.rpc.merges import Exceptions, Merges, Sender
+from kvnode.rpc.liveness import PROBE_TIMEOUT_S
+from kvnode.rpc.merges import Exceptions, MergeBatcher, Sender
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.rpc.transport import Transport
 from kvnode.store import Counts
 from kvnode.topology.ids import NodeId
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.topology.rings import Rings
 from kvnode.tracing import OpenSpan
 
@@ -62,7 +62,7 @@ class RequestContext:
         self.sweep = DeadlineSweep(self.loop, clock, _DEADLINE_TICK_S)
         #: Wakes reads when it is time to query one more replica.
         self.hedge_sweep = DeadlineSweep(self.loop, clock, _HEDGE_TICK_S)
-        self.merges = Merges(self.loop, transport)
+        self.merges = MergeBatcher(self.loop, transport)
         self.peers = transport
         self.counts = Counts()
         #: Until when elections expect a primary not to vote (``kvnode.coordinator.idempotency``).
@@ -75,10 +75,10 @@ class RequestContext:
         can cause.
         """
         now_s = self.clock.monotonic_s()
-        return min(now_s + PROBE_RESPONSE_S, attempt_deadline_s(now_s, deadline_s))
+        return min(now_s + PROBE_TIMEOUT_S, attempt_deadline_s(now_s, deadline_s))
 
     def merge_locally(
-        self, flat: Sequence[bytes], target: Target, sender: Sender, span: OpenSpan | None
+        self, flat: Sequence[bytes], target: ReplicaTarget, sender: Sender, span: OpenSpan | None
     ) -> Exceptions:
         """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.
 

@@ -42,7 +42,7 @@ from kvnode.store import (
     Taken,
     WriteBatch,
     WriteOptions,
-    stored_in,
+    single_result_or_raise,
     write_now,
 )
 from kvnode.topology.ids import PartitionId, partition_of
@@ -256,7 +256,9 @@ class Coordinator:
         if record is not None:
             options = WriteOptions(required, sloppy=False)
             records = [(document_id, record)]
-            stored_in(await self.writes.start(records, options, deadline_s, shipped=True))
+            single_result_or_raise(
+                await self.writes.start(records, options, deadline_s, shipped=True)
+            )
 
     # Writing ------------------------------------------------------------------------------------
 

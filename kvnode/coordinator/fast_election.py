@@ -29,7 +29,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Exceptions
 from kvnode.rpc.operations import Op
 from kvnode.store import EncodedRecords, Result, WriteOptions
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 
 #: With more owners, a peer can't tell from its own vote and the coordinator's that a body has won.
 _OWNERS_MAX: Final = 3
@@ -81,7 +81,9 @@ class FastElection:
         """Cast this node's votes, and send the records when the votes are durable."""
         replica, flat = self._context.replica, self._records.flat
         try:
-            is_contested = bool(replica.vote_for_new(zip(flat[::2], flat[1::2], strict=True)))
+            is_contested = bool(
+                replica.vote_for_new_records(zip(flat[::2], flat[1::2], strict=True))
+            )
         except Overloaded:
             is_contested = True
         if is_contested:
@@ -107,7 +109,7 @@ class FastElection:
             op=Op.VOTE_MERGE,
         )
 
-    def on_sent(self, target: Target, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
         """Handle a peer's response, or its failure (``kvnode.rpc.merges``)."""
         if self._write is not None:
             self._forward_response_to_write(self._write, target, exceptions)
@@ -123,7 +125,7 @@ class FastElection:
             self._finish(write.results)
 
     def _forward_response_to_write(
-        self, write: Write, target: Target, exceptions: Exceptions
+        self, write: Write, target: ReplicaTarget, exceptions: Exceptions
     ) -> None:
         if any(
             isinstance(held, Lost) and held.code == Contested.code for held in exceptions.values()

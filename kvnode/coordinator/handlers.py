@@ -14,11 +14,17 @@ from kvnode.codec import decode, verify
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.record import SeenCreate
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.batches import RECORDS_MAX, check_id, pairs_of, unpack
+from kvnode.rpc.batches import RECORDS_MAX, check_id, parse_record_pairs, unpack
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import Answer, OpenRequests
 from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire, taken_to_wire
-from kvnode.store import EncodedRecords, ReadDocument, ReadOptions, WriteOptions, stored_in
+from kvnode.store import (
+    EncodedRecords,
+    ReadDocument,
+    ReadOptions,
+    WriteOptions,
+    single_result_or_raise,
+)
 from kvnode.topology.ids import NodeId
 
 #: Executes a request, given its fields and its deadline.
@@ -31,7 +37,7 @@ async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -
     verify(document_id, encoded)
     records = EncodedRecords([document_id, encoded])
     return stored_to_wire(
-        document_id, stored_in(await coordinator.create(records, options, deadline_s))
+        document_id, single_result_or_raise(await coordinator.create(records, options, deadline_s))
     )
 
 
@@ -82,7 +88,7 @@ async def _write_in_this_region(
 ) -> Answer:
     document_id, encoded = fields
     write = coordinator.store_shipped(document_id, encoded, deadline_s, count_quarantined=False)
-    return stored_to_wire(document_id, stored_in(await write))
+    return stored_to_wire(document_id, single_result_or_raise(await write))
 
 
 def _check_quorum(required: object) -> int:
@@ -152,7 +158,7 @@ class CoordinatorHandlers:
     ) -> None:
         """Store a batch from another region, and respond once each record is on a majority."""
         codec, batch = fields
-        pairs = pairs_of(unpack(codec, batch), RECORDS_MAX)
+        pairs = parse_record_pairs(unpack(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         size_bytes = sum(len(encoded) for _, encoded in pairs)
         storing = self._store_batch(pairs, deadline_s)
@@ -162,7 +168,7 @@ class CoordinatorHandlers:
         """Store a batch. If any write fails, wait for the others and then raise the first error."""
         writes = [self._coordinator.store_shipped(*pair, deadline_s) for pair in pairs]
         for results in [await write for write in writes]:
-            stored_in(results)
+            single_result_or_raise(results)
         return [], 0
 
     def _handle_watermark(

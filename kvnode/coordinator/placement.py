@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import Ring, Target, fallback_nodes, preference_list, read_order
+from kvnode.topology.ring import ReplicaTarget, Ring, fallback_nodes, preference_list, read_order
 
 HEDGE_QUANTILE: Final = 0.95
 #: The estimate for a peer that was never measured.
@@ -58,7 +58,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     """The nodes that a write is sent to."""
 
     #: Primaries that are up and, for a sloppy quorum, fallback nodes for those that are down.
-    targets: tuple[Target, ...]
+    targets: tuple[ReplicaTarget, ...]
     #: Primaries that are down and have no fallback node. The coordinator keeps their hints.
     down_without_fallback: tuple[NodeId, ...]
     #: Fallback nodes that are up and not yet targets. They replace targets that fail.
@@ -71,8 +71,8 @@ class WritePlan(msgspec.Struct, frozen=True):
     #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
     is_healthy: bool = False
     #: In a healthy plan, this node if it is a target, and the other targets.
-    local: Target | None = None
-    peers: tuple[Target, ...] = ()
+    local: ReplicaTarget | None = None
+    peers: tuple[ReplicaTarget, ...] = ()
     #: Documents whose plans have equal groups have the same targets, so they can share a write.
     group: Hashable = None
 
@@ -107,7 +107,7 @@ class Placement:
         self._live_nodes: frozenset[NodeId] = frozenset()
         #: Cached plans, by partition and by whether the quorum is sloppy.
         self._write_plans: dict[tuple[int, bool], WritePlan] = {}
-        self._read_plans: dict[tuple[int, bool], tuple[Target, ...]] = {}
+        self._read_plans: dict[tuple[int, bool], tuple[ReplicaTarget, ...]] = {}
         #: Cached results of ``quorum_share``, which load balancers' health checks poll.
         self._quorum_share_cache: dict[int, float] = {}
         self.adopt(ring, zones)
@@ -163,7 +163,7 @@ class Placement:
             plan = self._write_plans[partition, sloppy] = self._plan_write(partition, sloppy=sloppy)
         return plan
 
-    def read_plan(self, partition: PartitionId, *, sloppy: bool) -> tuple[Target, ...]:
+    def read_plan(self, partition: PartitionId, *, sloppy: bool) -> tuple[ReplicaTarget, ...]:
         """Return the nodes that a read may query: nearest first, and nodes that are down last.
 
         With ``sloppy``, fallback nodes for primaries that are down follow the readers that are up,
@@ -176,7 +176,7 @@ class Placement:
                 readers, self._fallbacks_of(partition), self._live_nodes, sloppy=sloppy
             )
             near = read_order(reachable, self.self_node, self._zones, self._latency_s)
-            far = tuple(Target(node) for node in readers if node not in self._live_nodes)
+            far = tuple(ReplicaTarget(node) for node in readers if node not in self._live_nodes)
             order = self._read_plans[partition, sloppy] = near + far
         return order
 

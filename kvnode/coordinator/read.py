@@ -37,7 +37,7 @@ from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.requests import request_in_span
 from kvnode.store import Fetched
 from kvnode.topology.ids import NodeId
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT
 
 #: Time limit for a repair that no client waits for.
@@ -51,7 +51,7 @@ class Read:
         self,
         context: RequestContext,
         document_id: bytes,
-        targets: tuple[Target, ...],
+        targets: tuple[ReplicaTarget, ...],
         *,
         required: int,
         seen: SeenCreate | None,
@@ -211,7 +211,7 @@ class Read:
         context.counts.stale_reads += 1
         flat = [self._document_id, encode(self._document_id, merged)]
         for node in stale:
-            target = Target(node)
+            target = ReplicaTarget(node)
             if node != context.node:
                 context.merges.send([target], flat, deadline_s, self, awaited=awaited, span=span)
             elif isinstance(context.merge_locally(flat, target, self, span).get(0), Lost):
@@ -220,7 +220,7 @@ class Read:
                 continue
             context.counts.read_repairs += 1
 
-    def on_sent(self, target: Target, exceptions: Exceptions) -> None:  # noqa: ARG002
+    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:  # noqa: ARG002
         """Count a replica that was repaired, or could not be (``kvnode.rpc.merges.Sender``)."""
         self._repairs_in_flight -= 1
         self._holders += not isinstance(exceptions.get(0), Lost)
@@ -279,14 +279,16 @@ class Read:
             partial(self._on_outcome, target, context.clock.monotonic_s()),
         )
 
-    def take_local(self, target: Target, record: Record | None, encoded: bytes | None) -> None:
+    def take_local(
+        self, target: ReplicaTarget, record: Record | None, encoded: bytes | None
+    ) -> None:
         """Count this node's own record, which the caller has already read."""
         assert self._queried_count == 0
         assert self._targets[0] is target
         self._queried_count = 1
         self._take(target, record, encoded)
 
-    def _on_outcome(self, target: Target, sent_s: float, outcome: Outcome) -> None:
+    def _on_outcome(self, target: ReplicaTarget, sent_s: float, outcome: Outcome) -> None:
         self._outstanding -= 1
         if sent_s and (isinstance(outcome, list) or outcome.code == "timeout"):
             context = self._context
@@ -310,7 +312,7 @@ class Read:
             self._tally.fail()
         self._advance()
 
-    def _take(self, target: Target, record: Record | None, encoded: bytes | None) -> None:
+    def _take(self, target: ReplicaTarget, record: Record | None, encoded: bytes | None) -> None:
         """Count a replica's record, or its report that there is none, and merge it."""
         if target.hint_for is None:
             self._owner_records.append((target.node, record))

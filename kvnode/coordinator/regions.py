@@ -65,7 +65,7 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op, fetched_from_wire
 from kvnode.rpc.requests import attempt_deadline_s, request_in_turn
-from kvnode.store import Fetched, ReadDocument, ReadOptions, Result, Stored, stored_in
+from kvnode.store import Fetched, ReadDocument, ReadOptions, Result, Stored, single_result_or_raise
 from kvnode.topology.ids import NodeId, minted_ms, partition_of
 from kvnode.topology.rings import Rings
 
@@ -305,7 +305,7 @@ class EachRegion:
             regions = " and ".join(unreachable)
             required = sum(_quorum_size(self._rings, region, document_id) for region in unreachable)
             raise Unavailable(f"no node of region {regions} can be reached", required=required)
-        here = stored_in(await write_here())
+        here = single_result_or_raise(await write_here())
         encoded = encode(document_id, here.record)
         fields, size_bytes = [document_id, encoded], len(encoded)
         own = _RegionResult(self._region, here.acked, here.required, here.copies, here.record)

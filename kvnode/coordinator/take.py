@@ -24,8 +24,8 @@ Rules
    responded or had time to. Nothing is written for an absent or expired document.
 6. The second phase is also an ordinary delete, which sends the tombstone to the other replicas,
    stores hints and fills the outbox. The winner does not depend on its result.
-7. A take finishes within TAKE_MAX_S. Rebuilt replicas and layout changes rely on that limit when
-   they wait for earlier takes to finish.
+7. A take finishes within TAKE_TIMEOUT_MAX_S. Rebuilt replicas and layout changes rely on that limit
+   when they wait for earlier takes to finish.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from kvnode.coordinator.timestamps import with_safe_timestamps
 from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
-from kvnode.replica.reservations import TAKE_MAX_S, TOKEN_BYTES
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TOKEN_BYTES
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op, Reserved
 from kvnode.rpc.requests import attempt_deadline_s, request_in_span
@@ -98,7 +98,7 @@ async def take(
 ) -> Taken:
     """Return a document and erase it, as ``kvnode.store.DocumentStore.take`` specifies."""
     now_s = context.clock.monotonic_s
-    deadline_s = min(deadline_s, now_s() + TAKE_MAX_S)
+    deadline_s = min(deadline_s, now_s() + TAKE_TIMEOUT_MAX_S)
     reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _RETRY_DELAY_MIN_S
     while True:
         token = entropy.random_bytes(TOKEN_BYTES)
@@ -296,7 +296,7 @@ class _Attempt:
     def _remaining_s(self) -> float:
         """Return the seconds left for this take, counting time in system suspend too (rule 7)."""
         clock = self._context.clock
-        suspended_s = self._started_s + TAKE_MAX_S - clock.elapsed_s()
+        suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
     def _is_vote_decided(self) -> bool:

@@ -34,12 +34,13 @@ def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: Clo
 
 
 def with_safe_timestamps(
-    records: EncodedRecords, guard: ClockGuard, late_before_ms: int
+    records: EncodedRecords, guard: ClockGuard, maybe_purged_before_ms: int
 ) -> EncodedRecords:
     """Return a write's records with timestamps that are safe after a clock jump (rule 2).
 
     Args:
-        late_before_ms: Replicas may quarantine a new document created at or before this time.
+        maybe_purged_before_ms: Replicas may quarantine a new document created at or before this
+            time.
 
     Raises:
         Unavailable: The clock is wrong, or a document could be lost.
@@ -53,7 +54,7 @@ def with_safe_timestamps(
             retention_ms = lifetime.ends_at_ms - lifetime.deleted_at_ms
             tombstone = Tombstone(now_ms, now_ms + retention_ms, is_erased(flat[2 * index + 1]))
             flat[2 * index + 1] = encode(document_id, Record(tombstone=tombstone))
-        elif lifetime.family is EXPIRING or lifetime.created_at_ms <= late_before_ms:
+        elif lifetime.family is EXPIRING or lifetime.created_at_ms <= maybe_purged_before_ms:
             raise Unavailable(
                 f"the clocks have jumped back by {-guard.jump_ms // 1000:,} s, so this document "
                 "could be lost: correct them, or run `stele clocks --confirm` if they are right"

@@ -46,7 +46,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Exceptions
 from kvnode.store import EncodedRecords, Result, Stored, UniformResults, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT
 
 #: Python 3.11 takes ten times as long to look up an enum member in its class.
@@ -150,9 +150,11 @@ class Write:
         if self._timestamps_checked:
             return True
         context, self._timestamps_checked = self.context, True
-        late_before_ms = context.replica.lifecycle.late_before_ms
+        maybe_purged_before_ms = context.replica.lifecycle.maybe_purged_before_ms
         try:
-            self.records = with_safe_timestamps(self.records, context.clock_guard, late_before_ms)
+            self.records = with_safe_timestamps(
+                self.records, context.clock_guard, maybe_purged_before_ms
+            )
         except Unavailable as error:
             context.sweep.pop(self._timeout_handle)
             self._complete([error] * len(self.records))
@@ -194,7 +196,7 @@ class Write:
         for write in self._document_writes.values():
             write.expire()
 
-    def on_sent(self, target: Target, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
         """Handle an owner's response, or its failure (``kvnode.rpc.merges``)."""
         if exceptions or self._document_writes:
             for position in exceptions:
@@ -308,7 +310,7 @@ class DocumentWrite:
         if not self._is_complete:
             self._fail("no response in time")
 
-    def _send(self, target: Target, *, deferrable: bool) -> None:
+    def _send(self, target: ReplicaTarget, *, deferrable: bool) -> None:
         context, write, flat = self._context, self._write, [self._document_id, self._encoded]
         if target.node != context.node:
             awaited = 0 if deferrable else 1
@@ -321,7 +323,7 @@ class DocumentWrite:
             exceptions = context.merge_locally(flat, target, self, write.span)
             self.is_stored_locally = not isinstance(exceptions.get(0), Lost)
 
-    def on_sent(self, target: Target, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
         """Handle a node's response, or its failure (``kvnode.rpc.merges``)."""
         held = exceptions.get(0)
         if isinstance(held, Lost) and self._write.count_quarantined and held.code == StaleCopy.code:
@@ -346,7 +348,7 @@ class DocumentWrite:
             return held.code == StaleCopy.code
         return held is not None and has_tombstone(self._encoded) and not has_tombstone(held)
 
-    def _acknowledge(self, target: Target) -> None:
+    def _acknowledge(self, target: ReplicaTarget) -> None:
         """Count a node that has the document on disk, as its own copy or as a hint.
 
         A new replica that is still receiving its partition does not count, nor does a hint for it
@@ -357,12 +359,12 @@ class DocumentWrite:
         else:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
-    def _hint_for_failed_target(self, target: Target, lost: Lost) -> None:
+    def _hint_for_failed_target(self, target: ReplicaTarget, lost: Lost) -> None:
         """Store a hint for a failed target, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
             self.tally.add_pending()
-            self._send(Target(fallback, hint_for=primary), deferrable=False)
+            self._send(ReplicaTarget(fallback, hint_for=primary), deferrable=False)
         elif primary != self._context.node:
             self._count_pending_hint()
             self._store_hint_locally(primary)
@@ -393,7 +395,7 @@ class DocumentWrite:
 
     def _store_hint_locally(self, primary: NodeId) -> None:
         """Store a hint for ``primary`` on this node. It counts toward W only in a sloppy quorum."""
-        target = Target(self._context.node, hint_for=primary)
+        target = ReplicaTarget(self._context.node, hint_for=primary)
         on_held = (
             self._on_quorum_hint_stored
             if self._write.options.sloppy
@@ -402,14 +404,14 @@ class DocumentWrite:
         hints = self._context.replica.hints
         hints.hold(primary, self._document_id, self._encoded, partial(on_held, target))
 
-    def _on_quorum_hint_stored(self, target: Target, kept: bool) -> None:
+    def _on_quorum_hint_stored(self, target: ReplicaTarget, kept: bool) -> None:
         if kept:
             self._acknowledge(target)
         else:
             self.tally.fail(maybe_stored=False)
         self.progress()
 
-    def _on_non_quorum_hint_stored(self, _: Target, kept: bool) -> None:
+    def _on_non_quorum_hint_stored(self, _: ReplicaTarget, kept: bool) -> None:
         self._pending_non_quorum_hints -= 1
         self._has_non_quorum_hint = self._has_non_quorum_hint or kept
 

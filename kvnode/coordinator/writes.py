@@ -11,9 +11,9 @@ from kvnode.coordinator.regions import EachRegion
 from kvnode.coordinator.write import Write
 from kvnode.errors import NotMember, Overloaded, StoreError, Unavailable
 from kvnode.record import Record
-from kvnode.store import EncodedRecords, Result, Stored, WriteOptions, stored_in
+from kvnode.store import EncodedRecords, Result, Stored, WriteOptions, single_result_or_raise
 from kvnode.topology.ids import partition_of
-from kvnode.work import all_of
+from kvnode.work import run_concurrently
 
 #: How many writes may be in flight at once. Further writes are rejected.
 WRITES_MAX: Final = 20_000
@@ -85,7 +85,7 @@ class Writes:
         """Store one record, in every region if the options require it. Raises StoreError."""
         records = [(document_id, record)]
         if not options.each_region:
-            return stored_in(await self.start(records, options, deadline_s))
+            return single_result_or_raise(await self.start(records, options, deadline_s))
         strict = WriteOptions(options.quorum, sloppy=False)
         write_here = partial(self.start, records, strict, deadline_s)
         return await self._each_region.write(document_id, write_here, deadline_s)
@@ -101,7 +101,7 @@ class Writes:
         if len(self._context.sweep) >= WRITES_MAX:
             return Overloaded(f"{WRITES_MAX} writes are in flight on this node: retry in a moment")
         states = self._context.replica.region_states
-        if states.declared and states.is_own_gone:
+        if states.declared and states.is_own_region_gone:
             detail = f"an operator has declared region {states.own} gone"
         elif not self.is_member:
             detail = "this node is joining or leaving its region: use another node"
@@ -126,6 +126,8 @@ async def _write_groups(
         return await write(records.select(positions), options, deadline_s)
 
     by_position: dict[int, Result] = {}
-    for positions, results in zip(groups, await all_of(map(write_group, groups)), strict=True):
+    for positions, results in zip(
+        groups, await run_concurrently(map(write_group, groups)), strict=True
+    ):
         by_position.update(zip(positions, results, strict=True))
     return [by_position[position] for position in range(len(records))]

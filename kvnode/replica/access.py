@@ -46,37 +46,37 @@ from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
 #: The limit on a token or tenant name, in UTF-8 bytes.
 NAME_BYTES_MAX: Final = 128
 #: The limits on revoked names, tenant quotas and moved nodes.
-REVOKED_MAX: Final = 10_000
+REVOKED_NAMES_MAX: Final = 10_000
 QUOTAS_MAX: Final = 1_000
 ADDRESSES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
-ISSUED_MAX: Final = 10_000
+ISSUED_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
 PAGE: Final = ENTRIES_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
-_TOKEN: Final = b"t"
-_TENANT: Final = b"q"
-_NODE: Final = b"n"
-_ISSUED: Final = b"i"
+_REVOCATION_KIND: Final = b"t"
+_QUOTA_KIND: Final = b"q"
+_ADDRESS_KIND: Final = b"n"
+_ISSUED_TOKENS_KIND: Final = b"i"
 #: The revocation cutoff.
-_REVOKED: Final = Row(">Q")
+_REVOCATION_ROW: Final = Row(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
 #: numeric order.
-_QUOTA: Final = Row(">Qdd")
+_QUOTA_ROW: Final = Row(">Qdd")
 #: The timestamp and the three ports. The host follows as text.
-_ADDRESS: Final = Row(">QHHH")
+_ADDRESS_ROW: Final = Row(">QHHH")
 #: The newest token's issue time, the latest expiry, and a bit for each scope. The key is
 #: "name/tenant"; neither part can contain a slash.
-_GRANTED: Final = Row(">QQB")
+_ISSUED_TOKENS_ROW: Final = Row(">QQB")
 #: The time up to which the latest complete backup covers all writes.
-_BACKED_UP: Final = Row(">Q")
-_ROWS: Final = {
-    _TOKEN: _REVOKED,
-    _TENANT: _QUOTA,
-    _NODE: _ADDRESS,
-    _ISSUED: _GRANTED,
-    BACKUP_KEY: _BACKED_UP,
+_BACKUP_TIME_ROW: Final = Row(">Q")
+_ROW_BY_KIND: Final = {
+    _REVOCATION_KIND: _REVOCATION_ROW,
+    _QUOTA_KIND: _QUOTA_ROW,
+    _ADDRESS_KIND: _ADDRESS_ROW,
+    _ISSUED_TOKENS_KIND: _ISSUED_TOKENS_ROW,
+    BACKUP_KEY: _BACKUP_TIME_ROW,
 }
 #: The scopes in the order of their bits. Add new ones only at the end.
 _SCOPES: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
@@ -96,7 +96,7 @@ class AccessRegistry:
     def __init__(self, engine: Engine | None = None) -> None:
         self._engine = engine
         #: Returns a time that has certainly passed (``kvnode.clocks.guard``).
-        self.confirmed_s: Callable[[], float] = lambda: inf
+        self.certainly_passed_s: Callable[[], float] = lambda: inf
         #: Whether the revocations are known. A document service must first fetch them from a node.
         self.is_synced = True
         self._entries: dict[bytes, bytes] = {}
@@ -145,14 +145,14 @@ class AccessRegistry:
         at = self.addresses.get(node)
         if at is None or place.is_at(at.host):
             return None
-        ((_, value),) = self.entry_of(node)
-        return at if _ADDRESS.unpack_from(value)[0] > place.since_s else None
+        ((_, value),) = self.address_entries(node)
+        return at if _ADDRESS_ROW.unpack_from(value)[0] > place.since_s else None
 
-    def entry_of(self, node: str) -> list[Entry]:
-        key = _NODE + node.encode()
+    def address_entries(self, node: str) -> list[Entry]:
+        key = _ADDRESS_KIND + node.encode()
         return [(key, self._entries[key])] if key in self._entries else []
 
-    def placed(self, node: NodeSettings) -> NodeSettings:
+    def with_current_address(self, node: NodeSettings) -> NodeSettings:
         """Return a node's settings with its current address."""
         at = self.addresses.get(node.id)
         return node if at is None else replace(node, **asdict(at))
@@ -163,35 +163,41 @@ class AccessRegistry:
 
     def revoke(self, name: str, now_s: int, skew_s: int) -> list[Entry]:
         """Revoke all existing tokens with a name. Returns the entries to send to other nodes."""
-        key = self._key_within_limits(_TOKEN, name, now_s, REVOKED_MAX, "revoked tokens")
-        return self.take([(key, _REVOKED.pack(self._next_timestamp_s(key, now_s + skew_s)))], now_s)
+        key = self._key_within_limits(
+            _REVOCATION_KIND, name, now_s, REVOKED_NAMES_MAX, "revoked tokens"
+        )
+        return self.take(
+            [(key, _REVOCATION_ROW.pack(self._next_timestamp_s(key, now_s + skew_s)))], now_s
+        )
 
-    def note_issued(self, grant: Grant, now_s: int) -> list[Entry]:
+    def record_issued_token(self, grant: Grant, now_s: int) -> list[Entry]:
         """Record a newly issued token. Returns the entries to send to other nodes."""
-        key = _ISSUED + f"{grant.name}/{grant.tenant}".encode()
+        key = _ISSUED_TOKENS_KIND + f"{grant.name}/{grant.tenant}".encode()
         before = self.issued.get((grant.name, grant.tenant))
-        count = sum(known.startswith(_ISSUED) for known in self._entries)
-        if before is None and count >= ISSUED_MAX:
+        count = sum(known.startswith(_ISSUED_TOKENS_KIND) for known in self._entries)
+        if before is None and count >= ISSUED_NAMES_MAX:
             return []
         ends_s, scopes = grant.expires_s, grant.scopes
         if before is not None and before.issued_s > self.revoked.get(grant.name, -1):
             ends_s, scopes = max(ends_s, before.expires_s), scopes | before.scopes
         bits = sum(1 << bit for bit, scope in enumerate(_SCOPES) if scope in scopes)
-        row = _GRANTED.pack(self._next_timestamp_s(key, grant.issued_s), ends_s, bits)
+        row = _ISSUED_TOKENS_ROW.pack(self._next_timestamp_s(key, grant.issued_s), ends_s, bits)
         return self.take([(key, row)], now_s)
 
     def set_quota(self, tenant: str, quota: Quota, now_s: int) -> list[Entry]:
         """Set or remove a tenant's quota. Returns the entries to send to other nodes."""
-        key = self._key_within_limits(_TENANT, tenant, now_s, QUOTAS_MAX, "tenant quotas")
+        key = self._key_within_limits(_QUOTA_KIND, tenant, now_s, QUOTAS_MAX, "tenant quotas")
         # ``abs`` only normalises -0.0.
         numbers = abs(quota.requests_per_s), abs(quota.bytes_per_s)
-        return self.take([(key, _QUOTA.pack(self._next_timestamp_s(key, now_s), *numbers))], now_s)
+        return self.take(
+            [(key, _QUOTA_ROW.pack(self._next_timestamp_s(key, now_s), *numbers))], now_s
+        )
 
     def set_address(self, node: str, address: Address, now_s: int) -> list[Entry]:
         """Set a node's new address. Returns the entries to send to other nodes."""
-        key = self._key_within_limits(_NODE, node, now_s, ADDRESSES_MAX, "node addresses")
+        key = self._key_within_limits(_ADDRESS_KIND, node, now_s, ADDRESSES_MAX, "node addresses")
         ports = address.http_port, address.rpc_port, address.ops_port
-        row = _ADDRESS.pack(self._next_timestamp_s(key, now_s), *ports) + address.host.encode()
+        row = _ADDRESS_ROW.pack(self._next_timestamp_s(key, now_s), *ports) + address.host.encode()
         return self.take([(key, row)], now_s)
 
     def _key_within_limits(
@@ -218,19 +224,19 @@ class AccessRegistry:
 
         Raises ValueError or TypeError if any entry is malformed, in which case none is merged.
         """
-        checked = [_validated(*entry) for entry in entries]
+        checked = [_validate_entry(*entry) for entry in entries]
         self.forget(now_s)
         merged = []
         for key, value in checked:
-            if key[:1] not in _ROWS or value <= self._entries.get(key, b""):
+            if key[:1] not in _ROW_BY_KIND or value <= self._entries.get(key, b""):
                 continue
-            if _expiry_s(key, value) <= min(now_s, self.confirmed_s()):
+            if _expiry_s(key, value) <= min(now_s, self.certainly_passed_s()):
                 continue
             merged.append((key, value))
-            self._apply(key, value)
+            self._set_entry(key, value)
             if self._engine is not None:
                 self._engine.put(ACCESS_PREFIX + key, value)
-        if any(key[:1] != _ISSUED for key, _ in merged):
+        if any(key[:1] != _ISSUED_TOKENS_KIND for key, _ in merged):
             for call in self.changed:
                 call()
         return merged
@@ -239,9 +245,9 @@ class AccessRegistry:
         keys = sorted(key for key in self._entries if key > after)
         return [(key, self._entries[key]) for key in keys[:PAGE]]
 
-    def portable(self) -> list[Entry]:
+    def entries_for_restore(self) -> list[Entry]:
         """Return the entries that also apply to a restored cluster: those of tokens and tenants."""
-        own = _NODE, BACKUP_KEY
+        own = _ADDRESS_KIND, BACKUP_KEY
         return [entry for entry in sorted(self._entries.items()) if entry[0][:1] not in own]
 
     @property
@@ -258,47 +264,47 @@ class AccessRegistry:
         assert self._engine is not None
         for row_key, value in scan_prefix(self._engine, ACCESS_PREFIX):
             try:
-                key, _ = _validated(row_key[len(ACCESS_PREFIX) :], value)
+                key, _ = _validate_entry(row_key[len(ACCESS_PREFIX) :], value)
             except ValueError as error:
                 raise CorruptBlock(
                     f"an entry of the access registry is corrupt: {error}"
                 ) from error
-            if key[:1] in _ROWS:
-                self._apply(key, value)
+            if key[:1] in _ROW_BY_KIND:
+                self._set_entry(key, value)
         self.forget(now_s)
 
     def forget(self, now_s: int) -> None:
         """Drop expired entries, such as revocations whose tokens have all expired (rule 4)."""
         # Use confirmed time: dropping a revocation while the clock is ahead would revive its
         # tokens.
-        now_s = int(min(now_s, self.confirmed_s()))
+        now_s = int(min(now_s, self.certainly_passed_s()))
         if now_s < self._next_expiry_s:
             return
         known = self._entries.items()
         for key in [key for key, value in known if _expiry_s(key, value) <= now_s]:
             del self._entries[key]
-            if key.startswith(_TOKEN):
+            if key.startswith(_REVOCATION_KIND):
                 del self.revoked[key[1:].decode()]
-            if key.startswith(_ISSUED):
+            if key.startswith(_ISSUED_TOKENS_KIND):
                 self.issued.pop(_name_and_tenant(key[1:].decode()), None)
             if self._engine is not None:
                 self._engine.delete(ACCESS_PREFIX + key)
         self._digest = None
         self._next_expiry_s = min((_expiry_s(key, value) for key, value in known), default=inf)
 
-    def _apply(self, key: bytes, value: bytes) -> None:
+    def _set_entry(self, key: bytes, value: bytes) -> None:
         self._entries[key] = value
         self._digest = None
         self._next_expiry_s = min(self._next_expiry_s, _expiry_s(key, value))
         kind, name = key[:1], key[1:].decode()
-        time_s, *numbers = _ROWS[kind].unpack_from(value)
-        if kind == _TOKEN:
+        time_s, *numbers = _ROW_BY_KIND[kind].unpack_from(value)
+        if kind == _REVOCATION_KIND:
             self.revoked[name] = time_s
         elif kind == BACKUP_KEY:
             self.backed_up_s = time_s
-        elif kind == _NODE:
-            self.addresses[name] = Address(value[_ADDRESS.size :].decode(), *numbers)
-        elif kind == _ISSUED:
+        elif kind == _ADDRESS_KIND:
+            self.addresses[name] = Address(value[_ADDRESS_ROW.size :].decode(), *numbers)
+        elif kind == _ISSUED_TOKENS_KIND:
             ends_s, bits = numbers
             scopes = frozenset(scope for bit, scope in enumerate(_SCOPES) if bits >> bit & 1)
             identity = _name_and_tenant(name)
@@ -318,23 +324,26 @@ def _name_and_tenant(text: str) -> tuple[str, str]:
 
 
 def _expiry_s(key: bytes, value: bytes) -> float:
-    time_s, *numbers = _ROWS[key[:1]].unpack_from(value)
-    if key[:1] == _ISSUED:
+    time_s, *numbers = _ROW_BY_KIND[key[:1]].unpack_from(value)
+    if key[:1] == _ISSUED_TOKENS_KIND:
         return float(numbers[0])
     return inf if any(numbers) else time_s + TOKEN_LIFETIME_MAX_S
 
 
-def _validated(key: bytes, value: bytes) -> Entry:
+def _validate_entry(key: bytes, value: bytes) -> Entry:
     """Validate an entry. Entries of unknown kinds pass. Raises ValueError or TypeError."""
     if not (isinstance(key, bytes) and isinstance(value, bytes)):
-        raise TypeError("malformed entry of the access registry")
-    row = _ROWS.get(key[:1])
+        raise TypeError("the key and the value of an access registry entry must be bytes")
+    row = _ROW_BY_KIND.get(key[:1])
     if row is None:
         return key, value
-    text_max = HOST_LENGTH_MAX if row is _ADDRESS else 0
-    names = 2 if row is _GRANTED else 1
+    text_max = HOST_LENGTH_MAX if row is _ADDRESS_ROW else 0
+    names = 2 if row is _ISSUED_TOKENS_ROW else 1
     if len(key) > 1 + names * NAME_BYTES_MAX or not row.size <= len(value) <= row.size + text_max:
-        raise ValueError("malformed entry of the access registry")
+        raise ValueError(
+            f"an access registry entry has an invalid size: a key of {len(key)} bytes "
+            f"and a value of {len(value)} bytes"
+        )
     key[1:].decode()
     value[row.size :].decode()
     time_s, *numbers = row.unpack_from(value)

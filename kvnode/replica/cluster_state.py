@@ -40,9 +40,9 @@ from kvnode.errors import CorruptBlock, UpgradeNotFinalized
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import store_format, stored_format
 from kvnode.storage.keys import (
+    COPY_DETECTION_KEY,
     INCARNATION_PREFIX,
     LAYOUT_PREFIX,
-    PLACE_KEY,
     REGION_STATE_PREFIX,
     incarnation_key,
     name_of,
@@ -57,13 +57,13 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 INCARNATION_ID_BYTES: Final = 8
-#: The start of the row at ``PLACE_KEY``: ``Incarnations.copied_ms`` and
-#: ``Incarnations._copied_incarnation``.
-_COPIED: Final = Row(">QQ")
-_ROW: Final = Row(f">Q{INCARNATION_ID_BYTES}s")
-#: The kind of note that records a peer's newest incarnation on a full disk: a ``_ROW`` and the
-#: peer's name.
-_PEER: Final = "peer"
+#: The start of the row at ``COPY_DETECTION_KEY``: ``Incarnations.copied_ms`` and
+#: ``Incarnations._copy_detected_incarnation``.
+_COPY_DETECTION_ROW: Final = Row(">QQ")
+_INCARNATION_ROW: Final = Row(f">Q{INCARNATION_ID_BYTES}s")
+#: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
+#: and the peer's name.
+_PEER_NOTE_KIND: Final = "peer"
 
 
 class Incarnation(NamedTuple):
@@ -94,7 +94,7 @@ class Incarnations:
         self.copied_ms = 0
         #: The incarnation number at which the copy was detected. A peer that knows an earlier one
         #: knew the files before they were copied.
-        self._copied_incarnation = 0
+        self._copy_detected_incarnation = 0
 
     def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
         """Mark this disk as possibly stale if its files were copied since the last start.
@@ -102,19 +102,22 @@ class Incarnations:
         ``place`` is the files' current identity (``Disk.place``), which changes when they are
         copied. Call this once, at start-up.
         """
-        row = self._engine.latest(PLACE_KEY)
+        row = self._engine.latest(COPY_DETECTION_KEY)
         if row is not None:
-            self.copied_ms, self._copied_incarnation = _COPIED.unpack_from(row)
-            if row[_COPIED.size :] == place:
+            self.copied_ms, self._copy_detected_incarnation = _COPY_DETECTION_ROW.unpack_from(row)
+            if row[_COPY_DETECTION_ROW.size :] == place:
                 return
             if not self.copied_ms:
-                self._copied_incarnation = incarnation
+                self._copy_detected_incarnation = incarnation
             self.copied_ms = now_ms
         elif not place:
             return
-        self._engine.put(PLACE_KEY, _COPIED.pack(self.copied_ms, self._copied_incarnation) + place)
+        self._engine.put(
+            COPY_DETECTION_KEY,
+            _COPY_DETECTION_ROW.pack(self.copied_ms, self._copy_detected_incarnation) + place,
+        )
 
-    def vouched_for(self, remembered: Sequence[Incarnation]) -> None:
+    def verify_disk_from_peer(self, remembered: Sequence[Incarnation]) -> None:
         """Stop treating this disk as possibly stale if a peer's records settle the question.
 
         ``remembered`` holds the incarnations of this node that the peer has stored. One from before
@@ -122,7 +125,7 @@ class Incarnations:
         here shows that data is missing, which the node handles by fencing itself (rule 5).
         """
         if any(
-            incarnation.number < self._copied_incarnation or not self.knows(incarnation)
+            incarnation.number < self._copy_detected_incarnation or not self.knows(incarnation)
             for incarnation in remembered
         ):
             self.trust()
@@ -132,10 +135,13 @@ class Incarnations:
 
         Call this once the disk is known to be current, or its missing data has been identified.
         """
-        row = self._engine.latest(PLACE_KEY)
+        row = self._engine.latest(COPY_DETECTION_KEY)
         if self.copied_ms and row is not None:
             self.copied_ms = 0
-            self._engine.put(PLACE_KEY, bytes(_COPIED.size) + row[_COPIED.size :])
+            self._engine.put(
+                COPY_DETECTION_KEY,
+                bytes(_COPY_DETECTION_ROW.size) + row[_COPY_DETECTION_ROW.size :],
+            )
 
     def check_in(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
@@ -145,7 +151,7 @@ class Incarnations:
         ``known`` lists the earlier incarnations that the peer is aware of. Returns the stored
         incarnations that it is not aware of, so an empty list means success.
         """
-        remembered = self._stored(peer)
+        remembered = self._stored_incarnations(peer)
         unknown = [entry for entry in remembered if entry != incarnation and entry not in known]
         if not unknown and remembered != [incarnation]:
             self._store(peer, [incarnation])
@@ -156,7 +162,10 @@ class Incarnations:
         key = incarnation_key(peer)
         row, note = self._engine.latest(key), None
         if row is not None and row != self._engine.get(key):
-            note = Note(_PEER, _ROW.pack(*decode_incarnations(row)[-1]) + peer.encode())
+            note = Note(
+                _PEER_NOTE_KIND,
+                _INCARNATION_ROW.pack(*decode_incarnations(row)[-1]) + peer.encode(),
+            )
         self._engine.barrier_or_note(note, done)
 
     def restore(self) -> None:
@@ -164,18 +173,19 @@ class Incarnations:
 
         def put(noted: bytes) -> None:
             self.store_reported(
-                NodeId(noted[_ROW.size :].decode()), Incarnation(*_ROW.unpack_from(noted))
+                NodeId(noted[_INCARNATION_ROW.size :].decode()),
+                Incarnation(*_INCARNATION_ROW.unpack_from(noted)),
             )
 
-        self._engine.replay_notes(_PEER, put)
+        self._engine.replay_notes(_PEER_NOTE_KIND, put)
 
     def store_reported(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's incarnation that a third node has reported (rule 4)."""
-        remembered = self._stored(peer)
+        remembered = self._stored_incarnations(peer)
         if all(entry.number < incarnation.number for entry in remembered):
             self._store(peer, [*remembered[:1], incarnation])
 
-    def newest_known(
+    def newest_peer_incarnations(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
     ) -> list[tuple[NodeId, Incarnation]]:
         """Return the newest stored incarnation of each of ``peers`` (default: all), for gossip.
@@ -185,7 +195,7 @@ class Incarnations:
         """
         if peers is None:
             peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
-        met = [(node, self._stored(node)) for node in sorted(peers)]
+        met = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in met if incarnations]
         return [entry for entry in found if entry[0] != listener or not self.copied_ms]
 
@@ -196,27 +206,28 @@ class Incarnations:
         """Record an incarnation of this node. Any resulting fencing must join the same batch."""
         self._engine.put(own_incarnation_key(*incarnation), b"")
 
-    def _stored(self, peer: NodeId) -> list[Incarnation]:
+    def _stored_incarnations(self, peer: NodeId) -> list[Incarnation]:
         """Return a peer's last confirmed incarnation, followed by any newer gossiped one."""
         row = self._engine.latest(incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
     def _store(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
         self._engine.put(
-            incarnation_key(peer), b"".join(_ROW.pack(*incarnation) for incarnation in incarnations)
+            incarnation_key(peer),
+            b"".join(_INCARNATION_ROW.pack(*incarnation) for incarnation in incarnations),
         )
 
 
 def decode_incarnations(row: bytes) -> list[Incarnation]:
-    incarnations = [Incarnation(*fields) for fields in _ROW.iter_unpack(row)]
+    incarnations = [Incarnation(*fields) for fields in _INCARNATION_ROW.iter_unpack(row)]
     if not incarnations:
-        raise CorruptBlock("a peer's stored row has no incarnation")
+        raise CorruptBlock("the database row that lists a peer's incarnations is empty")
     return incarnations
 
 
 #: The limit on a declared state, far beyond what operators will reach.
-REVISION_MAX: Final = (1 << 32) - 1
-_DECLARED_ROW: Final = Row(">Q")
+REGION_STATE_MAX: Final = (1 << 32) - 1
+_REGION_STATE_ROW: Final = Row(">Q")
 
 
 def is_gone(declared: int) -> bool:
@@ -228,43 +239,45 @@ class RegionStates:
 
     def __init__(self, engine: Engine, own: str, others: Sequence[str]) -> None:
         self._engine = engine
-        self._others = tuple(others)
+        self._other_regions = tuple(others)
         self.own = own
         #: The state of each region. Regions whose state has never changed are absent.
         self.declared: dict[str, int] = {}
         #: The number of times that ``take`` has raised a state since this process started.
         self.changes = 0
 
-    def declared_of(self, region: str) -> int:
+    def state_counter_of(self, region: str) -> int:
         return self.declared.get(region, 0)
 
     def is_gone(self, region: str) -> bool:
-        return is_gone(self.declared_of(region))
+        return is_gone(self.state_counter_of(region))
 
     @property
-    def is_own_gone(self) -> bool:
+    def is_own_region_gone(self) -> bool:
         return self.is_gone(self.own)
 
     @property
     def others(self) -> list[str]:
-        return [region for region in self._others if not self.is_gone(region)]
+        return [region for region in self._other_regions if not self.is_gone(region)]
 
     @property
     def gone(self) -> list[str]:
-        return [region for region in (self.own, *self._others) if self.is_gone(region)]
+        return [region for region in (self.own, *self._other_regions) if self.is_gone(region)]
 
     def take(self, declared: Mapping[str, int]) -> list[str]:
         """Keep the higher state counter for each region, and return the regions that changed."""
-        raised = [region for region, state in declared.items() if state > self.declared_of(region)]
+        raised = [
+            region for region, state in declared.items() if state > self.state_counter_of(region)
+        ]
         for region in raised:
             self.declared[region] = declared[region]
-            self._engine.put(region_state_key(region), _DECLARED_ROW.pack(declared[region]))
+            self._engine.put(region_state_key(region), _REGION_STATE_ROW.pack(declared[region]))
         self.changes += bool(raised)
         return raised
 
     def restore(self) -> None:
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
-            (self.declared[name_of(key)],) = _DECLARED_ROW.unpack(value)
+            (self.declared[name_of(key)],) = _REGION_STATE_ROW.unpack(value)
 
 
 class ClusterFormat:

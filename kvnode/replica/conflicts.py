@@ -24,8 +24,8 @@ from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, format_document_id
 
 ROWS_MAX: Final = 1000
-_PREFIX_BYTES: Final = 8
-_ROW: Final = Row(">16sQQ8sQ8s")
+_FINGERPRINT_PREFIX_BYTES: Final = 8
+_CONFLICT_ROW: Final = Row(">16sQQ8sQ8s")
 
 
 class Conflict(msgspec.Struct, frozen=True):
@@ -72,16 +72,16 @@ class Conflicts:
         self._rows_max = rows_max
         #: The conflicts by row number, oldest first.
         self._rows: dict[int, Conflict] = {}
-        self._known: dict[tuple[bytes, int, int], None] = {}
-        self._next = 0
+        self._recorded_body_pairs: dict[tuple[bytes, int, int], None] = {}
+        self._next_row_number = 0
         self.count = 0
 
     def restore(self) -> None:
         for key, value in salvage_prefix(self._engine, CONFLICT_PREFIX):
-            number, conflict = number_of(key), Conflict(*_ROW.unpack(value))
+            number, conflict = number_of(key), Conflict(*_CONFLICT_ROW.unpack(value))
             is_erased = value == _encode(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
-            self._next = number + 1
+            self._next_row_number = number + 1
 
     def record(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
         """Record that ``kept`` has won over ``lost``. Returns None if that is already recorded."""
@@ -89,19 +89,21 @@ class Conflicts:
             DocumentId(document_id),
             self._clock.wall_ms(),
             kept.created_at_ms,
-            kept.fingerprint[:_PREFIX_BYTES],
+            kept.fingerprint[:_FINGERPRINT_PREFIX_BYTES],
             lost.created_at_ms,
-            lost.fingerprint[:_PREFIX_BYTES],
+            lost.fingerprint[:_FINGERPRINT_PREFIX_BYTES],
         )
-        if conflict.bodies in self._known:
+        if conflict.bodies in self._recorded_body_pairs:
             return None
-        self._add(self._next, conflict)
-        self._engine.put(conflict_key(self._next), _encode(self._next, conflict))
-        self._next += 1
+        self._add(self._next_row_number, conflict)
+        self._engine.put(
+            conflict_key(self._next_row_number), _encode(self._next_row_number, conflict)
+        )
+        self._next_row_number += 1
         self.count += 1
         while len(self._rows) > self._rows_max:
             oldest = next(iter(self._rows))
-            self._known.pop(self._rows.pop(oldest).bodies, None)
+            self._recorded_body_pairs.pop(self._rows.pop(oldest).bodies, None)
             self._engine.delete(conflict_key(oldest))
             self._residue.mark(CONFLICT_PREFIX)
         return conflict
@@ -127,11 +129,11 @@ class Conflicts:
 
     def _add(self, number: int, conflict: Conflict) -> None:
         self._rows[number] = conflict
-        self._known[conflict.bodies] = None
+        self._recorded_body_pairs[conflict.bodies] = None
 
 
 def _encode(number: int, conflict: Conflict) -> bytes:
     # Earlier releases need the rows of one document to differ in their fingerprints.
-    lost = conflict.lost_fingerprint or number.to_bytes(_PREFIX_BYTES, "big")
+    lost = conflict.lost_fingerprint or number.to_bytes(_FINGERPRINT_PREFIX_BYTES, "big")
     stored = msgspec.structs.replace(conflict, lost_fingerprint=lost)
-    return _ROW.pack(*msgspec.structs.astuple(stored))
+    return _CONFLICT_ROW.pack(*msgspec.structs.astuple(stored))

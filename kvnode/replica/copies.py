@@ -12,16 +12,16 @@ from kvnode.codec import encode
 from kvnode.record import Record, Tombstone
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import OutboxEntry
-from kvnode.replica.quarantine import HeldCopy
+from kvnode.replica.quarantine import QuarantinedCopy
 from kvnode.replica.replica import Replica
 from kvnode.storage.keys import HINT_PREFIX, OUTBOX_PREFIX, QUARANTINE_PREFIX
 from kvnode.topology.ids import DocumentId, NodeId
 
-_PAGE: Final = 64
+_COPIES_PER_PAGE: Final = 64
 
-Place = Literal["hint", "outbox", "quarantine"]
+CopyLocation = Literal["hint", "outbox", "quarantine"]
 #: The residue slot of each kind of copy (``kvnode.replica.residue``).
-SLOTS: Final[dict[Place, bytes]] = {
+SLOTS: Final[dict[CopyLocation, bytes]] = {
     "hint": HINT_PREFIX,
     "outbox": OUTBOX_PREFIX,
     "quarantine": QUARANTINE_PREFIX,
@@ -31,7 +31,7 @@ SLOTS: Final[dict[Place, bytes]] = {
 class Copy(NamedTuple):
     """A document's copy in a hint, an outbox entry or the quarantine."""
 
-    place: Place
+    place: CopyLocation
     document_id: DocumentId
     #: The encoded record, which has not been verified.
     encoded: bytes
@@ -47,18 +47,18 @@ def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
     """
     for target, _ in replica.hints.targets():
         after = b""
-        while hints := replica.hints.page_after(target, after, _PAGE):
+        while hints := replica.hints.page_after(target, after, _COPIES_PER_PAGE):
             after = hints[-1][0]
-            yield [_hint(replica, target, *hint) for hint in hints]
+            yield [_copy_in_hint(replica, target, *hint) for hint in hints]
     for entries in replica.outbox.pages_with_records():
-        yield [_outbox_entry(replica, entry) for entry in entries]
+        yield [_copy_in_outbox(replica, entry) for entry in entries]
     after = b""
-    while held := replica.quarantine.copies(after, _PAGE):
+    while held := replica.quarantine.copies(after, _COPIES_PER_PAGE):
         after = held[-1].document_id
-        yield [_quarantined(replica, copy) for copy in held]
+        yield [_copy_in_quarantine(replica, copy) for copy in held]
 
 
-def _hint(replica: Replica, target: NodeId, document_id: DocumentId, value: bytes) -> Copy:
+def _copy_in_hint(replica: Replica, target: NodeId, document_id: DocumentId, value: bytes) -> Copy:
     def drop(tombstone: Tombstone | None) -> None:
         if tombstone is None:
             replica.hints.release(target, document_id, value, "superseded")
@@ -69,7 +69,7 @@ def _hint(replica: Replica, target: NodeId, document_id: DocumentId, value: byte
     return Copy("hint", document_id, decode_hint(value)[1], drop)
 
 
-def _outbox_entry(replica: Replica, entry: OutboxEntry) -> Copy:
+def _copy_in_outbox(replica: Replica, entry: OutboxEntry) -> Copy:
     def drop(tombstone: Tombstone | None) -> None:
         record = Record(tombstone=tombstone)
         erased = None if tombstone is None else encode(entry.document_id, record)
@@ -79,7 +79,7 @@ def _outbox_entry(replica: Replica, entry: OutboxEntry) -> Copy:
     return Copy("outbox", entry.document_id, entry.record, drop)
 
 
-def _quarantined(replica: Replica, copy: HeldCopy) -> Copy:
+def _copy_in_quarantine(replica: Replica, copy: QuarantinedCopy) -> Copy:
     def drop(_: Tombstone | None) -> None:
         replica.quarantine.release(copy)
 

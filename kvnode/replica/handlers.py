@@ -14,7 +14,7 @@ from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, Record
 from kvnode.replica.replica import Exceptions, Replica
-from kvnode.rpc.batches import check_id, pairs_of
+from kvnode.rpc.batches import check_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
 from kvnode.topology.ids import NodeId, partition_of
@@ -28,20 +28,22 @@ class ReplicaHandlers:
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.MERGE: self._merge,
-            Op.FETCH: self._fetch,
-            Op.VOTE: self._vote,
-            Op.VOTE_MERGE: self._vote_merge,
-            Op.INSPECT: self._inspect,
+            Op.MERGE: self._handle_merge,
+            Op.FETCH: self._handle_fetch,
+            Op.VOTE: self._handle_vote,
+            Op.VOTE_MERGE: self._handle_vote_merge,
+            Op.INSPECT: self._handle_inspect,
         }
 
-    def _merge(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_merge(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         hint_for, deferrable, sender_purged, flat = fields
         if not (hint_for is None or isinstance(hint_for, str)) or not isinstance(flat, list):
-            raise TypeError("expected a hint target and a list of records")
+            raise TypeError("MERGE needs a node id or None as hint target, and a list of records")
         if not (sender_purged is None or isinstance(sender_purged, int)):
-            raise TypeError("sender_purged is not an integer")
-        pairs = pairs_of(flat, MERGE_RECORDS_MAX)
+            raise TypeError("the sender_purged field of MERGE must be an integer or None")
+        pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
         if hint_for is not None:
             self._store_hints(connection, request_id, NodeId(hint_for), pairs)
             return
@@ -72,31 +74,39 @@ class ReplicaHandlers:
             except StoreError as error:
                 exceptions.append([index, None, error.code, str(error)])
         # Barriers fire in order, so ``held`` has been called for every hint before this one fires.
-        respond = partial(_send_exceptions, connection, request_id, exceptions)
+        respond = partial(_send_merge_response, connection, request_id, exceptions)
         self._replica.when_durable(respond, deferrable=False)
 
-    def _fetch(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_fetch(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         document_id, known_header = fields
         check_id(document_id)
         result, encoded = self._replica.fetch(document_id, known_header)
         connection.reply(request_id, [result, encoded], len(encoded) if encoded else 0)
 
-    def _vote(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_vote(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         document_id, fingerprint = fields
         check_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
-            raise TypeError("fingerprint is not 16 bytes")
+            raise TypeError("the fingerprint in a VOTE request must be 16 bytes")
         voted = partial(_on_voted, connection, request_id)
         self._replica.vote(document_id, fingerprint, voted)
 
-    def _vote_merge(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_vote_merge(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         hint_for, _deferrable, sender_purged, flat = fields
         if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
             raise TypeError("VOTE_MERGE takes only a list of records")
-        pairs = pairs_of(flat, MERGE_RECORDS_MAX)
+        pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
         self._replica.vote_and_merge(pairs, partial(_on_merged, connection, request_id))
 
-    def _inspect(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_inspect(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         (document_id,) = fields
         check_id(document_id)
         partition = partition_of(document_id, self._replica.records.forest.partitions)
@@ -110,10 +120,10 @@ def _on_merged(connection: Responder, request_id: int, exceptions: Exceptions) -
         else [index, None, result.code, str(result)]
         for index, result in exceptions.items()
     ]
-    _send_exceptions(connection, request_id, rows)
+    _send_merge_response(connection, request_id, rows)
 
 
-def _send_exceptions(connection: Responder, request_id: int, exceptions: list[Fields]) -> None:
+def _send_merge_response(connection: Responder, request_id: int, exceptions: list[Fields]) -> None:
     size_bytes = sum(len(row[1]) for row in exceptions if row[1] is not None)
     connection.reply(request_id, [exceptions or None], size_bytes)
 
@@ -122,7 +132,7 @@ def _on_voted(connection: Responder, request_id: int, voted: bytes, held: bytes 
     connection.reply(request_id, [voted, held], len(held) if held else 0)
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The metadata of a stored record, without its content.
 
     Fields are None if the record lacks the create or the tombstone that they come from.
@@ -144,7 +154,7 @@ class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     owner: bool
     #: Why the node does not serve the partition; None if it does.
     doubt: Literal["fenced", "joining"] | None
-    record: Held | None
+    record: RecordMetadata | None
     #: Whether the stored record is unreadable.
     damaged: bool
     #: The nodes for which this node holds a hint of the document.
@@ -172,7 +182,7 @@ def inspect(replica: Replica, document_id: bytes, partition: int) -> Inspection:
         doubt=doubt,
         record=_summarize(record) if record is not None else None,
         damaged=damaged,
-        hints_for=tuple(replica.hints.targets_with(document_id)),
+        hints_for=tuple(replica.hints.targets_with_hint(document_id)),
         quarantined=replica.quarantine.state_of(document_id),
     )
 
@@ -187,10 +197,10 @@ def from_wire(raw: object) -> Inspection:
     return msgspec.convert(raw, Inspection)
 
 
-def _summarize(record: Record) -> Held:
+def _summarize(record: Record) -> RecordMetadata:
     create, tombstone = record.create, record.tombstone
     expires_at_ms = create.expires_at_ms if create and create.expires_at_ms != NEVER_MS else None
-    return Held(
+    return RecordMetadata(
         created_at_ms=create.created_at_ms if create else None,
         expires_at_ms=expires_at_ms,
         checksum=create.checksum if create else None,

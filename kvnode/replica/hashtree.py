@@ -42,7 +42,7 @@ import msgspec
 from kvnode.codec import DELETED, EXPIRING, HEADER_BYTES, LASTING, Family, Lifetime
 from kvnode.native import core
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import LEAVES, Bucket, change_key, leaves_key
+from kvnode.storage.keys import LEAVES, Bucket, leaf_change_key, leaves_key
 from kvnode.storage.rows import Row
 
 #: The number of children of an inner node.
@@ -70,14 +70,14 @@ def tail_of(document_id: bytes) -> int:
 
 
 #: The limit on records whose digests have not yet been applied to the leaves.
-_UNSUMMED_MAX: Final = 4096
+_PENDING_HEADERS_MAX: Final = 4096
 #: Copying this hash object takes a third of the time of creating a new one.
-_EMPTY: Final = blake2b(digest_size=DIGEST_BYTES)
+_EMPTY_HASHER: Final = blake2b(digest_size=DIGEST_BYTES)
 
 
 def digest_of(document_id: bytes, encoded: bytes) -> int:
     """Return the 64-bit digest of an encoded record and its id."""
-    hashed = _EMPTY.copy()
+    hashed = _EMPTY_HASHER.copy()
     hashed.update(document_id + encoded[:HEADER_BYTES])
     return int.from_bytes(hashed.digest(), "big")
 
@@ -91,7 +91,7 @@ def _add_leaves(
         rows: The id and the header of each record.
         changed: Receives the numbers of the changed leaves.
     """
-    copy, number_of = _EMPTY.copy, int.from_bytes
+    copy, number_of = _EMPTY_HASHER.copy, int.from_bytes
     width, total = len(leaves) // len(roots), 0
     for row in rows:
         hashed = copy()
@@ -119,19 +119,19 @@ class HashForest:
     def __init__(self, partitions: int, bucket_ms: int) -> None:
         self.partitions = partitions
         self.bucket_ms = bucket_ms
-        self._width = LEAVES // partitions
+        self._leaves_per_partition = LEAVES // partitions
         self._leaves = array("Q", [0]) * LEAVES
         #: The XOR of each partition's leaves.
         self._roots = array("Q", [0]) * partitions
         self._buckets: dict[Bucket, int] = {}
         #: The numbers of the non-empty buckets, by family and partition.
-        self._numbers: dict[tuple[Family, int], dict[int, None]] = {}
+        self._bucket_numbers: dict[tuple[Family, int], dict[int, None]] = {}
         self._changed_leaves: dict[int, None] = {}
         self._changed_buckets: dict[Bucket, None] = {}
-        self._total = 0
+        self._total_digest = 0
         #: The id and header of each LASTING record that was added or removed since the leaves were
         #: last updated.
-        self._unsummed: list[bytes] = []
+        self._pending_headers: list[bytes] = []
 
     # Updating -----------------------------------------------------------------------------
 
@@ -149,9 +149,9 @@ class HashForest:
 
     def restore_bucket(self, bucket: Bucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without marking the bucket for storing."""
-        self._total ^= digest
+        self._total_digest ^= digest
         digest ^= self._buckets.get(bucket, 0)
-        numbers = self._numbers.setdefault((bucket.family, bucket.partition), {})
+        numbers = self._bucket_numbers.setdefault((bucket.family, bucket.partition), {})
         if digest:
             self._buckets[bucket] = digest
             numbers[bucket.number] = None
@@ -161,24 +161,26 @@ class HashForest:
 
     def toggle_lasting(self, rows: Sequence[bytes]) -> None:
         """Add or remove records that have no TTL or tombstone. Each row is an id plus a header."""
-        self._unsummed += rows
-        if len(self._unsummed) >= _UNSUMMED_MAX:
-            self._sum()
+        self._pending_headers += rows
+        if len(self._pending_headers) >= _PENDING_HEADERS_MAX:
+            self._apply_pending_headers()
 
-    def _sum(self) -> None:
-        if self._unsummed:
+    def _apply_pending_headers(self) -> None:
+        if self._pending_headers:
             changed = self._changed_leaves
-            self._total ^= add_leaves(self._unsummed, self._leaves, self._roots, changed)
-            self._unsummed.clear()
+            self._total_digest ^= add_leaves(
+                self._pending_headers, self._leaves, self._roots, changed
+            )
+            self._pending_headers.clear()
 
     @property
     def total(self) -> int:
         """The XOR of all digests, used to check that the stored rows are consistent."""
-        self._sum()
-        return self._total
+        self._apply_pending_headers()
+        return self._total_digest
 
     def bucket(self, document_id: bytes, lifetime: Lifetime) -> Bucket:
-        partition = tail_of(document_id) // self._width
+        partition = tail_of(document_id) // self._leaves_per_partition
         return Bucket(lifetime.family, partition, lifetime.ends_at_ms // self.bucket_ms)
 
     def mark(self, tail: int) -> None:
@@ -186,15 +188,15 @@ class HashForest:
         self._changed_leaves[tail] = None
 
     def restore_leaf(self, tail: int, digest: int) -> None:
-        self._sum()
+        self._apply_pending_headers()
         change = self._leaves[tail] ^ digest
-        self._total ^= change
-        self._roots[tail // self._width] ^= change
+        self._total_digest ^= change
+        self._roots[tail // self._leaves_per_partition] ^= change
         self._leaves[tail] = digest
 
-    def take_changed(self) -> tuple[list[tuple[int, int]], list[tuple[Bucket, int]]]:
+    def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[Bucket, int]]]:
         """Return the leaves and the buckets that changed since the last call, with digests."""
-        self._sum()
+        self._apply_pending_headers()
         leaves = [(tail, self._leaves[tail]) for tail in self._changed_leaves]
         buckets = [(bucket, self._buckets.get(bucket, 0)) for bucket in self._changed_buckets]
         self._changed_leaves.clear()
@@ -203,12 +205,12 @@ class HashForest:
 
     def pack_leaves(self, first: int, count: int) -> bytes:
         """Return the digests of ``count`` leaves, DIGEST_BYTES each."""
-        self._sum()
+        self._apply_pending_headers()
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
 
     def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
         """Compare ``digests`` with the leaves from ``first`` on, and return those that differ."""
-        self._sum()
+        self._apply_pending_headers()
         ours = self._leaves[first : first + len(digests)]
         if ours == digests:
             return []
@@ -218,10 +220,10 @@ class HashForest:
 
     def span_of(self, partition: int) -> Span:
         """Return the range of leaves that belongs to a partition, as the root node of its tree."""
-        return Span(partition * self._width, self._width)
+        return Span(partition * self._leaves_per_partition, self._leaves_per_partition)
 
     def digest_of_span(self, span: Span) -> int:
-        self._sum()
+        self._apply_pending_headers()
         return reduce(xor, self._leaves[span.first : span.first + span.width], 0)
 
     def digest_of_bucket(self, bucket: Bucket) -> int:
@@ -230,7 +232,7 @@ class HashForest:
 
     def buckets(self, family: Family, partition: int, first: int) -> Iterator[tuple[int, int]]:
         """Yield (number, digest) for a partition's non-empty buckets, starting at ``first``."""
-        for number in sorted(self._numbers.get((family, partition), ())):
+        for number in sorted(self._bucket_numbers.get((family, partition), ())):
             if number >= first:
                 yield number, self._buckets[Bucket(family, partition, number)]
 
@@ -243,7 +245,7 @@ class HashForest:
         Time buckets of expiring records before ``first_expiring``, and of deleted records before
         ``first_deleted``, are left out because they are being removed.
         """
-        self._sum()
+        self._apply_pending_headers()
         digest = self._roots[partition]
         for family, first in ((EXPIRING, first_expiring), (DELETED, first_deleted)):
             for _, bucket_digest in self.buckets(family, partition, first):
@@ -252,12 +254,12 @@ class HashForest:
 
     def before(self, family: Family, partition: int, first: int) -> list[int]:
         """Return the numbers of the non-empty buckets before ``first``, in ascending order."""
-        numbers = self._numbers.get((family, partition))
+        numbers = self._bucket_numbers.get((family, partition))
         return sorted(number for number in numbers if number < first) if numbers else []
 
     def oldest(self, family: Family, partition: int) -> int | None:
         """Return the number of a partition's oldest non-empty bucket, or None."""
-        return min(self._numbers.get((family, partition), ()), default=None)
+        return min(self._bucket_numbers.get((family, partition), ()), default=None)
 
 
 def digests_to_bytes(digests: Iterable[int]) -> bytes:
@@ -268,7 +270,7 @@ def digests_to_bytes(digests: Iterable[int]) -> bytes:
 def digests_from_bytes(packed: bytes) -> list[int]:
     """Unpack the result of ``digests_to_bytes``. Raises ValueError if the length is invalid."""
     if len(packed) % DIGEST_BYTES:
-        raise ValueError("not a whole number of digests")
+        raise ValueError(f"{len(packed)} bytes are not a whole number of 8-byte digests")
     return [
         int.from_bytes(packed[index : index + DIGEST_BYTES], "big")
         for index in range(0, len(packed), DIGEST_BYTES)
@@ -279,9 +281,9 @@ def digests_from_bytes(packed: bytes) -> list[int]:
 SLOTS: Final = 4096
 #: The number of leaves in each row of a snapshot.
 _CHUNK_LEAVES: Final = 4096
-_NUMBER: Final = Row(">Q")
-_CHUNK: Final = Row(f">{1 + _CHUNK_LEAVES}Q")
-_CHANGE: Final = Row(">HQ")
+_BATCH_NUMBER_ROW: Final = Row(">Q")
+_SNAPSHOT_CHUNK_ROW: Final = Row(f">{1 + _CHUNK_LEAVES}Q")
+_LEAF_CHANGE_ROW: Final = Row(">HQ")
 
 
 class LeafLog:
@@ -290,13 +292,13 @@ class LeafLog:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         #: The number of the last batch that changed leaves.
-        self._number = 0
+        self._last_batch_number = 0
         #: The number of the last batch that wrote a snapshot.
         self._snapshot_number = 0
-        self._changes_since = 0
+        self._changes_since_snapshot = 0
         self._used_slots: dict[int, None] = {}
         #: Whether the next batch must write a snapshot and delete all slots.
-        self.drops_history = False
+        self.must_delete_history = False
 
     def restore(
         self, forest: HashForest, chunks: Iterable[bytes], changes: Iterable[bytes]
@@ -305,48 +307,56 @@ class LeafLog:
 
         Args:
             chunks: The values under LEAVES_PREFIX, in key order.
-            changes: The values under CHANGES_PREFIX.
+            changes: The values under LEAF_CHANGES_PREFIX.
 
         Raises:
             CorruptBlock: A value is malformed.
         """
         first = 0
         for chunk in chunks:
-            self._number, *digests = _CHUNK.unpack(chunk)
-            self._snapshot_number = self._number
+            self._last_batch_number, *digests = _SNAPSHOT_CHUNK_ROW.unpack(chunk)
+            self._snapshot_number = self._last_batch_number
             for digest in digests:
                 if digest:
                     forest.restore_leaf(first, digest)
                 first += 1
-        for number, change in sorted((_NUMBER.unpack_from(row)[0], row) for row in changes):
+        for number, change in sorted(
+            (_BATCH_NUMBER_ROW.unpack_from(row)[0], row) for row in changes
+        ):
             self._used_slots[number % SLOTS] = None
             if number <= self._snapshot_number:
                 continue
-            for tail, digest in _CHANGE.iter_unpack(change[_NUMBER.size :]):
+            for tail, digest in _LEAF_CHANGE_ROW.iter_unpack(change[_BATCH_NUMBER_ROW.size :]):
                 forest.restore_leaf(tail, digest)
-                self._changes_since += 1
-            self._number = number
+                self._changes_since_snapshot += 1
+            self._last_batch_number = number
 
     def put(self, forest: HashForest, changed: list[tuple[int, int]]) -> None:
         """Store the leaves that a batch changed, in the same batch."""
-        self._number += 1
-        self._changes_since += len(changed)
-        if self.drops_history:
+        self._last_batch_number += 1
+        self._changes_since_snapshot += len(changed)
+        if self.must_delete_history:
             self._write_snapshot(forest)
             for slot in self._used_slots:
-                self._engine.delete(change_key(slot))
-            self._used_slots, self.drops_history = {}, False
+                self._engine.delete(leaf_change_key(slot))
+            self._used_slots, self.must_delete_history = {}, False
             return
-        if self._number - self._snapshot_number >= SLOTS or self._changes_since >= LEAVES:
+        if (
+            self._last_batch_number - self._snapshot_number >= SLOTS
+            or self._changes_since_snapshot >= LEAVES
+        ):
             self._write_snapshot(forest)
             return
         packed = struct.pack(f">{'HQ' * len(changed)}", *chain.from_iterable(changed))
-        self._used_slots[self._number % SLOTS] = None
-        self._engine.put(change_key(self._number % SLOTS), _NUMBER.pack(self._number) + packed)
+        self._used_slots[self._last_batch_number % SLOTS] = None
+        self._engine.put(
+            leaf_change_key(self._last_batch_number % SLOTS),
+            _BATCH_NUMBER_ROW.pack(self._last_batch_number) + packed,
+        )
 
     def _write_snapshot(self, forest: HashForest) -> None:
-        self._snapshot_number, self._changes_since = self._number, 0
-        number = _NUMBER.pack(self._number)
+        self._snapshot_number, self._changes_since_snapshot = self._last_batch_number, 0
+        number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
         for chunk, first in enumerate(range(0, LEAVES, _CHUNK_LEAVES)):
             packed = forest.pack_leaves(first, _CHUNK_LEAVES)
             self._engine.put(leaves_key(chunk), number + packed)

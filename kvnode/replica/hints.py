@@ -45,23 +45,23 @@ from kvnode.storage.keys import (
     parse_pending_repair_key,
     partition_range,
     pending_repair_key,
-    prefix_stop,
+    prefix_end_key,
     salvage_prefix,
 )
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
 
-HELD_AT_BYTES: Final = 8
+HINT_TIMESTAMP_BYTES: Final = 8
 #: The number of age checks per hint window. A hint may outlive the window by one such interval.
 _SWEEPS_PER_WINDOW: Final = 16
 
 #: Why a hint was lost.
-Loss = Literal["overflow", "expired", "corrupt"]
+HintLossReason = Literal["overflow", "expired", "corrupt"]
 #: Why a hint was removed. It is superseded if its document has expired.
-Fate = Literal["delivered", "superseded"] | Loss
+HintRemovalReason = Literal["delivered", "superseded"] | HintLossReason
 
 
-class TargetHints(msgspec.Struct):
+class TargetHintStats(msgspec.Struct):
     """The statistics of the hints for one target node."""
 
     count: int = 0
@@ -81,12 +81,12 @@ class PendingRepair(msgspec.Struct, frozen=True):
 
 
 def encode_hint(held_at_ms: int, encoded_record: bytes) -> bytes:
-    return held_at_ms.to_bytes(HELD_AT_BYTES, "big") + encoded_record
+    return held_at_ms.to_bytes(HINT_TIMESTAMP_BYTES, "big") + encoded_record
 
 
 def decode_hint(value: bytes) -> tuple[int, bytes]:
     """Return (held_at_ms, encoded record) from the stored value of a hint."""
-    return int.from_bytes(value[:HELD_AT_BYTES], "big"), value[HELD_AT_BYTES:]
+    return int.from_bytes(value[:HINT_TIMESTAMP_BYTES], "big"), value[HINT_TIMESTAMP_BYTES:]
 
 
 class Hints:
@@ -106,24 +106,24 @@ class Hints:
         self._clock = clock
         self._settings = settings
         self._partitions = partitions
-        self._owned = owned
+        self._owns_partition = owned
         self._window_ms = int(settings.window_s * 1000)
-        self._targets: dict[NodeId, TargetHints] = {}
+        self._targets: dict[NodeId, TargetHintStats] = {}
         #: The pending repairs, by (target, partition).
         self._pending_repairs: dict[tuple[NodeId, int], PendingRepair] = {}
         #: The (target, partition) pairs whose hints may be in an unreadable block.
-        self._unreadable: dict[tuple[NodeId, int], None] = {}
+        self._unreadable_partitions: dict[tuple[NodeId, int], None] = {}
         self.created = 0
         self.delivered = 0
         self.superseded = 0
-        self.dropped: dict[Loss, int] = {"overflow": 0, "expired": 0, "corrupt": 0}
+        self.dropped: dict[HintLossReason, int] = {"overflow": 0, "expired": 0, "corrupt": 0}
         self.held_bytes = 0
 
     @property
     def held(self) -> int:
         return sum(target.count for target in self._targets.values())
 
-    def targets(self) -> list[tuple[NodeId, TargetHints]]:
+    def targets(self) -> list[tuple[NodeId, TargetHintStats]]:
         """Return the targets that have hints, in the order of their first hint in this process."""
         return [(node, hints) for node, hints in self._targets.items() if hints.count]
 
@@ -134,7 +134,7 @@ class Hints:
             )
         gaps: list[tuple[bytes, bytes]] = []
         for key, value in salvage_prefix(self._engine, HINT_PREFIX, gaps):
-            self._count(hint_target_of(key), None, value)
+            self._count_stored_hint(hint_target_of(key), None, value)
         for gap in gaps:
             for target, _ in self.targets():
                 self._count_unreadable(target, *gap)
@@ -186,7 +186,7 @@ class Hints:
                     self._residue.mark(HINT_PREFIX)
                     capped = capped and merged.create is not None
         value = encode_hint(held_at_ms, record)
-        target_bytes = self._targets.get(target, TargetHints()).size_bytes
+        target_bytes = self._targets.get(target, TargetHintStats()).size_bytes
         exceeds_limit = (
             target_bytes + len(value) > self._settings.target_bytes_max
             or self.held_bytes + len(value) > self._settings.total_bytes_max
@@ -195,12 +195,14 @@ class Hints:
             self._count_lost(target, partition, "overflow")
             done(False)
             return False
-        self._count(target, held, value)
+        self._count_stored_hint(target, held, value)
         self._engine.put(key, value)
         self._engine.barrier(partial(done, True))
         return True
 
-    def release(self, target: NodeId, document_id: bytes, value: bytes, fate: Fate) -> bool:
+    def release(
+        self, target: NodeId, document_id: bytes, value: bytes, fate: HintRemovalReason
+    ) -> bool:
         """Delete a delivered or abandoned hint. Returns False if it has changed meanwhile."""
         key = hint_key(target, document_id)
         try:
@@ -211,7 +213,7 @@ class Hints:
             return False
         self._engine.delete(key)
         self._residue.mark(HINT_PREFIX)
-        self._add(target, -1, -len(value))
+        self._adjust_target_stats(target, -1, -len(value))
         if fate == "delivered":
             self.delivered += 1
         elif fate == "superseded":
@@ -221,19 +223,19 @@ class Hints:
             self.schedule_repair(target, partition_of(document_id, self._partitions))
         return True
 
-    def _count_lost(self, target: NodeId, partition: int, loss: Loss) -> None:
+    def _count_lost(self, target: NodeId, partition: int, loss: HintLossReason) -> None:
         self.created += 1
         self.dropped[loss] += 1
         self.schedule_repair(target, partition)
 
-    def _count(self, target: NodeId, replaced: bytes | None, value: bytes) -> None:
+    def _count_stored_hint(self, target: NodeId, replaced: bytes | None, value: bytes) -> None:
         self.created += 1
         self.superseded += replaced is not None
-        self._add(target, int(replaced is None), len(value) - len(replaced or b""))
+        self._adjust_target_stats(target, int(replaced is None), len(value) - len(replaced or b""))
         self.seen(target, decode_hint(value)[0])
 
-    def _add(self, target: NodeId, count: int, size_bytes: int) -> None:
-        held = self._targets.setdefault(target, TargetHints())
+    def _adjust_target_stats(self, target: NodeId, count: int, size_bytes: int) -> None:
+        held = self._targets.setdefault(target, TargetHintStats())
         held.count += count
         held.size_bytes += size_bytes
         self.held_bytes += size_bytes
@@ -247,7 +249,7 @@ class Hints:
         """Return a page of a target's durable hints as (id, value), after the id ``after``."""
         prefix = hint_prefix(target)
         start = hint_key(target, after) + b"\x00" if after else prefix
-        found = self._engine.salvage(start, prefix_stop(prefix), limit, PAGE_BYTES)
+        found = self._engine.salvage(start, prefix_end_key(prefix), limit, PAGE_BYTES)
         for gap in found.gaps:
             self._count_unreadable(target, *gap)
         return [(document_id_of(key), value) for key, value in found.pairs]
@@ -264,27 +266,28 @@ class Hints:
         ]
         return encode(document_id, reduce(merge, records)) if records else None
 
-    def targets_with(self, document_id: bytes) -> list[NodeId]:
+    def targets_with_hint(self, document_id: bytes) -> list[NodeId]:
         """Return the targets that have a durable hint for a document, including unreadable ones."""
 
-        def is_held(target: NodeId) -> bool:
+        def has_hint(target: NodeId) -> bool:
             try:
                 return self._engine.get(hint_key(target, document_id)) is not None
             except CorruptRecord:
                 return True
 
-        return [target for target, _ in self.targets() if is_held(target)]
+        return [target for target, _ in self.targets() if has_hint(target)]
 
-    def holds_in(self, partition: int) -> bool:
+    def has_hints_in_partition(self, partition: int) -> bool:
         """Return whether any target has a durable hint in a partition."""
         found = (
-            self._engine.salvage(*self._range(target, partition), 1) for target, _ in self.targets()
+            self._engine.salvage(*self._hint_key_range(target, partition), 1)
+            for target, _ in self.targets()
         )
         return any(page.pairs or page.gaps for page in found)
 
     def ids_in(self, target: NodeId, partition: int, after: bytes, limit: int) -> list[DocumentId]:
         """Return the ids of a target's durable hints in a partition, after the id ``after``."""
-        start, stop = self._range(target, partition)
+        start, stop = self._hint_key_range(target, partition)
         if after:
             start = hint_key(target, after) + b"\x00"
         ids: list[DocumentId] = []
@@ -296,18 +299,18 @@ class Hints:
             start = page[-1][0] + b"\x00"
         return ids
 
-    def _range(self, target: NodeId, partition: int) -> tuple[bytes, bytes]:
+    def _hint_key_range(self, target: NodeId, partition: int) -> tuple[bytes, bytes]:
         start, stop = partition_range(partition, self._partitions)
         prefix = hint_prefix(target)
-        last = stop == prefix_stop(RECORD_PREFIX)
-        return prefix + start[1:], prefix_stop(prefix) if last else prefix + stop[1:]
+        last = stop == prefix_end_key(RECORD_PREFIX)
+        return prefix + start[1:], prefix_end_key(prefix) if last else prefix + stop[1:]
 
     def _count_unreadable(self, target: NodeId, start: bytes, stop: bytes) -> None:
         """Count one lost hint for each partition whose hints may be in an unreadable key range."""
         tails = hint_tails(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
-            if (target, partition) not in self._unreadable:
-                self._unreadable[target, partition] = None
+            if (target, partition) not in self._unreadable_partitions:
+                self._unreadable_partitions[target, partition] = None
                 self._count_lost(target, partition, "corrupt")
 
     def expired(self, held_at_ms: int, now_ms: int) -> bool:
@@ -338,7 +341,7 @@ class Hints:
 
     def schedule_repair(self, target: NodeId, partition: int) -> None:
         """Schedule an anti-entropy repair of a partition with ``target``, whose hints were lost."""
-        if self._owned(partition):
+        if self._owns_partition(partition):
             if (target, partition) not in self._pending_repairs:
                 lost_at_ms = self._clock.wall_ms().to_bytes(8, "big")
                 self._engine.put(pending_repair_key(target, partition), lost_at_ms)

@@ -45,12 +45,12 @@ from typing import Final
 import msgspec
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import DELETED, EXPIRING, Lifetime, first_open
+from kvnode.codec import DELETED, EXPIRING, Lifetime, time_bucket_of
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
 from kvnode.storage.rows import Row
 from kvnode.topology.settings import LifecycleSettings
 
-_ROW: Final = Row(">QQQB")
+_PURGE_STATE_ROW: Final = Row(">QQQB")
 
 
 class PurgeState(msgspec.Struct, frozen=True):
@@ -68,7 +68,9 @@ class PurgeState(msgspec.Struct, frozen=True):
     fenced: bool = False
 
     def encode(self) -> bytes:
-        return _ROW.pack(self.purged_up_to, self.promised, self.newest_deleted_ms, self.fenced)
+        return _PURGE_STATE_ROW.pack(
+            self.purged_up_to, self.promised, self.newest_deleted_ms, self.fenced
+        )
 
     def promise(self, bucket: int) -> "PurgeState":
         return msgspec.structs.replace(self, promised=max(self.promised, bucket))
@@ -82,7 +84,7 @@ class PurgeState(msgspec.Struct, frozen=True):
             self.fenced,
         )
 
-    def merge_mark(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
+    def merge_peer_purge(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
         """Return the state after learning that a peer has purged tombstones up to ``bucket``.
 
         If this node never agreed to that purge, it may have missed deletes, so the result is
@@ -95,7 +97,7 @@ class PurgeState(msgspec.Struct, frozen=True):
 
 
 def decode_purge_state(encoded: bytes) -> PurgeState:
-    bucket, promised, newest_deleted_ms, fenced = _ROW.unpack(encoded)
+    bucket, promised, newest_deleted_ms, fenced = _PURGE_STATE_ROW.unpack(encoded)
     return PurgeState(bucket, promised, newest_deleted_ms, bool(fenced))
 
 
@@ -113,7 +115,7 @@ class Lifecycle:
     """Decides when records expire and tombstones are purged, and tracks each partition's purges."""
 
     def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
-        self._guard = guard
+        self._clock_guard = guard
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
         self.skew_ms = round(settings.clock_skew_max_s * 1000)
         self.retention_ms = round(settings.tombstone_retention_s * 1000)
@@ -122,9 +124,9 @@ class Lifecycle:
         self._purge_states = [PurgeState()] * partitions
         #: The largest ``newest_deleted_ms`` of any partition, plus the clock skew. Most records are
         #: newer than this, and so cannot be late.
-        self.late_before_ms = -1
+        self.maybe_purged_before_ms = -1
         #: The first bucket that no partition has promised to purge.
-        self.promised_up_to = 0
+        self.max_agreed_purge_bucket = 0
 
     def admit(self, partition: int, lifetime: Lifetime, *, vouched: bool) -> Admission:
         """Decide what to do with an incoming record of a document that is unknown here.
@@ -137,21 +139,21 @@ class Lifecycle:
             below = (
                 lifetime.ends_at_ms // self.bucket_ms < self._purge_states[partition].purged_up_to
             )
-            is_over = below and lifetime.ends_at_ms <= self._guard.latest_ms() + self.skew_ms
+            is_over = below and lifetime.ends_at_ms <= self._clock_guard.latest_ms() + self.skew_ms
             return Admission.OVER if is_over else Admission.STORE
         if lifetime.family is EXPIRING and (
-            lifetime.ends_at_ms // self.bucket_ms < self.first_kept()
+            lifetime.ends_at_ms // self.bucket_ms < self.first_retained_bucket()
         ):
             return Admission.OVER
         if (
             not vouched
-            and lifetime.created_at_ms <= self.late_before_ms
+            and lifetime.created_at_ms <= self.maybe_purged_before_ms
             and lifetime.created_at_ms
             <= self._purge_states[partition].newest_deleted_ms + self.skew_ms
         ):
             # If this node has just timestamped the document, this is the first sign of a backward
             # clock jump.
-            self._guard.wall_ms()
+            self._clock_guard.wall_ms()
             return Admission.LATE
         return Admission.STORE
 
@@ -162,9 +164,9 @@ class Lifecycle:
         # A document that was timestamped by a fast clock can be deleted before its creation time.
         has_purged = bool(self._purge_states[partition].purged_up_to)
         is_live = lifetime.family is not DELETED
-        return has_purged and is_live and self._guard.is_future(lifetime.created_at_ms)
+        return has_purged and is_live and self._clock_guard.is_future(lifetime.created_at_ms)
 
-    def succeeds(self, later: Record, earlier: Record) -> bool:
+    def replaces_expired(self, later: Record, earlier: Record) -> bool:
         """Return whether ``later`` is a new document that reuses the id of an expired ``earlier``.
 
         Replicas remove an expired record at different times. Without this check, ``merge`` would
@@ -175,9 +177,9 @@ class Lifecycle:
         expires_at_ms = earlier.create.expires_at_ms
         if expires_at_ms == NEVER_MS or later.create.created_at_ms < expires_at_ms:
             return False
-        return expires_at_ms // self.bucket_ms < self.first_kept()
+        return expires_at_ms // self.bucket_ms < self.first_retained_bucket()
 
-    def content_ends_ms(self, record: Record) -> int | None:
+    def content_expiry_ms(self, record: Record) -> int | None:
         """Return when a record's content must be dropped, or None if there is no such time.
 
         That is the end of its TTL or of its recovery window, whichever comes first (rule 10).
@@ -196,8 +198,8 @@ class Lifecycle:
         assumed to have erased the content at that time. Otherwise a client erased it with the
         delete.
         """
-        ends_ms = self.content_ends_ms(Record(create, tombstone))
-        if ends_ms is not None and ends_ms <= self._guard.latest_ms():
+        ends_ms = self.content_expiry_ms(Record(create, tombstone))
+        if ends_ms is not None and ends_ms <= self._clock_guard.latest_ms():
             return max(ends_ms, tombstone.deleted_at_ms)
         return tombstone.deleted_at_ms
 
@@ -211,7 +213,7 @@ class Lifecycle:
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
 
-    def outlives_purges(self, partition: int, alive_ms: int) -> bool:
+    def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:
         """Return whether a document that was live at ``alive_ms`` cannot have been purged since."""
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
@@ -233,36 +235,36 @@ class Lifecycle:
         promised = self._purge_states[partition].promised
         if tombstone.purge_at_ms // self.bucket_ms >= promised:
             return merged
-        now_ms = self._guard.latest_ms()
+        now_ms = self._clock_guard.latest_ms()
         if tombstone.deleted_at_ms + self.skew_ms < alive.create.created_at_ms:
             return alive
-        if self._guard.is_wrong:
+        if self._clock_guard.is_wrong:
             now_ms = max(now_ms, promised * self.bucket_ms)
         purge_at_ms = now_ms + self.retention_ms
         renewed = Tombstone(tombstone.deleted_at_ms, purge_at_ms, tombstone.erased)
         return Record(merged.create, renewed)
 
-    def first_compared_expiring(self) -> int:
+    def first_bucket_to_compare(self) -> int:
         """Return the first EXPIRING bucket that a new anti-entropy session compares."""
-        return first_open(self._guard.confirmed_ms(), self.bucket_ms)
+        return time_bucket_of(self._clock_guard.certainly_passed_ms(), self.bucket_ms)
 
-    def first_kept(self) -> int:
+    def first_retained_bucket(self) -> int:
         """Return the first time bucket of expiring records that must not be removed yet."""
-        return first_open(self.safe_past_ms(), self.bucket_ms)
+        return time_bucket_of(self.passed_on_all_clocks_ms(), self.bucket_ms)
 
-    def safe_past_ms(self) -> int:
+    def passed_on_all_clocks_ms(self) -> int:
         """Return a time that every node's clock has passed."""
-        return self._guard.confirmed_ms() - self.skew_ms
+        return self._clock_guard.certainly_passed_ms() - self.skew_ms
 
     def is_future(self, bucket: int) -> bool:
         """Return whether the time bucket ``bucket`` is later than any correct clock could be."""
-        return self._guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
+        return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
 
     def rewound(self, state: PurgeState) -> PurgeState:
         """Return ``state`` with any future bucket numbers, left by fast clocks, moved back."""
         if not self.is_future(max(state.purged_up_to, state.promised)):
             return state
-        now_ms = self._guard.wall_ms()
+        now_ms = self._clock_guard.wall_ms()
         bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
         if newest_deleted_ms > now_ms and self.is_future(bucket):
             # The delete itself has a future timestamp, so the replicas share no past time. New
@@ -270,7 +272,7 @@ class Lifecycle:
             bucket, newest_deleted_ms = 1, now_ms - 2 * self.skew_ms - 1
         elif self.is_future(bucket):
             bucket = newest_deleted_ms // self.bucket_ms + 1
-        promised = max(bucket, first_open(now_ms, self.bucket_ms))
+        promised = max(bucket, time_bucket_of(now_ms, self.bucket_ms))
         return PurgeState(bucket, promised, newest_deleted_ms, state.fenced)
 
     def purge_state(self, partition: int) -> PurgeState:
@@ -284,9 +286,15 @@ class Lifecycle:
         changed = [state]
         if state.promised < before.promised:
             # The state was rewound, so recompute the maxima.
-            changed, self.promised_up_to, self.late_before_ms = self._purge_states, 0, -1
+            changed, self.max_agreed_purge_bucket, self.maybe_purged_before_ms = (
+                self._purge_states,
+                0,
+                -1,
+            )
         for current in changed:
-            self.promised_up_to = max(self.promised_up_to, current.promised)
+            self.max_agreed_purge_bucket = max(self.max_agreed_purge_bucket, current.promised)
             if current.purged_up_to:
-                late_before_ms = current.newest_deleted_ms + self.skew_ms
-                self.late_before_ms = max(self.late_before_ms, late_before_ms)
+                maybe_purged_before_ms = current.newest_deleted_ms + self.skew_ms
+                self.maybe_purged_before_ms = max(
+                    self.maybe_purged_before_ms, maybe_purged_before_ms
+                )

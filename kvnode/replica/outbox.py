@@ -45,7 +45,7 @@ from kvnode.storage.keys import (
     outbox_key,
     parse_pending_repair_key,
     pending_repair_key,
-    prefix_stop,
+    prefix_end_key,
     scan_prefix,
 )
 from kvnode.storage.rows import Row
@@ -59,8 +59,8 @@ CURSOR: Final = Row(">QQQ")
 _REPAIR_ROW: Final = Row(">Q")
 _KEY_BYTES: Final = 9
 #: The limits on rows that are deleted at once, and read at once.
-_TRIM_MAX: Final = 4096
-_READ_MAX: Final = 1024
+_TRIM_ROWS_MAX: Final = 4096
+_READ_ROWS_MAX: Final = 1024
 _SCAN_ENTRIES: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
 
@@ -141,14 +141,14 @@ class Outbox:
         self._repair_serial = 0
         #: The sequence numbers of the last deleted entry, and of the last appended one, durable or
         #: not.
-        self._deleted = self.last = 0
+        self._last_deleted_sequence = self.last = 0
         #: No entry after this sequence number contains a record.
-        self._last_with_record = 0
+        self._last_sequence_with_record = 0
         self._written_bytes = 0
-        self._last_ms = 0
+        self._last_timestamp_ms = 0
         #: The sequence number of the last entry before ``rewind``. Timestamps up to it are
         #: unreliable.
-        self._rewound = 0
+        self._last_sequence_before_rewind = 0
         #: The callbacks that are waiting for the next entry.
         self._waiters: list[Callable[[], None]] = []
         #: The number of entries dropped at the size limit, and the number of completed repairs.
@@ -163,28 +163,28 @@ class Outbox:
         head = ENTRY.pack(self._written_bytes, self._now_ms(), document_id)
         self._engine.put(outbox_key(self.last), head + record if record is not None else head)
         if record is not None:
-            self._last_with_record = self.last
+            self._last_sequence_with_record = self.last
         if self._waiters:
             waiters, self._waiters = self._waiters, []
             for call in waiters:
                 call()
 
-    def at_next_entry(self, call: Callable[[], None]) -> None:
+    def call_on_next_append(self, call: Callable[[], None]) -> None:
         self._waiters.append(call)
 
     def read(self, after: int, size_bytes: int) -> list[OutboxEntry]:
         """Return roughly ``size_bytes`` of durable entries after the sequence number ``after``."""
-        limit = max(1, min(_READ_MAX, size_bytes // ENTRY.size))
-        start, stop = outbox_key(after + 1), prefix_stop(OUTBOX_PREFIX)
+        limit = max(1, min(_READ_ROWS_MAX, size_bytes // ENTRY.size))
+        start, stop = outbox_key(after + 1), prefix_end_key(OUTBOX_PREFIX)
         found = self._engine.salvage(start, stop, limit, PAGE_BYTES)
         if found.gaps:
             self.abandon_log()
             return []
-        return [_entry(key, value) for key, value in found.pairs]
+        return [_decode_entry(key, value) for key, value in found.pairs]
 
     def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
         """Yield pages of the durable entries that contain a record. A page may be empty."""
-        after, last = self._deleted, self._last_with_record
+        after, last = self._last_deleted_sequence, self._last_sequence_with_record
         while after < last and (entries := self.read(after, _SCAN_ENTRIES * ENTRY.size)):
             after = entries[-1].sequence
             yield [entry for entry in entries if entry.record is not None]
@@ -194,13 +194,13 @@ class Outbox:
 
         An entry without a record causes a repair of its partition instead.
         """
-        if entry.sequence > self._deleted:
+        if entry.sequence > self._last_deleted_sequence:
             head = ENTRY.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
             self._residue.mark(OUTBOX_PREFIX)
 
     def oldest(self, size_bytes: int) -> list[OutboxEntry]:
-        return self.read(self._deleted, size_bytes)
+        return self.read(self._last_deleted_sequence, size_bytes)
 
     def acknowledge(self, region: str, upto: OutboxEntry) -> None:
         cursor = self.cursors[region]
@@ -211,12 +211,12 @@ class Outbox:
 
     def trim(self) -> None:
         waiting = (self.cursors[region].sequence for region in self.regions)
-        last = min(min(waiting, default=self.last), self._deleted + _TRIM_MAX)
-        if self._deleted < min(last, self._last_with_record):
+        last = min(min(waiting, default=self.last), self._last_deleted_sequence + _TRIM_ROWS_MAX)
+        if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
             self._residue.mark(OUTBOX_PREFIX)
-        while self._deleted < last:
-            self._deleted += 1
-            self._engine.delete(outbox_key(self._deleted))
+        while self._last_deleted_sequence < last:
+            self._last_deleted_sequence += 1
+            self._engine.delete(outbox_key(self._last_deleted_sequence))
 
     def waiting(self, region: str) -> int:
         return self.last - self.cursors[region].sequence
@@ -272,7 +272,7 @@ class Outbox:
         """Abandon an unreadable log, and schedule a full repair in its place."""
         self.schedule_full_repair()
         for region in self.regions:
-            self._skip_log(region)
+            self._move_cursor_to_end(region)
         self.trim()
 
     def pending_repairs(self, region: str) -> list[PendingRegionRepair]:
@@ -292,22 +292,22 @@ class Outbox:
         self.regions = tuple(name for name in self.regions if name != region)
         self.trim()
 
-    def readd_region(self, region: str) -> None:
+    def resume_region(self, region: str) -> None:
         """Resume shipping to a region that has returned, and schedule a full repair with it."""
         self.regions = tuple(
             name for name in self.cursors if name == region or name in self.regions
         )
-        self._skip_log(region)
+        self._move_cursor_to_end(region)
         self.trim()
         self._schedule_all_partitions(region, self.cursors[region].told_ms)
 
-    def _skip_log(self, region: str) -> None:
+    def _move_cursor_to_end(self, region: str) -> None:
         cursor = self.cursors[region]
         cursor.sequence, cursor.written_bytes = self.last, self._written_bytes
         self._put_cursor(region)
 
     def watermark_ms(self, region: str) -> int:
-        oldest_ms = self._oldest_ms(region)
+        oldest_ms = self._oldest_unsent_ms(region)
         repairs = self._pending_repairs[region].values()
         return min([oldest_ms, *(repair.since_ms for repair in repairs)])
 
@@ -323,7 +323,7 @@ class Outbox:
             self._put_cursor(region)
         return cursor.told_ms
 
-    def _oldest_ms(self, region: str) -> int:
+    def _oldest_unsent_ms(self, region: str) -> int:
         sequence = self.cursors[region].sequence + 1
         if sequence <= self.last:
             try:
@@ -332,7 +332,10 @@ class Outbox:
                 value = None
             if value is not None:
                 oldest_ms = int(ENTRY.unpack_from(value)[1])
-                is_reliable = sequence > self._rewound and oldest_ms <= self._last_ms
+                is_reliable = (
+                    sequence > self._last_sequence_before_rewind
+                    and oldest_ms <= self._last_timestamp_ms
+                )
                 return oldest_ms if is_reliable else 0
             self.abandon_log()
         return self._now_ms()
@@ -342,18 +345,21 @@ class Outbox:
 
         ``limit_ms`` is a time in the future, so later timestamps came from a clock that was ahead.
         """
-        if self._last_ms <= limit_ms:
+        if self._last_timestamp_ms <= limit_ms:
             return
-        self._last_ms, self._rewound = self._clock.wall_ms(), self.last
+        self._last_timestamp_ms, self._last_sequence_before_rewind = (
+            self._clock.wall_ms(),
+            self.last,
+        )
         for region, cursor in self.cursors.items():
-            if cursor.told_ms > self._last_ms:
+            if cursor.told_ms > self._last_timestamp_ms:
                 cursor.told_ms = 0
                 self._put_cursor(region)
 
     def _now_ms(self) -> int:
         """Return the wall clock, clamped so that it never decreases (rule 4)."""
-        self._last_ms = max(self._last_ms, self._clock.wall_ms())
-        return self._last_ms
+        self._last_timestamp_ms = max(self._last_timestamp_ms, self._clock.wall_ms())
+        return self._last_timestamp_ms
 
     def restore(self, *, is_new: bool, gone: Sequence[str] = ()) -> None:
         """Load the log's bounds, the cursors and the pending repairs. Call this once, at start-up.
@@ -366,7 +372,7 @@ class Outbox:
             row = rows.get(cursor_key(region))
             if row is not None:
                 cursor.sequence, cursor.written_bytes, cursor.told_ms = CURSOR.unpack(row)
-                self._last_ms = max(self._last_ms, cursor.told_ms)
+                self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.told_ms)
         known = [region for region in self.regions if cursor_key(region) in rows]
         self._find_bounds([self.cursors[region] for region in known])
         for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
@@ -375,7 +381,7 @@ class Outbox:
                 self.schedule_repair(region, partition, *_REPAIR_ROW.unpack(value))
         for region in self.regions:
             if region not in known:
-                self._skip_log(region)
+                self._move_cursor_to_end(region)
                 if not is_new:
                     self._schedule_all_partitions(region, 0)
 
@@ -390,23 +396,23 @@ class Outbox:
         low, high = newest.sequence, _SEQUENCE_MAX
         while high - low > 1:
             middle = (low + high) // 2
-            found = self._next(middle)
+            found = self._first_entry_from(middle)
             low, high = (middle, high) if found.pairs or found.gaps else (low, middle)
         self.last, self._written_bytes = low, newest.written_bytes
-        self._last_with_record = low
-        held = [number_of(key) - 1 for key, _ in self._next(0).pairs]
-        self._deleted = min([low, *held, *(cursor.sequence for cursor in known)])
-        found = self._next(low)
+        self._last_sequence_with_record = low
+        held = [number_of(key) - 1 for key, _ in self._first_entry_from(0).pairs]
+        self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
+        found = self._first_entry_from(low)
         if found.pairs:
-            entry = _entry(*found.pairs[0])
+            entry = _decode_entry(*found.pairs[0])
             self._written_bytes = entry.written_bytes
-            self._last_ms = max(self._last_ms, entry.coordinated_ms)
+            self._last_timestamp_ms = max(self._last_timestamp_ms, entry.coordinated_ms)
         elif found.gaps:
             self.abandon_log()
 
-    def _next(self, sequence: int) -> Salvage:
+    def _first_entry_from(self, sequence: int) -> Salvage:
         """Return the first durable entry at or after a sequence number."""
-        return self._engine.salvage(outbox_key(sequence), prefix_stop(OUTBOX_PREFIX), 1)
+        return self._engine.salvage(outbox_key(sequence), prefix_end_key(OUTBOX_PREFIX), 1)
 
     def _put_cursor(self, region: str) -> None:
         cursor = self.cursors[region]
@@ -414,7 +420,7 @@ class Outbox:
         self._engine.put(cursor_key(region), row)
 
 
-def _entry(key: bytes, value: bytes) -> OutboxEntry:
+def _decode_entry(key: bytes, value: bytes) -> OutboxEntry:
     written_bytes, coordinated_ms, document_id = ENTRY.unpack_from(value)
     record = value[ENTRY.size :] or None
     return OutboxEntry(

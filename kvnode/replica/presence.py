@@ -37,22 +37,24 @@ from kvnode.native import core
 GENERATION_IDS: Final = 65_536
 #: The capacity of the first Bloom filter. Each further filter is twice as large.
 FILTER_IDS: Final = 65_536
-_VERSION: Final = 7
+_TIME_ORDERED_UUID_VERSION: Final = 7
 #: A version 7 id starts with its minting time in milliseconds, big-endian.
-_MINTED_BYTES: Final = 6
+_TIMESTAMP_BYTES: Final = 6
 #: The suffix of the last possible id of a millisecond.
-_LAST: Final = b"\xff" * 10
+_MAX_ID_SUFFIX: Final = b"\xff" * 10
 #: This gives a full filter a false positive rate of 1 in 200.
 _BITS_PER_ID: Final = 16
 _WORD_BITS: Final = 64
-_BITS_SET: Final = 5
+_BITS_PER_PATTERN: Final = 5
 #: The precomputed bit patterns that an id can set in its word. Part of the id selects one.
 _PATTERNS: Final = tuple(
     sum({1 << byte % _WORD_BITS for byte in bits})
-    for bits in zip(*[iter(shake_128(b"").digest(4096 * _BITS_SET))] * _BITS_SET, strict=True)
+    for bits in zip(
+        *[iter(shake_128(b"").digest(4096 * _BITS_PER_PATTERN))] * _BITS_PER_PATTERN, strict=True
+    )
 )
 #: The position of the id's bits that select the pattern, above those that select the word.
-_PATTERN_AT: Final = 40
+_PATTERN_BIT_OFFSET: Final = 40
 
 
 class _Presence:
@@ -71,27 +73,29 @@ class _Presence:
     ) -> None:
         self._generation_ids = generation_ids
         # Whole ids are compared, because they sort by minting time.
-        self._newest = self._floor = newest_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
-        self._horizon = b"\xff" * _MINTED_BYTES + _LAST
+        self._newest_id = self._lookup_up_to_id = (
+            newest_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
+        )
+        self._last_plausible_id = b"\xff" * _TIMESTAMP_BYTES + _MAX_ID_SUFFIX
         #: Whether the filters contain any version 7 id.
-        self._has_future = False
-        self._young: set[bytes] = set()
-        self._old: set[bytes] = set()
-        self._filters = [_Filter(filter_ids)]
+        self._has_future_ids = False
+        self._new_generation: set[bytes] = set()
+        self._old_generation: set[bytes] = set()
+        self._filters = [_BloomFilter(filter_ids)]
         #: Whether all ids that existed at start-up have been passed to ``add_stored``.
         self.complete = False
 
     @property
     def newest_ms(self) -> int:
-        return int.from_bytes(self._newest[:_MINTED_BYTES], "big")
+        return int.from_bytes(self._newest_id[:_TIMESTAMP_BYTES], "big")
 
     @property
     def floor_ms(self) -> int:
         """The timestamp up to which UUIDv7 ids may be stored, and so need a disk lookup."""
-        return int.from_bytes(self._floor[:_MINTED_BYTES], "big")
+        return int.from_bytes(self._lookup_up_to_id[:_TIMESTAMP_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
-        self._horizon = horizon_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
+        self._last_plausible_id = horizon_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
 
     def lower_floor(self) -> None:
         """Stop requiring disk lookups for ids with future timestamps (rule 6).
@@ -99,81 +103,94 @@ class _Presence:
         Call this after all stored ids were passed to ``add_stored``, with no ``set_horizon`` in
         between.
         """
-        self._floor = min(self._floor, self._horizon)
+        self._lookup_up_to_id = min(self._lookup_up_to_id, self._last_plausible_id)
 
     def surely_absent(self, document_id: bytes) -> bool:
         """Return True only if no record is stored under an id."""
-        if document_id[6] >> 4 == _VERSION:
-            if document_id <= self._floor or document_id in self._young or document_id in self._old:
+        if document_id[6] >> 4 == _TIME_ORDERED_UUID_VERSION:
+            if (
+                document_id <= self._lookup_up_to_id
+                or document_id in self._new_generation
+                or document_id in self._old_generation
+            ):
                 return False
-            if not self._has_future:
+            if not self._has_future_ids:
                 return True
         elif not self.complete:
             return False
         for bloom in self._filters:  # noqa: SIM110 (half the time of ``any``)
-            if bloom.may_hold(document_id):
+            if bloom.may_contain(document_id):
                 return False
         return True
 
     def add(self, document_id: bytes) -> None:
         """Register an id whose record is being stored for the first time."""
-        if document_id[6] >> 4 != _VERSION or document_id <= self._floor:
+        if (
+            document_id[6] >> 4 != _TIME_ORDERED_UUID_VERSION
+            or document_id <= self._lookup_up_to_id
+        ):
             self.add_stored(document_id)
             return
-        self._newest = max(self._newest, document_id)
-        self._young.add(document_id)
-        if len(self._young) >= self._generation_ids:
+        self._newest_id = max(self._newest_id, document_id)
+        self._new_generation.add(document_id)
+        if len(self._new_generation) >= self._generation_ids:
             self._begin_generation()
 
     def _begin_generation(self) -> None:
-        newest = max(self._old, default=self._floor)
-        if newest > self._horizon:
-            for document_id in sorted(self._old):
+        newest = max(self._old_generation, default=self._lookup_up_to_id)
+        if newest > self._last_plausible_id:
+            for document_id in sorted(self._old_generation):
                 self.add_stored(document_id)
             newest = max(
-                (candidate for candidate in self._old if candidate <= self._horizon),
-                default=self._floor,
+                (
+                    candidate
+                    for candidate in self._old_generation
+                    if candidate <= self._last_plausible_id
+                ),
+                default=self._lookup_up_to_id,
             )
         # Ids arrive in any order, so the floor may already be beyond all of these.
-        self._floor = max(self._floor, newest[:_MINTED_BYTES] + _LAST)
-        self._young, self._old = set(), self._young
+        self._lookup_up_to_id = max(
+            self._lookup_up_to_id, newest[:_TIMESTAMP_BYTES] + _MAX_ID_SUFFIX
+        )
+        self._new_generation, self._old_generation = set(), self._new_generation
 
     def add_stored(self, document_id: bytes) -> None:
         """Add a stored id to the Bloom filter, unless its timestamp already covers it."""
-        if document_id[6] >> 4 == _VERSION:
-            if document_id <= self._horizon:
+        if document_id[6] >> 4 == _TIME_ORDERED_UUID_VERSION:
+            if document_id <= self._last_plausible_id:
                 return
-            self._has_future = True
+            self._has_future_ids = True
         newest = self._filters[-1]
-        if newest.room == 0:
-            newest = _Filter(2 * newest.capacity)
+        if newest.free_capacity == 0:
+            newest = _BloomFilter(2 * newest.capacity)
             self._filters.append(newest)
         newest.add(document_id)
 
 
-class _Filter:
+class _BloomFilter:
     """A blocked Bloom filter: all bits of an id are in one word, so a lookup is one access.
 
     The ids are hashes themselves, so their bits serve as hash values.
     """
 
-    __slots__ = ("_mask", "_words", "capacity", "room")
+    __slots__ = ("_mask", "_words", "capacity", "free_capacity")
 
     def __init__(self, capacity: int) -> None:
         assert capacity & (capacity - 1) == 0, "a power of two"
-        self.capacity = self.room = capacity
+        self.capacity = self.free_capacity = capacity
         size = max(1, capacity * _BITS_PER_ID // _WORD_BITS)
         self._words = array("Q", bytes(8 * size))
         self._mask = size - 1
 
     def add(self, document_id: bytes) -> None:
         hashed = int.from_bytes(document_id[9:], "big")
-        self._words[hashed & self._mask] |= _PATTERNS[hashed >> _PATTERN_AT & 4095]
-        self.room -= 1
+        self._words[hashed & self._mask] |= _PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
+        self.free_capacity -= 1
 
-    def may_hold(self, document_id: bytes) -> bool:
+    def may_contain(self, document_id: bytes) -> bool:
         hashed = int.from_bytes(document_id[9:], "big")
-        pattern = _PATTERNS[hashed >> _PATTERN_AT & 4095]
+        pattern = _PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
         return self._words[hashed & self._mask] & pattern == pattern
 
 

@@ -15,12 +15,12 @@ from kvnode.errors import CorruptBlock
 from kvnode.ports import PAGE_BYTES, Clock
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_stop, quarantine_key
+from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId
 
-_HEAD: Final = Row(">QB")
-_SCAN: Final = 1000
+_COPY_HEADER: Final = Row(">QB")
+_COPIES_PER_RESTORE_PAGE: Final = 1000
 
 
 class State(IntEnum):
@@ -30,7 +30,7 @@ class State(IntEnum):
     ORPHAN = 1
 
 
-class HeldCopy(msgspec.Struct, frozen=True):
+class QuarantinedCopy(msgspec.Struct, frozen=True):
     """A record in quarantine."""
 
     document_id: DocumentId
@@ -51,7 +51,7 @@ class Quarantine:
 
     def restore(self) -> None:
         after = b""
-        while copies := self.copies(after, _SCAN):
+        while copies := self.copies(after, _COPIES_PER_RESTORE_PAGE):
             for copy in copies:
                 self.counts[copy.state] += 1
             after = copies[-1].document_id
@@ -62,11 +62,11 @@ class Quarantine:
             self._put(document_id, self._clock.wall_ms(), State.ASKED, encoded)
             self.counts[State.ASKED] += 1
 
-    def copies(self, after: bytes, limit: int) -> list[HeldCopy]:
+    def copies(self, after: bytes, limit: int) -> list[QuarantinedCopy]:
         """Return a page of durable copies after the id ``after``. An empty page marks the end."""
         start = quarantine_key(after) + b"\x00" if after else QUARANTINE_PREFIX
-        found, _ = self._engine.salvage(start, prefix_stop(QUARANTINE_PREFIX), limit, PAGE_BYTES)
-        return [HeldCopy(document_id_of(key), *_split(value)) for key, value in found]
+        found, _ = self._engine.salvage(start, prefix_end_key(QUARANTINE_PREFIX), limit, PAGE_BYTES)
+        return [QuarantinedCopy(document_id_of(key), *_decode_copy(value)) for key, value in found]
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:
         """Return the state of a document's durable copy; None if there is no readable one."""
@@ -74,33 +74,35 @@ class Quarantine:
         found, _ = self._engine.salvage(key, key + b"\x00", 1)
         if not found:
             return None
-        _, state, _ = _split(found[0][1])
+        _, state, _ = _decode_copy(found[0][1])
         return "orphan" if state is State.ORPHAN else "asked"
 
-    def mark_orphan(self, copy: HeldCopy) -> None:
+    def mark_orphan(self, copy: QuarantinedCopy) -> None:
         if self.release(copy):
             self._put(copy.document_id, copy.held_at_ms, State.ORPHAN, copy.encoded)
             self.counts[State.ORPHAN] += 1
 
-    def release(self, copy: HeldCopy) -> bool:
+    def release(self, copy: QuarantinedCopy) -> bool:
         """Delete a copy from the quarantine. Returns False if it was already gone."""
         key = quarantine_key(copy.document_id)
         value = self._engine.latest(key)
         if value is None:
             return False
-        _, state, _ = _split(value)
+        _, state, _ = _decode_copy(value)
         self._engine.delete(key)
         self._residue.mark(QUARANTINE_PREFIX)
         self.counts[state] -= 1
         return True
 
     def _put(self, document_id: bytes, held_at_ms: int, state: State, encoded: bytes) -> None:
-        self._engine.put(quarantine_key(document_id), _HEAD.pack(held_at_ms, state) + encoded)
+        self._engine.put(
+            quarantine_key(document_id), _COPY_HEADER.pack(held_at_ms, state) + encoded
+        )
 
 
-def _split(value: bytes) -> tuple[int, State, bytes]:
+def _decode_copy(value: bytes) -> tuple[int, State, bytes]:
     """Return (held_at_ms, state, encoded record) from a stored value. Raises CorruptBlock."""
-    held_at_ms, state = _HEAD.unpack_from(value)
+    held_at_ms, state = _COPY_HEADER.unpack_from(value)
     if state not in (State.ASKED, State.ORPHAN):
         raise CorruptBlock(f"a quarantined copy has the invalid state {state}")
-    return held_at_ms, State(state), value[_HEAD.size :]
+    return held_at_ms, State(state), value[_COPY_HEADER.size :]

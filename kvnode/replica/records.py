@@ -27,20 +27,20 @@ from kvnode.replica.presence import Presence
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    CHANGES_PREFIX,
-    ENDING_PREFIX,
+    EXPIRY_INDEX_PREFIX,
+    LEAF_CHANGES_PREFIX,
     LEAVES_PREFIX,
     RECORD_PREFIX,
-    RECORDS_KEY,
+    RECORD_TOTALS_KEY,
     TREE_PREFIX,
     Bucket,
     bucket_key,
     bucket_of_key,
     document_id_of,
-    ending_key,
-    ending_prefix,
+    expiry_index_key,
+    expiry_index_prefix,
     partition_range,
-    prefix_stop,
+    prefix_end_key,
     record_key,
     salvage_prefix,
     tail_key,
@@ -50,7 +50,7 @@ from kvnode.topology.ids import DocumentId, partition_of
 
 #: The totals row: record count, tombstone count, minting time of the newest id, XOR of all digests,
 #: and bucket_ms.
-_TOTALS: Final = Row(">QQQQQ")
+_TOTALS_ROW: Final = Row(">QQQQQ")
 _DELETED_AT: Final = struct.Struct(">Q")
 
 
@@ -71,15 +71,15 @@ class RecordStore:
         self.deleted_count = 0
         self._presence = Presence(0)
         #: The key up to which stored ids have been scanned into ``_presence``; None when complete.
-        self._indexed_to: bytes | None = RECORD_PREFIX
+        self._id_scan_position: bytes | None = RECORD_PREFIX
         #: Whether ``_presence`` may lack ids because part of the disk is unreadable.
-        self._unreadable = False
+        self._has_unreadable_ids = False
         #: Whether the current scan will lower the floor of ``_presence``.
-        self._lowers_floor = False
+        self._is_rescanning_future_ids = False
         self._leaf_log = LeafLog(engine)
         #: The number of records that the current batch changes.
-        self._changed = 0
-        engine.before_commit(self._close_batch)
+        self._changed_record_count = 0
+        engine.before_commit(self._write_batch_metadata)
 
     # One record ---------------------------------------------------------------------------
 
@@ -101,9 +101,9 @@ class RecordStore:
         is_open: Callable[[int], bool],
         created_after_ms: int,
         first_bucket: int,
-        first_kept: Callable[[], int],
+        first_retained_bucket: Callable[[], int],
         *,
-        is_sound: bool,
+        is_verified: bool,
     ) -> Sequence[int]:
         """Merge the common cases in a batch of records with the native core.
 
@@ -114,8 +114,8 @@ class RecordStore:
             is_open: Returns whether a partition accepts writes.
             created_after_ms: Creates up to this time may belong to purged documents.
             first_bucket: Tombstones in earlier buckets may have been purged.
-            first_kept: Returns the first EXPIRING bucket that is not obsolete.
-            is_sound: Whether the records have already been verified.
+            first_retained_bucket: Returns the first EXPIRING bucket that is not obsolete.
+            is_verified: Whether the records have already been verified.
 
         Returns:
             The positions of all other records, which are left untouched.
@@ -128,21 +128,21 @@ class RecordStore:
             is_open,
             created_after_ms,
             self._presence,
-            is_sound,
+            is_verified,
             self.latest,
             self.forest.bucket_ms,
             first_bucket,
-            first_kept,
+            first_retained_bucket,
         )
         if changes:
-            self._changed += len(rows)
+            self._changed_record_count += len(rows)
             self.count += len(rows) - len(deleted)
             self.deleted_count += len(deleted)
             self.forest.toggle_lasting(rows)
             for partition, number, digest in deleted:
                 self.forest.toggle_in(Bucket(DELETED, partition, number), digest)
             for partition, number, digest, count in expiring:
-                self._changed += count
+                self._changed_record_count += count
                 self.count += count
                 self.forest.toggle_in(Bucket(EXPIRING, partition, number), digest)
             self._engine.put_all(changes)
@@ -152,13 +152,13 @@ class RecordStore:
         self, document_id: bytes, encoded: bytes, lifetime: Lifetime, before: bytes | None
     ) -> None:
         """Store a record, replacing ``before``, which must be the result of ``latest``."""
-        self._changed += 1
+        self._changed_record_count += 1
         if before is None:
             self._presence.add(document_id)
             self.count += 1
         else:
-            self._remove_derived(document_id, before)
-        self._add_derived(document_id, encoded, lifetime)
+            self._remove_from_indexes(document_id, before)
+        self._add_to_indexes(document_id, encoded, lifetime)
         self._engine.put(record_key(document_id), encoded)
 
     def replace_corrupt(self, document_id: bytes, encoded: bytes) -> None:
@@ -168,7 +168,7 @@ class RecordStore:
         same bucket, it is most likely the same record, and the Merkle trees are still correct.
         Otherwise the scrub corrects them later.
         """
-        self._changed += 1
+        self._changed_record_count += 1
         self._residue.mark_record(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
@@ -177,10 +177,10 @@ class RecordStore:
         if previous != bucket:
             if previous is not None:
                 self._unindex_corrupt(document_id, previous)
-            self._add_derived(document_id, encoded, lifetime)
+            self._add_to_indexes(document_id, encoded, lifetime)
         elif bucket is not None:
             # The copy may have a different deletion time.
-            self._index(document_id, lifetime)
+            self._add_expiry_entry(document_id, lifetime)
         self._engine.put(record_key(document_id), encoded)
 
     def correct_leaf(self, tail: int, digest: int) -> bool:
@@ -195,9 +195,9 @@ class RecordStore:
             return False
         self.forest.restore_leaf(tail, digest)
         self.forest.mark(tail)
-        self._changed += 1
+        self._changed_record_count += 1
         # A batch is committed only if it contains a change.
-        self._engine.put(RECORDS_KEY, self._totals())
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return True
 
     def correct_bucket(self, bucket: Bucket, digest: int) -> bool:
@@ -209,15 +209,15 @@ class RecordStore:
         if not self._engine.settled() or not change:
             return False
         self.forest.toggle_in(bucket, change)
-        self._changed += 1
-        self._engine.put(RECORDS_KEY, self._totals())
+        self._changed_record_count += 1
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return True
 
     def remove(self, document_id: bytes, encoded: bytes) -> None:
         """Delete a record that has expired, was purged, or was moved to the quarantine."""
-        self._changed += 1
+        self._changed_record_count += 1
         self.count -= 1
-        self._remove_derived(document_id, encoded)
+        self._remove_from_indexes(document_id, encoded)
         self._engine.delete(record_key(document_id))
         lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
@@ -236,7 +236,7 @@ class RecordStore:
         Args:
             bucket: The record's bucket according to the expiry index; None if it has none.
         """
-        self._changed += 1
+        self._changed_record_count += 1
         self.count -= 1
         if bucket is not None:
             self._unindex_corrupt(document_id, bucket)
@@ -248,14 +248,14 @@ class RecordStore:
 
         See ``kvnode.replica.residue``, rule 3.
         """
-        self._leaf_log.drops_history = True
-        self._changed += 1
+        self._leaf_log.must_delete_history = True
+        self._changed_record_count += 1
         # A batch is committed only if it contains a change.
-        self._engine.put(RECORDS_KEY, self._totals())
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
-    def drop_entry(self, document_id: bytes, bucket: Bucket) -> None:
+    def delete_expiry_entry(self, document_id: bytes, bucket: Bucket) -> None:
         """Delete an expiry index entry whose record has moved to another bucket or is gone."""
-        self._engine.delete(ending_key(bucket, document_id))
+        self._engine.delete(expiry_index_key(bucket, document_id))
 
     def _unindex_corrupt(self, document_id: bytes, bucket: Bucket) -> None:
         """Remove a corrupt record from the expiry index. Its bucket's digest stays wrong.
@@ -265,28 +265,28 @@ class RecordStore:
         no record is therefore added to the bucket.
         """
         self.deleted_count -= bucket.family is DELETED
-        self.drop_entry(document_id, bucket)
+        self.delete_expiry_entry(document_id, bucket)
         self.forest.toggle_in(bucket, digest_of(document_id, b""))
 
-    def _add_derived(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
+    def _add_to_indexes(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
         self.forest.toggle(document_id, encoded, lifetime)
         self.deleted_count += lifetime.family is DELETED
         if lifetime.family is not LASTING:
-            self._index(document_id, lifetime)
+            self._add_expiry_entry(document_id, lifetime)
 
-    def _index(self, document_id: bytes, lifetime: Lifetime) -> None:
+    def _add_expiry_entry(self, document_id: bytes, lifetime: Lifetime) -> None:
         deleted_at = _DELETED_AT.pack(lifetime.deleted_at_ms)
-        self._engine.put(self._ending_key(document_id, lifetime), deleted_at)
+        self._engine.put(self._expiry_index_key(document_id, lifetime), deleted_at)
 
-    def _remove_derived(self, document_id: bytes, encoded: bytes) -> None:
+    def _remove_from_indexes(self, document_id: bytes, encoded: bytes) -> None:
         lifetime = lifetime_of(encoded)
         self.forest.toggle(document_id, encoded, lifetime)
         self.deleted_count -= lifetime.family is DELETED
         if lifetime.family is not LASTING:
-            self._engine.delete(self._ending_key(document_id, lifetime))
+            self._engine.delete(self._expiry_index_key(document_id, lifetime))
 
-    def _ending_key(self, document_id: bytes, lifetime: Lifetime) -> bytes:
-        return ending_key(self.forest.bucket(document_id, lifetime), document_id)
+    def _expiry_index_key(self, document_id: bytes, lifetime: Lifetime) -> bytes:
+        return expiry_index_key(self.forest.bucket(document_id, lifetime), document_id)
 
     # Many records -------------------------------------------------------------------------
 
@@ -303,9 +303,9 @@ class RecordStore:
 
     def in_bucket(self, bucket: Bucket, after: bytes, limit: int) -> list[tuple[DocumentId, int]]:
         """Return a page of (id, deleted_at_ms) for a bucket's records, after the id ``after``."""
-        prefix = ending_prefix(bucket)
-        start = ending_key(bucket, after) + b"\x00" if after else prefix
-        page, _ = self._engine.salvage(start, prefix_stop(prefix), limit)
+        prefix = expiry_index_prefix(bucket)
+        start = expiry_index_key(bucket, after) + b"\x00" if after else prefix
+        page, _ = self._engine.salvage(start, prefix_end_key(prefix), limit)
         return [(document_id_of(key), _DELETED_AT.unpack(value)[0]) for key, value in page]
 
     def indexed(self, document_id: bytes) -> Bucket | None:
@@ -316,7 +316,7 @@ class RecordStore:
                 bucket = Bucket(family, partition, number)
                 # An unreadable entry counts as missing.
                 with contextlib.suppress(CorruptRecord):
-                    if self._engine.latest(ending_key(bucket, document_id)) is not None:
+                    if self._engine.latest(expiry_index_key(bucket, document_id)) is not None:
                         return bucket
         return None
 
@@ -362,10 +362,10 @@ class RecordStore:
             CannotStart: The database was written with another bucket duration, so its bucket
                 numbers refer to other times.
         """
-        stored = self._engine.get(RECORDS_KEY)
+        stored = self._engine.get(RECORD_TOTALS_KEY)
         if stored is None:
             return True
-        self.count, self.deleted_count, newest_ms, total, bucket_ms = _TOTALS.unpack(stored)
+        self.count, self.deleted_count, newest_ms, total, bucket_ms = _TOTALS_ROW.unpack(stored)
         if bucket_ms != self.forest.bucket_ms:
             raise CannotStart(
                 f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, and was "
@@ -375,7 +375,7 @@ class RecordStore:
         for key, value in salvage_prefix(self._engine, TREE_PREFIX):
             self.forest.restore_bucket(bucket_of_key(key), int.from_bytes(value, "big"))
         chunks = [value for _, value in salvage_prefix(self._engine, LEAVES_PREFIX)]
-        changes = [value for _, value in salvage_prefix(self._engine, CHANGES_PREFIX)]
+        changes = [value for _, value in salvage_prefix(self._engine, LEAF_CHANGES_PREFIX)]
         try:
             self._leaf_log.restore(self.forest, chunks, changes)
         except CorruptBlock:
@@ -392,7 +392,7 @@ class RecordStore:
         self.forest = HashForest(self.forest.partitions, self.forest.bucket_ms)
         self._leaf_log = LeafLog(self._engine)
         self.count = self.deleted_count = 0
-        for prefix in (TREE_PREFIX, LEAVES_PREFIX, CHANGES_PREFIX, ENDING_PREFIX):
+        for prefix in (TREE_PREFIX, LEAVES_PREFIX, LEAF_CHANGES_PREFIX, EXPIRY_INDEX_PREFIX):
             for key, _ in salvage_prefix(self._engine, prefix):
                 self._engine.delete(key)
                 yield
@@ -402,11 +402,11 @@ class RecordStore:
             # The scrub replaces corrupt records later. Records of a later release are kept.
             with contextlib.suppress(CorruptRecord, UnsupportedFormat):
                 verify(document_id, encoded)
-                self._add_derived(document_id, encoded, lifetime_of(encoded))
+                self._add_to_indexes(document_id, encoded, lifetime_of(encoded))
             yield
-        self._changed += 1
+        self._changed_record_count += 1
         # A batch is committed only if it contains a change.
-        self._engine.put(RECORDS_KEY, self._totals())
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
         """Tell the filter of stored ids that timestamps after ``horizon_ms`` are implausible.
@@ -414,56 +414,58 @@ class RecordStore:
         An id with such a timestamp forces a disk lookup for every create
         (``kvnode.replica.presence``). If one is stored, a new scan of all ids is started and True
         is returned. The caller must then wait until all writes are durable before it calls
-        ``index_next_page``.
+        ``scan_next_id_page``.
         """
-        if self._lowers_floor:
+        if self._is_rescanning_future_ids:
             return False
-        self._lowers_floor = self._presence.floor_ms > horizon_ms and not self._unreadable
-        self._presence.set_horizon(now_ms if self._lowers_floor else horizon_ms)
-        if self._lowers_floor:
-            self._indexed_to = RECORD_PREFIX
-        return self._lowers_floor
+        self._is_rescanning_future_ids = (
+            self._presence.floor_ms > horizon_ms and not self._has_unreadable_ids
+        )
+        self._presence.set_horizon(now_ms if self._is_rescanning_future_ids else horizon_ms)
+        if self._is_rescanning_future_ids:
+            self._id_scan_position = RECORD_PREFIX
+        return self._is_rescanning_future_ids
 
-    def index_next_page(self, limit: int) -> bool:
+    def scan_next_id_page(self, limit: int) -> bool:
         """Scan the next page of stored ids into ``Presence``, and return whether there are more.
 
         If part of the disk is unreadable, its ids stay unknown and ``Presence`` never becomes
         complete.
         """
-        if self._indexed_to is None:
+        if self._id_scan_position is None:
             return False
-        stop = prefix_stop(RECORD_PREFIX)
-        page, gaps = self._engine.salvage(self._indexed_to, stop, limit, PAGE_BYTES)
-        self._unreadable = self._unreadable or bool(gaps)
+        stop = prefix_end_key(RECORD_PREFIX)
+        page, gaps = self._engine.salvage(self._id_scan_position, stop, limit, PAGE_BYTES)
+        self._has_unreadable_ids = self._has_unreadable_ids or bool(gaps)
         for key, _ in page:
             self._presence.add_stored(document_id_of(key))
         if is_last_page(page, limit):
-            self._presence.complete = not self._unreadable
-            if self._lowers_floor and not self._unreadable:
+            self._presence.complete = not self._has_unreadable_ids
+            if self._is_rescanning_future_ids and not self._has_unreadable_ids:
                 self._presence.lower_floor()
-            self._lowers_floor = False
-            self._indexed_to = None
+            self._is_rescanning_future_ids = False
+            self._id_scan_position = None
             return False
-        self._indexed_to = page[-1][0] + b"\x00"
+        self._id_scan_position = page[-1][0] + b"\x00"
         return True
 
-    def _close_batch(self) -> int:
-        changed, self._changed = self._changed, 0
+    def _write_batch_metadata(self) -> int:
+        changed, self._changed_record_count = self._changed_record_count, 0
         if not changed:
             return 0
-        leaves, buckets = self.forest.take_changed()
-        if leaves or self._leaf_log.drops_history:
+        leaves, buckets = self.forest.pop_changed_digests()
+        if leaves or self._leaf_log.must_delete_history:
             self._leaf_log.put(self.forest, leaves)
         for bucket, digest in buckets:
             if digest:
                 self._engine.put(bucket_key(bucket), digest.to_bytes(8, "big"))
             else:
                 self._engine.delete(bucket_key(bucket))
-        self._engine.put(RECORDS_KEY, self._totals())
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return changed
 
-    def _totals(self) -> bytes:
+    def _encode_totals(self) -> bytes:
         forest, newest_ms = self.forest, self._presence.newest_ms
-        return _TOTALS.pack(
+        return _TOTALS_ROW.pack(
             self.count, self.deleted_count, newest_ms, forest.total, forest.bucket_ms
         )

@@ -80,7 +80,7 @@ from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
-_CHECKPOINT: Final = Row(">qqQ")
+_CLOCK_CHECKPOINT_ROW: Final = Row(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
 MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
@@ -92,7 +92,7 @@ Exceptions = dict[int, bytes | StoreError]
 OnAllMerged = Callable[[Exceptions], None]
 
 
-class _Batch(msgspec.Struct):
+class _MergeBatch(msgspec.Struct):
     """The arguments and results of one call of ``Replica.merge_all``."""
 
     pairs: list[tuple[bytes, bytes]]
@@ -102,12 +102,12 @@ class _Batch(msgspec.Struct):
     deferrable: bool
     checked: bool
     #: The total size of the records in ``exceptions``, which must fit in one reply.
-    held_bytes: int = 0
+    reply_bytes: int = 0
 
     def fit_in_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
         """Return a stored record for the reply, or only its tombstone if the reply is full."""
-        if self.held_bytes + len(held) <= RECORD_BYTES_MAX:
-            self.held_bytes += len(held)
+        if self.reply_bytes + len(held) <= RECORD_BYTES_MAX:
+            self.reply_bytes += len(held)
             return held
         if has_tombstone(held):
             return encode(document_id, Record(tombstone=decode_verified(held).tombstone))
@@ -139,7 +139,7 @@ class Replica:
         #: Returns the open database of the native core, if there is one.
         self.database = engine.native
         self._clock = clock
-        self._owned = owned
+        self._owns_partition = owned
         self._partitions = partitions = settings.replication.partitions
         deadline_s = settings.lifecycle.erasure_deadline_s
         self.residue = residue = Residue(engine, clock, partitions, deadline_s)
@@ -168,11 +168,11 @@ class Replica:
         self.corrupt_count = 0
 
     def owns(self, partition: int) -> bool:
-        return self._owned(partition)
+        return self._owns_partition(partition)
 
     def serves(self, partition: int) -> bool:
         """Return whether this node is an authoritative replica of a partition."""
-        return self._owned(partition) and self.is_readable(partition)
+        return self._owns_partition(partition) and self.is_readable(partition)
 
     def is_readable(self, partition: int) -> bool:
         """Return whether a partition has a valid lease and is not fenced."""
@@ -198,12 +198,12 @@ class Replica:
         partition = partition_of(document_id, self._partitions)
         if not self.is_readable(partition):
             return FetchResult.UNKNOWN, None
-        owned = self._owned(partition)
+        owned = self._owns_partition(partition)
         try:
             # After a partition has moved away, its records here are no longer kept up to date.
             encoded = self.records.durable(document_id) if owned else None
             if encoded is None:
-                encoded = self.hinted(partition, document_id)
+                encoded = self.record_from_hints(partition, document_id)
             else:
                 verify(document_id, encoded)
         except CorruptRecord:
@@ -217,7 +217,7 @@ class Replica:
             return FetchResult.SAME, None
         return FetchResult.FOUND, encoded
 
-    def hinted(self, partition: int, document_id: bytes) -> bytes | None:
+    def record_from_hints(self, partition: int, document_id: bytes) -> bytes | None:
         """Return a document's record as merged from this node's hints, or None.
 
         Hints of a document that may have been purged are not served. A hint normally prevents a
@@ -265,15 +265,17 @@ class Replica:
         """
         self.admit()
         exceptions: Exceptions = {}
-        others = self._merge_plain(pairs, is_sound=checked, vouched=sender_purged is not None)
+        others = self._merge_fast_path(
+            pairs, is_verified=checked, vouched=sender_purged is not None
+        )
         if others:
-            batch = _Batch(pairs, exceptions, done, sender_purged, deferrable, checked)
+            batch = _MergeBatch(pairs, exceptions, done, sender_purged, deferrable, checked)
             self._merge_step(batch, others)
         else:
             self._engine.barrier(partial(done, exceptions), deferrable=deferrable)
         return exceptions
 
-    def _merge_step(self, batch: _Batch, positions: Sequence[int]) -> None:
+    def _merge_step(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         """Merge up to MERGE_STEP_BYTES of a batch now, and the remainder after the next commit."""
         engine, exceptions = self._engine, batch.exceptions
         stop_bytes = engine.pending_bytes + MERGE_STEP_BYTES
@@ -283,7 +285,7 @@ class Replica:
                 exceptions |= dict.fromkeys(
                     rest, Overloaded("the record is waiting for a later commit")
                 )
-                engine.barrier(partial(self._resume, batch, rest))
+                engine.barrier(partial(self._resume_merge, batch, rest))
                 return
             document_id, encoded = batch.pairs[index]
             try:
@@ -298,7 +300,7 @@ class Replica:
                     exceptions[index] = batch.fit_in_reply(document_id, held)
         engine.barrier(partial(batch.done, exceptions), deferrable=batch.deferrable)
 
-    def _resume(self, batch: _Batch, positions: Sequence[int]) -> None:
+    def _resume_merge(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         if self._engine.full() or self._engine.is_closed:
             batch.done(batch.exceptions)
             return
@@ -306,8 +308,8 @@ class Replica:
             del batch.exceptions[index]
         self._merge_step(batch, positions)
 
-    def _merge_plain(
-        self, pairs: list[tuple[bytes, bytes]], *, is_sound: bool, vouched: bool
+    def _merge_fast_path(
+        self, pairs: list[tuple[bytes, bytes]], *, is_verified: bool, vouched: bool
     ) -> Sequence[int]:
         """Merge the records that qualify for the fast path, with the result of ``merge_verified``.
 
@@ -317,18 +319,18 @@ class Replica:
             return range(len(pairs))
         # A sender that vouches for a tombstone needs the merged record back, so use a bucket number
         # that excludes all tombstones from the fast path.
-        first_bucket = BUCKETS if vouched else self.lifecycle.promised_up_to
+        first_bucket = BUCKETS if vouched else self.lifecycle.max_agreed_purge_bucket
         return self.records.merge_plain(
             pairs,
             self._accepts_writes,
-            self.lifecycle.late_before_ms,
+            self.lifecycle.maybe_purged_before_ms,
             first_bucket,
-            self.lifecycle.first_kept,
-            is_sound=is_sound,
+            self.lifecycle.first_retained_bucket,
+            is_verified=is_verified,
         )
 
     def _accepts_writes(self, partition: int) -> bool:
-        return not self.fenced[partition] and self._owned(partition)
+        return not self.fenced[partition] and self._owns_partition(partition)
 
     def merge_verified(
         self, document_id: bytes, encoded: bytes, *, vouched: bool = False
@@ -356,14 +358,14 @@ class Replica:
         """
         self.format.admit(encoded)
         partition = partition_of(document_id, self._partitions)
-        if not self._owned(partition):
+        if not self._owns_partition(partition):
             raise NotOwner("this node is not a replica of the partition")
         if self.fenced[partition] and not vouched:
             raise Fenced("this replica is being rebuilt")
         try:
             stored = self.records.latest(document_id)
             if stored is None:
-                self._admit_new(partition, document_id, encoded, vouched=vouched)
+                self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
             if stored == encoded:
                 return None
@@ -372,25 +374,27 @@ class Replica:
             if not vouched:
                 raise
             self.records.replace_corrupt(document_id, encoded)
-            self._end_vote_if_erased(document_id, encoded)
+            self._delete_vote_if_erased(document_id, encoded)
             self.probation.start(partition)
             return None
         theirs = decode_verified(encoded)
         if ours.create is not None and theirs.create is not None:
-            if self.lifecycle.succeeds(theirs, ours):
+            if self.lifecycle.replaces_expired(theirs, ours):
                 self.records.remove(document_id, stored)
                 self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(stored)))
-                self._admit_new(partition, document_id, encoded, vouched=vouched)
+                self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
-            if self.lifecycle.succeeds(ours, theirs):
+            if self.lifecycle.replaces_expired(ours, theirs):
                 return stored
-        merged = self._merged(partition, document_id, ours, theirs, vouched=vouched)
-        held = stored if merged is ours else self._replace(document_id, stored, ours, merged)
+        merged = self._merge_records(partition, document_id, ours, theirs, vouched=vouched)
+        held = stored if merged is ours else self._replace_record(document_id, stored, ours, merged)
         # The sender of a delete does not need the deleted content back.
         is_deletion = theirs.create is None and theirs.tombstone == merged.tombstone
         return None if held == encoded or (is_deletion and not vouched) else held
 
-    def _replace(self, document_id: bytes, stored: bytes, ours: Record, merged: Record) -> bytes:
+    def _replace_record(
+        self, document_id: bytes, stored: bytes, ours: Record, merged: Record
+    ) -> bytes:
         """Replace the stored record ``ours`` with a merged one, and return its encoding."""
         held = encode(document_id, merged)
         self.records.put(document_id, held, lifetime_of(held), stored)
@@ -399,14 +403,14 @@ class Replica:
             if merged.create is None and merged.tombstone is not None:
                 dropped_ms = self.lifecycle.erased_ms(ours.create, merged.tombstone)
             self.residue.mark_record(document_id, dropped_ms)
-        self._end_vote_if_erased(document_id, held)
+        self._delete_vote_if_erased(document_id, held)
         return held
 
-    def _end_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
+    def _delete_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
         if is_erased(encoded):
             self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(encoded)))
 
-    def _merged(
+    def _merge_records(
         self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
     ) -> Record:
         """Merge two records, handling key conflicts and tombstones from purged buckets."""
@@ -431,7 +435,7 @@ class Replica:
         if conflict is not None:
             self._on_conflict(without_fingerprints(conflict))
 
-    def _admit_new(
+    def _store_new_record(
         self, partition: int, document_id: bytes, encoded: bytes, *, vouched: bool
     ) -> None:
         lifetime = lifetime_of(encoded)
@@ -440,7 +444,7 @@ class Replica:
         admission = self.lifecycle.admit(partition, lifetime, vouched=vouched)
         if admission is Admission.STORE:
             self.records.put(document_id, encoded, lifetime, None)
-            self._end_vote_if_erased(document_id, encoded)
+            self._delete_vote_if_erased(document_id, encoded)
         elif admission is Admission.LATE:
             self.quarantine.hold(document_id, encoded)
             raise StaleCopy("the document may have been purged, so this copy was quarantined")
@@ -455,7 +459,7 @@ class Replica:
         for other nodes (``kvnode.replica.copies``). Raises UnsupportedFormat.
         """
         encoded = encode(document_id, Record(tombstone=tombstone))
-        is_owner = self._owned(partition_of(document_id, self._partitions))
+        is_owner = self._owns_partition(partition_of(document_id, self._partitions))
         had_vote = self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(encoded)))
         try:
             had_content = self.erase_stored(document_id, tombstone)
@@ -482,7 +486,7 @@ class Replica:
         ours = self._decode_stored(document_id, stored)
         merged = merge(ours, Record(tombstone=tombstone))
         if merged is not ours:
-            self._replace(document_id, stored, ours, merged)
+            self._replace_record(document_id, stored, ours, merged)
         return ours.create is not None
 
     def drop_moved_votes(self) -> bool:
@@ -490,7 +494,7 @@ class Replica:
 
         Returns whether there were any.
         """
-        return self._votes.drop_moved(self._partitions, self._owned)
+        return self._votes.drop_moved(self._partitions, self._owns_partition)
 
     async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
@@ -539,7 +543,7 @@ class Replica:
             return True
         except UnsupportedFormat:
             stored = None
-        self.records.drop_entry(document_id, bucket)
+        self.records.delete_expiry_entry(document_id, bucket)
         if stored is None:
             return False
         lifetime = lifetime_of(stored)
@@ -583,7 +587,7 @@ class Replica:
             for partition, state in self.lifecycle.purged_partitions()
         ]
 
-    def learn_purge(self, partition: int, bucket: int, newest_deleted_ms: int) -> None:
+    def merge_peer_purge_mark(self, partition: int, bucket: int, newest_deleted_ms: int) -> None:
         """Record that another replica has purged a partition's tombstones up to ``bucket``.
 
         Raises ValueError if a number is out of range.
@@ -594,7 +598,7 @@ class Replica:
         theirs = lifecycle.rewound(PurgeState(bucket, bucket, newest_deleted_ms))
         ours = lifecycle.purge_state(partition)
         self.set_purge_state(
-            partition, ours.merge_mark(theirs.purged_up_to, theirs.newest_deleted_ms)
+            partition, ours.merge_peer_purge(theirs.purged_up_to, theirs.newest_deleted_ms)
         )
 
     def repair_purge_marks(self) -> int:
@@ -603,7 +607,7 @@ class Replica:
         Returns how many partitions were changed.
         """
         lifecycle, repaired = self.lifecycle, 0
-        if lifecycle.is_future(lifecycle.promised_up_to):
+        if lifecycle.is_future(lifecycle.max_agreed_purge_bucket):
             for partition in range(self._partitions):
                 state = lifecycle.purge_state(partition)
                 rewound = lifecycle.rewound(state)
@@ -617,10 +621,12 @@ class Replica:
         # The remaining space is reserved for deletes. An older checkpoint only delays removals.
         if checkpoint is None or self.disk_low:
             return False
-        self._engine.put(CLOCK_KEY, _CHECKPOINT.pack(*msgspec.structs.astuple(checkpoint)))
+        self._engine.put(
+            CLOCK_KEY, _CLOCK_CHECKPOINT_ROW.pack(*msgspec.structs.astuple(checkpoint))
+        )
         return True
 
-    def quarantine_if_late(self, document_id: bytes) -> bool:
+    def quarantine_if_maybe_purged(self, document_id: bytes) -> bool:
         """Quarantine a record if its document may have been purged, and return whether it did.
 
         The record is read again, because another owner may have sent its tombstone since the caller
@@ -662,7 +668,7 @@ class Replica:
         """
         self.admit()
         partition = partition_of(document_id, self._partitions)
-        if not self._owned(partition):
+        if not self._owns_partition(partition):
             raise NotOwner("this node is not a replica of the partition")
         if not self.is_readable(partition):
             raise Fenced("this replica is fenced or has no lease")
@@ -676,7 +682,7 @@ class Replica:
             voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
         self._engine.barrier(partial(done, voted, stored))
 
-    def vote_for_new(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
+    def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
         """Cast this replica's idempotency vote for each new record in ``pairs``.
 
         Returns the positions of the records that did not get this replica's vote. The votes must
@@ -709,7 +715,7 @@ class Replica:
         """
         for pair in pairs:
             verify(*pair)
-        contested = self.vote_for_new(pairs)
+        contested = self.vote_for_new_records(pairs)
         if not contested:
             self.merge_all(pairs, done, checked=True)
             return
@@ -749,7 +755,7 @@ class Replica:
         """
         checkpoint = self._engine.get(CLOCK_KEY)
         if checkpoint is not None:
-            self.clock_guard.restore(Checkpoint(*_CHECKPOINT.unpack(checkpoint)))
+            self.clock_guard.restore(Checkpoint(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint)))
         for key, value in scan_prefix(self._engine, PURGE_PREFIX):
             self._apply_purge_state(number_of(key), decode_purge_state(value))
         self.residue.restore()

@@ -34,7 +34,7 @@ from kvnode.rpc.operations import FetchResult, Fields, Op, Reserved
 from kvnode.topology.ids import partition_of
 
 #: The time limit of a take, and therefore of a reservation.
-TAKE_MAX_S: Final = 5.0
+TAKE_TIMEOUT_MAX_S: Final = 5.0
 TOKEN_BYTES: Final = 16
 RESERVATIONS_MAX: Final = 65_536
 
@@ -57,7 +57,7 @@ class Reservations:
         self._now_s = clock.elapsed_s
         self._epoch = epoch
         #: The reservations by document id, oldest first.
-        self._held: dict[bytes, _Reservation] = {}
+        self._reservations: dict[bytes, _Reservation] = {}
 
     def reserve(
         self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, for_s: float
@@ -80,12 +80,12 @@ class Reservations:
         found = header if result is FetchResult.SAME else encoded
         if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
             return Reserved.REFUSED, encoded
-        if self._holder(document_id) not in (None, token):
+        if self._reservation_token(document_id) not in (None, token):
             return Reserved.BUSY, None
         # A replica that could not store the tombstone must fail now, before anything is lost.
         replica.require_space()
         replica.admit()
-        self._add(document_id, _Reservation(token, self._now_s() + min(for_s, TAKE_MAX_S)))
+        self._add(document_id, _Reservation(token, self._now_s() + min(for_s, TAKE_TIMEOUT_MAX_S)))
         return Reserved.GRANTED, encoded
 
     def consume(
@@ -100,13 +100,13 @@ class Reservations:
         self._replica.merge_all([(document_id, tombstone)], stored)
 
     def release(self, document_id: bytes, token: bytes) -> None:
-        if self._holder(document_id) == token:
-            del self._held[document_id]
+        if self._reservation_token(document_id) == token:
+            del self._reservations[document_id]
 
     def _vote(
         self, document_id: bytes, token: bytes, done: Callable[[bool], None], _: object
     ) -> None:
-        is_held = self._holder(document_id) == token
+        is_held = self._reservation_token(document_id) == token
         self.release(document_id, token)
         may_vote = self._may_vote(self._partition_of(document_id))
         done(is_held and may_vote and self._is_deleted(document_id))
@@ -128,14 +128,14 @@ class Reservations:
     def _partition_of(self, document_id: bytes) -> int:
         return partition_of(document_id, self._replica.records.forest.partitions)
 
-    def _holder(self, document_id: bytes) -> bytes | None:
-        held = self._held.get(document_id)
+    def _reservation_token(self, document_id: bytes) -> bytes | None:
+        held = self._reservations.get(document_id)
         return held.token if held is not None and self._now_s() < held.until_s else None
 
     def _add(self, document_id: bytes, reservation: _Reservation) -> None:
-        held = self._held
+        held = self._reservations
         held.pop(document_id, None)
-        while held and self._holder(oldest := next(iter(held))) is None:
+        while held and self._reservation_token(oldest := next(iter(held))) is None:
             del held[oldest]
         if len(held) >= RESERVATIONS_MAX:
             raise Overloaded(f"{RESERVATIONS_MAX} takes are in flight: try again in a moment")
@@ -144,31 +144,39 @@ class Reservations:
     # RPC handlers -------------------------------------------------------------------------------
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.RESERVE: self._reserve, Op.CONSUME: self._consume, Op.RELEASE: self._release}
+        return {
+            Op.RESERVE: self._handle_reserve,
+            Op.CONSUME: self._handle_consume,
+            Op.RELEASE: self._handle_release,
+        }
 
-    def _reserve(
+    def _handle_reserve(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
         document_id, token, epoch, header = fields
         if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
-            raise TypeError("expected an epoch and a record header")
+            raise TypeError("RESERVE needs an integer epoch, and a record header or None")
         state, encoded = self.reserve(
             check_id(document_id), _check_token(token), epoch, header, timeout_s
         )
         connection.reply(request_id, [state, encoded], len(encoded or b""))
 
-    def _consume(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_consume(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         document_id, token, tombstone = fields
         verify(check_id(document_id), tombstone)
         if not has_tombstone(tombstone):
-            raise ValueError("not a tombstone")
+            raise ValueError("the record in a CONSUME request must have a tombstone")
 
         def voted(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
 
         self.consume(document_id, _check_token(token), tombstone, voted)
 
-    def _release(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_release(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         document_id, token = fields
         self.release(check_id(document_id), _check_token(token))
         connection.reply(request_id, [], 0)
@@ -176,5 +184,5 @@ class Reservations:
 
 def _check_token(token: object) -> bytes:
     if not (isinstance(token, bytes) and len(token) == TOKEN_BYTES):
-        raise TypeError(f"a take's token is not {TOKEN_BYTES} bytes")
+        raise TypeError(f"the reservation token of a take must be {TOKEN_BYTES} bytes")
     return token

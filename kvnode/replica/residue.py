@@ -33,17 +33,17 @@ from kvnode.storage.keys import (
     OUTBOX_PREFIX,
     QUARANTINE_PREFIX,
     RECORD_PREFIX,
-    RECORDS_KEY,
+    RECORD_TOTALS_KEY,
     RESIDUE_PREFIX,
     TREE_PREFIX,
     VOTE_PREFIX,
-    prefix_stop,
+    prefix_end_key,
     salvage_prefix,
     tail_key,
 )
 
 #: The slots for rows other than records. Like all slots, each is named by its first key.
-ROW_SLOTS: Final = (
+NON_RECORD_SLOTS: Final = (
     CONFLICT_PREFIX,
     HINT_PREFIX,
     LEAVES_PREFIX,
@@ -53,7 +53,7 @@ ROW_SLOTS: Final = (
     OUTBOX_PREFIX,
 )
 _SLOTS_PER_PARTITION: Final = 16
-_NUMBER_BYTES: Final = 8
+_UINT64_BYTES: Final = 8
 
 
 class Residue:
@@ -62,27 +62,27 @@ class Residue:
     def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:
         self._engine = engine
         self._clock = clock
-        self._slot_tails = max(1, LEAVES // partitions // _SLOTS_PER_PARTITION)
+        self._leaves_per_slot = max(1, LEAVES // partitions // _SLOTS_PER_PARTITION)
         self._backdated_max_ms = round(deadline_s * 500)
         #: By slot, the time of its oldest drop that no rewrite in progress covers.
-        self._marks: dict[bytes, int] = {}
+        self._dirty_since_ms: dict[bytes, int] = {}
         #: The marks of the slots that are being rewritten.
-        self._claimed: dict[bytes, int] = {}
+        self._rewriting_since_ms: dict[bytes, int] = {}
 
     def mark(self, slot: bytes, dropped_ms: int | None = None) -> None:
         """Record that content was deleted from the key range ``slot``, which must be rewritten.
 
         ``dropped_ms`` is the time of the deletion; None means now.
         """
-        marked_ms = self._marks.get(slot)
+        marked_ms = self._dirty_since_ms.get(slot)
         if marked_ms is not None and (dropped_ms is None or marked_ms <= dropped_ms):
             return
         since_ms = now_ms = self._clock.wall_ms()
         if dropped_ms is not None:
             since_ms = max(now_ms - self._backdated_max_ms, min(dropped_ms, now_ms), 0)
         if marked_ms is None or since_ms < marked_ms:
-            self._marks[slot] = since_ms
-            self._store(slot)
+            self._dirty_since_ms[slot] = since_ms
+            self._store_mark(slot)
 
     def mark_record(self, document_id: bytes, dropped_ms: int | None = None) -> None:
         """Mark for rewriting the key range of a record whose content was deleted.
@@ -90,41 +90,43 @@ class Residue:
         The Merkle trees are marked too, because an old digest could reveal the content (rule 3).
         """
         tail = int.from_bytes(document_id[14:], "big")
-        self.mark(tail_key(tail - tail % self._slot_tails), dropped_ms)
+        self.mark(tail_key(tail - tail % self._leaves_per_slot), dropped_ms)
         self.mark(LEAVES_PREFIX, dropped_ms)
         self.mark(TREE_PREFIX, dropped_ms)
 
     def is_marked(self, slot: bytes) -> bool:
-        return slot in self._marks or slot in self._claimed
+        return slot in self._dirty_since_ms or slot in self._rewriting_since_ms
 
     def slots(self) -> list[bytes]:
         """Return the key ranges that must be rewritten, each as its first key, in key order."""
-        return sorted(self._marks | self._claimed)
+        return sorted(self._dirty_since_ms | self._rewriting_since_ms)
 
     def oldest_ms(self) -> int | None:
         """Return the time of the oldest deletion whose content may still be in a file."""
-        return min((*self._marks.values(), *self._claimed.values()), default=None)
+        return min(
+            (*self._dirty_since_ms.values(), *self._rewriting_since_ms.values()), default=None
+        )
 
-    def stop_of(self, slot: bytes) -> bytes:
+    def slot_end_key(self, slot: bytes) -> bytes:
         """Return the exclusive end of a slot's key range."""
         if slot.startswith(RECORD_PREFIX):
-            return tail_key(int.from_bytes(slot[1:], "big") + self._slot_tails)
+            return tail_key(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
         # The leaves, their changes and their total are under neighbouring prefixes.
-        return prefix_stop(RECORDS_KEY if slot == LEAVES_PREFIX else slot)
+        return prefix_end_key(RECORD_TOTALS_KEY if slot == LEAVES_PREFIX else slot)
 
     def claim(self, slots: Iterable[bytes]) -> None:
         """Record that a rewrite of these key ranges is starting, perhaps after a failed one."""
         for slot in slots:
-            since_ms = self._since_ms(slot)
+            since_ms = self._oldest_deletion_ms(slot)
             if since_ms is not None:
-                self._claimed[slot] = since_ms
-                self._marks.pop(slot, None)
+                self._rewriting_since_ms[slot] = since_ms
+                self._dirty_since_ms.pop(slot, None)
 
     def clear(self, slots: Iterable[bytes]) -> None:
         """Unmark key ranges after their rewrite, unless more was deleted from them meanwhile."""
         for slot in slots:
-            if self._claimed.pop(slot, None) is not None:
-                self._store(slot)
+            if self._rewriting_since_ms.pop(slot, None) is not None:
+                self._store_mark(slot)
 
     def restore(self) -> None:
         """Load the marked key ranges from the database.
@@ -138,23 +140,30 @@ class Residue:
             for key, value in salvage_prefix(self._engine, RESIDUE_PREFIX, gaps)
         }
         previous = rows.pop(b"", None)
-        self._marks = rows | self._marks
+        self._dirty_since_ms = rows | self._dirty_since_ms
         identity = self._engine.latest(IDENTITY_KEY)
         if identity is None:
             return
         incarnation = decode_identity(identity).incarnation
         if gaps or (incarnation > 1 and previous != incarnation - 1):
-            for slot in (*ROW_SLOTS, *map(tail_key, range(0, LEAVES, self._slot_tails))):
+            for slot in (
+                *NON_RECORD_SLOTS,
+                *map(tail_key, range(0, LEAVES, self._leaves_per_slot)),
+            ):
                 self.mark(slot)
-        self._engine.put(RESIDUE_PREFIX, incarnation.to_bytes(_NUMBER_BYTES, "big"))
+        self._engine.put(RESIDUE_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))
 
-    def _since_ms(self, slot: bytes) -> int | None:
-        times = [marks[slot] for marks in (self._marks, self._claimed) if slot in marks]
+    def _oldest_deletion_ms(self, slot: bytes) -> int | None:
+        times = [
+            marks[slot]
+            for marks in (self._dirty_since_ms, self._rewriting_since_ms)
+            if slot in marks
+        ]
         return min(times, default=None)
 
-    def _store(self, slot: bytes) -> None:
-        since_ms = self._since_ms(slot)
+    def _store_mark(self, slot: bytes) -> None:
+        since_ms = self._oldest_deletion_ms(slot)
         if since_ms is None:
             self._engine.delete(RESIDUE_PREFIX + slot)
         else:
-            self._engine.put(RESIDUE_PREFIX + slot, since_ms.to_bytes(_NUMBER_BYTES, "big"))
+            self._engine.put(RESIDUE_PREFIX + slot, since_ms.to_bytes(_UINT64_BYTES, "big"))

@@ -59,7 +59,11 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery.powercut import inspect_files, truncate_torn
-from kvnode.storage.recovery.replacement import ASIDE_PREFIX, TAKEN_NAME, TAKING_NAME
+from kvnode.storage.recovery.replacement import (
+    ASIDE_PREFIX,
+    RECOVERED_MARKER_NAME,
+    RECOVERY_COPY_NAME,
+)
 from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -81,7 +85,7 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
     """Return a node's set-aside databases that can be merged back, oldest first. Raises OSError."""
     found = []
     for aside in sorted(directory.glob(f"{ASIDE_PREFIX}*")):
-        if (aside / "CURRENT").is_file() and not (aside / TAKEN_NAME).exists():
+        if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
             inspection = inspect_files(aside, synced=synced)
             if inspection.damage is None and inspection.cuts:
                 found.append(aside)
@@ -90,7 +94,7 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
 
 def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> None:
     """Merge back all eligible databases. The node must be stopped. Raises CannotStart."""
-    synced, copy = settings.storage.fsync == "always", directory / TAKING_NAME
+    synced, copy = settings.storage.fsync == "always", directory / RECOVERY_COPY_NAME
     try:
         for aside in reversed(find(directory, synced=synced)):
             shutil.rmtree(copy, ignore_errors=True)
@@ -103,7 +107,7 @@ def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> 
             shutil.copytree(aside, copy, copy_function=_copy, ignore=ignored)
             truncate_torn(copy, synced=synced)
             asyncio.run(_merge_files(copy, directory, settings, own))
-            (aside / TAKEN_NAME).touch()
+            (aside / RECOVERED_MARKER_NAME).touch()
             sync_directory(aside)
     except (OSError, CorruptRecord) as error:
         raise CannotStart(f"cannot take back the database in {directory}: {error}") from error

@@ -24,12 +24,12 @@ from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CorruptRecord
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import LEAVES, VOTE_PREFIX, prefix_stop, vote_key, vote_time_key
+from kvnode.storage.keys import LEAVES, VOTE_PREFIX, prefix_end_key, vote_key, vote_time_key
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import minted_ms
 
-_TIME: Final = Row(">Q")
-_DROPPED_MAX: Final = 500
+_VOTE_TIME_ROW: Final = Row(">Q")
+_DELETES_PER_BATCH_MAX: Final = 500
 
 
 class Votes:
@@ -38,7 +38,7 @@ class Votes:
     def __init__(self, engine: Engine, residue: Residue, guard: ClockGuard) -> None:
         self._engine = engine
         self._residue = residue
-        self._guard = guard
+        self._clock_guard = guard
 
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
         """Vote for the body with ``fingerprint``, and return the fingerprint that has the vote.
@@ -52,7 +52,9 @@ class Votes:
             voted = fingerprint
             self._engine.put(key, voted)
         if counts:
-            self._engine.put(vote_time_key(document_id), _TIME.pack(self._guard.latest_ms()))
+            self._engine.put(
+                vote_time_key(document_id), _VOTE_TIME_ROW.pack(self._clock_guard.latest_ms())
+            )
         return voted
 
     def drop_moved(self, partitions: int, owned: Callable[[int], bool]) -> bool:
@@ -60,13 +62,15 @@ class Votes:
 
         Returns whether there were any.
         """
-        start, stop = VOTE_PREFIX, prefix_stop(VOTE_PREFIX)
+        start, stop = VOTE_PREFIX, prefix_end_key(VOTE_PREFIX)
         while first := self._engine.salvage(start, stop, 1).pairs:
             partition = int.from_bytes(first[0][0][1:3], "big") * partitions // LEAVES
             tail = (partition + 1) * LEAVES // partitions
             partition_stop = VOTE_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else stop
             if not owned(partition):
-                for key, _ in self._engine.salvage(start, partition_stop, _DROPPED_MAX).pairs:
+                for key, _ in self._engine.salvage(
+                    start, partition_stop, _DELETES_PER_BATCH_MAX
+                ).pairs:
                     self._engine.delete(key)
                 self._residue.mark(VOTE_PREFIX)
                 return True
@@ -86,11 +90,11 @@ class Votes:
             if self._engine.latest(vote_key(document_id)) is None:
                 return False
             row = self._engine.latest(vote_time_key(document_id))
-            (counted_ms,) = _TIME.unpack(row) if row is not None else (0,)
+            (counted_ms,) = _VOTE_TIME_ROW.unpack(row) if row is not None else (0,)
         except CorruptRecord:
             # Keeping a vote is always safe, and the document must still be removed.
             return False
-        if counted_ms > until_ms and not self._guard.is_future(counted_ms):
+        if counted_ms > until_ms and not self._clock_guard.is_future(counted_ms):
             return False
         self._engine.delete(vote_key(document_id))
         self._engine.delete(vote_time_key(document_id))

@@ -30,7 +30,7 @@ class Watermarks:
         }
         self._region_of = rings.region_of
         #: The combined watermark that each region has reported.
-        self._combined: dict[str, RegionWatermark] = {}
+        self._region_watermarks: dict[str, RegionWatermark] = {}
 
     def review(self) -> None:
         """Update the tracked nodes after the members of another region have changed.
@@ -48,7 +48,7 @@ class Watermarks:
         """Record the watermark that a node of another region has reported."""
         told_ms = self._reported_ms.get(self._region_of.get(node, ""))
         if told_ms is None:
-            raise ValueError(f"{node} is in no other region")
+            raise ValueError(f"{node} sent a watermark, but is not a known node of another region")
         # Ignore a node that is not, or not yet, a member.
         if node in told_ms:
             told_ms[node] = max(told_ms[node], watermark_ms)
@@ -62,41 +62,43 @@ class Watermarks:
             or reported.epoch < layout.epoch
         ):
             return
-        known = self._combined.get(reported.region)
+        known = self._region_watermarks.get(reported.region)
         # Comparing ``said_ms`` alone is not enough, because a clock may once have been ahead.
         if known is None or reported.said_ms > known.said_ms or reported.until_ms > known.until_ms:
             until_ms = max(reported.until_ms, known.until_ms if known is not None else 0)
-            self._combined[reported.region] = msgspec.structs.replace(reported, until_ms=until_ms)
+            self._region_watermarks[reported.region] = msgspec.structs.replace(
+                reported, until_ms=until_ms
+            )
 
     def rewind(self, limit_ms: int) -> None:
         """Discard watermarks later than ``limit_ms``, which only a fast clock can have produced."""
         for told_ms in self._reported_ms.values():
             told_ms.update({node: 0 for node, ms in told_ms.items() if ms > limit_ms})
-        self._combined = {
+        self._region_watermarks = {
             name: combined
-            for name, combined in self._combined.items()
+            for name, combined in self._region_watermarks.items()
             if combined.until_ms <= limit_ms
         }
 
     def region_watermarks(self) -> Sequence[RegionWatermark]:
-        return tuple(self._combined.values())
+        return tuple(self._region_watermarks.values())
 
     def of(self, region: str) -> int:
         """Return a region's watermark in Unix milliseconds."""
-        return max(min(self._reported_ms[region].values()), self._until_ms(region))
+        return max(min(self._reported_ms[region].values()), self._region_watermark_ms(region))
 
-    def _until_ms(self, region: str) -> int:
-        known = self._combined.get(region)
+    def _region_watermark_ms(self, region: str) -> int:
+        known = self._region_watermarks.get(region)
         return known.until_ms if known is not None else 0
 
     def told_ms(self, node: NodeId) -> int:
         """Return a remote node's watermark in Unix milliseconds; 0 if it has reported none."""
         region = self._region_of[node]
         told_ms = self._reported_ms[region].get(node)
-        return max(told_ms, self._until_ms(region)) if told_ms is not None else 0
+        return max(told_ms, self._region_watermark_ms(region)) if told_ms is not None else 0
 
     def slowest(self, region: str) -> NodeId:
-        told_ms, known = self._reported_ms[region], self._combined.get(region)
+        told_ms, known = self._reported_ms[region], self._region_watermarks.get(region)
         slowest = min(told_ms, key=told_ms.__getitem__)
         if known is not None and known.until_ms > told_ms[slowest]:
             return known.slowest

@@ -21,13 +21,13 @@ RECORDS_MAX: Final = 1024
 UNPACKED_BYTES_MAX: Final = 1024 * 1024
 #: Bucket numbers take six bytes in the database (``kvnode.storage.keys``), and times take eight.
 BUCKETS: Final = 1 << 48
-_TIMES: Final = 1 << 64
+_TIMESTAMP_LIMIT: Final = 1 << 64
 #: Compression is worthwhile only if a batch shrinks to at most this fraction of its size.
-_RATIO_MAX: Final = 0.8
+_COMPRESSED_RATIO_MAX: Final = 0.8
 #: The number of batches that are sent uncompressed after one that did not shrink enough.
 _SKIPPED_BATCHES: Final = 64
 #: zlib's fastest level. Higher levels cost more than the bytes that they save.
-_LEVEL: Final = 1
+_ZLIB_LEVEL: Final = 1
 
 
 class Packer:
@@ -42,8 +42,8 @@ class Packer:
         if self._batches_to_skip:
             self._batches_to_skip -= 1
             return PLAIN, plain
-        packed = zlib.compress(plain, _LEVEL)
-        if len(packed) > _RATIO_MAX * len(plain):
+        packed = zlib.compress(plain, _ZLIB_LEVEL)
+        if len(packed) > _COMPRESSED_RATIO_MAX * len(plain):
             self._batches_to_skip = _SKIPPED_BATCHES
             return PLAIN, plain
         return ZLIB, packed
@@ -70,42 +70,44 @@ def unpack(codec: object, batch: object) -> list[object]:
     return flat
 
 
-def pairs_of(flat: Sequence[object], records_max: int) -> list[tuple[bytes, bytes]]:
+def parse_record_pairs(flat: Sequence[object], records_max: int) -> list[tuple[bytes, bytes]]:
     """Validate a flat list, and return its (document id, encoded record) pairs.
 
     Raises:
         TypeError: The list is malformed, or has too many records.
     """
     if len(flat) > 2 * records_max:
-        raise TypeError("too many records")
+        raise TypeError(f"the message has {len(flat) // 2} records, but the limit is {records_max}")
     if len(flat) % 2:
-        raise TypeError("an id without a record")
+        raise TypeError("the message ends with a document id that has no record")
     if not {*map(type, flat)} <= {bytes}:
-        raise TypeError("an id or a record is not bytes")
+        raise TypeError("all document ids and records in a message must be bytes")
     checked = cast("Sequence[bytes]", flat)
     ids = checked[::2]
     if not {*map(len, ids)} <= {DOCUMENT_ID_BYTES}:
-        raise TypeError("document id is not 16 bytes")
+        raise TypeError("a document id in a message must be 16 bytes")
     return list(zip(ids, checked[1::2], strict=True))
 
 
 def check_partition(partition: object, partitions: int) -> None:
     if not (isinstance(partition, int) and 0 <= partition < partitions):
-        raise ValueError("no such partition")
+        raise ValueError(f"the partition number must be an integer from 0 to {partitions - 1}")
 
 
 def check_bucket(number: object) -> None:
     if not (isinstance(number, int) and 0 <= number < BUCKETS):
-        raise ValueError("no such bucket")
+        raise ValueError(f"the time bucket number must be an integer from 0 to {BUCKETS - 1}")
 
 
 def check_time(unix_ms: object) -> None:
-    if not (isinstance(unix_ms, int) and 0 <= unix_ms < _TIMES):
-        raise ValueError("not a time in milliseconds")
+    if not (isinstance(unix_ms, int) and 0 <= unix_ms < _TIMESTAMP_LIMIT):
+        raise ValueError(
+            "the value is not a time in Unix milliseconds (an unsigned 64-bit integer)"
+        )
 
 
 def check_id(document_id: object) -> bytes:
     """Validate and return a document id from a message. Raises TypeError."""
     if not (isinstance(document_id, bytes) and len(document_id) == DOCUMENT_ID_BYTES):
-        raise TypeError("document id is not 16 bytes")
+        raise TypeError("a document id in a message must be 16 bytes")
     return document_id

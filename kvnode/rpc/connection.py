@@ -30,11 +30,16 @@ from kvnode.rpc.frames import (
     encode_frame,
 )
 from kvnode.rpc.handshake import NODE_FEATURES, Handshake, HandshakeError
-from kvnode.rpc.liveness import HEARTBEAT_S, HeartbeatMonitor, LivenessMonitor, ProbeMonitor
+from kvnode.rpc.liveness import (
+    HEARTBEAT_INTERVAL_S,
+    HeartbeatMonitor,
+    LivenessMonitor,
+    ProbeMonitor,
+)
 from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, validate_response
 from kvnode.rpc.rejections import Refusal
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
-from kvnode.security.listener import MIXED, TLS_FIRST_BYTE
+from kvnode.security.listener import TLS_FIRST_BYTE, TLS_MISMATCH_REASON
 from kvnode.views.rejections import Rejection, classify
 
 #: A frame is sent before the end of the tick once this many bytes are queued. This is well below
@@ -167,14 +172,14 @@ class Connection(asyncio.Protocol):
         self._outgoing_bytes = 0
         self._flush_scheduled = False
         self._pending = DeadlineSweep(
-            loop, clock, _SWEEP_TICK_S, self._on_requests_late, HEARTBEAT_S
+            loop, clock, _SWEEP_TICK_S, self._on_requests_late, HEARTBEAT_INTERVAL_S
         )
         self._established = False
         self._close_reason = ""
         #: Why either end rejected the other; None if neither did.
         self.refusal: Refusal | None = None
         #: The times of the last receive, the last send, and the start of the incoming frame.
-        self.heard_s = self.wrote_s = self.began_s = clock.monotonic_s()
+        self.last_received_s = self.last_sent_s = self.began_s = clock.monotonic_s()
         self._handshake_timer: asyncio.TimerHandle | None = None
         self._liveness: LivenessMonitor | None = None
         #: Statistics by operation. The transport may substitute a table that outlives the
@@ -182,7 +187,7 @@ class Connection(asyncio.Protocol):
         self.answered: dict[Op, ResponseStats] = {}
 
     @property
-    def open_count(self) -> int:
+    def in_flight_count(self) -> int:
         """The number of requests in flight."""
         return len(self._pending)
 
@@ -207,16 +212,16 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Decode all complete frames, and handle their messages."""
-        self.heard_s = self._clock.monotonic_s()
+        self.last_received_s = self._clock.monotonic_s()
         if not self._decoder.in_frame:
-            self.began_s = self.heard_s
+            self.began_s = self.last_received_s
         elif self._liveness is not None:
             self._liveness.on_partial_frame()
         try:
             self._decoder.feed(data)
             while (messages := self._decoder.next_frame()) is not None:
                 # Any remaining bytes start the next frame.
-                self.began_s = self.heard_s
+                self.began_s = self.last_received_s
                 for message in messages:
                     if self._close_reason:
                         # An earlier message closed the connection.
@@ -230,9 +235,11 @@ class Connection(asyncio.Protocol):
             is_tls = not self._established and data.startswith(TLS_FIRST_BYTE)
             code = error.code if isinstance(error, HandshakeError) else Rejection.OTHER
             refusal = (
-                Refusal(MIXED, Rejection.TLS_MISMATCH) if is_tls else Refusal(str(error), code)
+                Refusal(TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH)
+                if is_tls
+                else Refusal(str(error), code)
             )
-            self._refuse(refusal)
+            self._reject_protocol_error(refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all requests in flight. The peer may or may not have executed them."""
@@ -345,13 +352,13 @@ class Connection(asyncio.Protocol):
             try:
                 frames = encode_frame(self._outgoing)
             except FrameTooLarge:
-                frames = b"".join(map(self._encode_alone, self._outgoing))
+                frames = b"".join(map(self._encode_as_own_frame, self._outgoing))
             self._transport.write(frames)
-            self.wrote_s = self._clock.monotonic_s()
+            self.last_sent_s = self._clock.monotonic_s()
         self._outgoing = []
         self._outgoing_bytes = 0
 
-    def _encode_alone(self, message: Message) -> bytes:
+    def _encode_as_own_frame(self, message: Message) -> bytes:
         """Encode one message as a frame, or fail its request if it is too large (rule 5)."""
         try:
             return encode_frame([message])
@@ -375,7 +382,7 @@ class Connection(asyncio.Protocol):
         elif op == _PULSE:
             self.send_heartbeat()
         else:
-            raise ProtocolError(f"operation {op} after the handshake")
+            raise ProtocolError(f"the peer sent handshake operation {op} after the handshake")
 
     def _receive_response(self, message: Message) -> None:
         failed = message[0] == _FAILED
@@ -385,7 +392,7 @@ class Connection(asyncio.Protocol):
             or not isinstance(message[1], int)
             or (failed and not all(isinstance(count, int) for count in message[4:]))
         ):
-            raise ProtocolError("malformed response")
+            raise ProtocolError("the peer sent a malformed response")
         entry = self._pending.pop(message[1])
         if entry is None:
             # The request has timed out, and its caller has been notified.
@@ -449,7 +456,7 @@ class Connection(asyncio.Protocol):
         self.refusal = self.refusal or Refusal(reason, classify(reason, code))
         self.close(f"refused by peer: {self.refusal.reason}")
 
-    def _refuse(self, refusal: Refusal) -> None:
+    def _reject_protocol_error(self, refusal: Refusal) -> None:
         if not self._established:
             self.refusal = self.refusal or refusal
         self.send([Op.REFUSED, *refusal], 0)
@@ -462,14 +469,14 @@ class Connection(asyncio.Protocol):
     # Liveness
 
     @property
-    def is_quiet(self) -> bool:
+    def uses_probes(self) -> bool:
         """Whether the link sends no periodic heartbeats, as is the case between two nodes."""
         return self.handshake.features & self.handshake.peer_features >= {*NODE_FEATURES}
 
     def _new_liveness_monitor(self) -> LivenessMonitor:
         probes_first, kind = (
             self.handshake.dialer,
-            ProbeMonitor if self.is_quiet else HeartbeatMonitor,
+            ProbeMonitor if self.uses_probes else HeartbeatMonitor,
         )
         return kind(self._loop, self._clock, self, self._coalescing, probes_first=probes_first)
 
@@ -485,7 +492,7 @@ class Connection(asyncio.Protocol):
 
     def _on_requests_late(self, timed_out: bool) -> None:
         """Probe the peer if a request has ``timed_out``, or the peer has sent nothing recently."""
-        is_silent = self._clock.monotonic_s() - self.heard_s >= HEARTBEAT_S
+        is_silent = self._clock.monotonic_s() - self.last_received_s >= HEARTBEAT_INTERVAL_S
         if self._liveness is not None and (timed_out or is_silent):
             self._liveness.doubt(report=True)
 
@@ -498,7 +505,7 @@ class Connection(asyncio.Protocol):
         """Send a heartbeat, which is an empty frame."""
         if self._transport is not None:
             self._transport.write(encode_frame([]))
-            self.wrote_s = self._clock.monotonic_s()
+            self.last_sent_s = self._clock.monotonic_s()
 
     def send_probe(self) -> None:
         """Send PULSE, which the peer responds to with a heartbeat."""

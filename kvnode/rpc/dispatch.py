@@ -26,20 +26,20 @@ from kvnode.tracing import OpenSpan, Tracer, spans_for, spans_to_wire, use_span
 #: The limit on incoming requests that are waiting for other nodes.
 OPEN_REQUESTS_MAX: Final = 10_000
 #: The limit on the total size of the records in those requests.
-OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
+IN_FLIGHT_BYTES_MAX: Final = 64 * 1024 * 1024
 
 #: The handlers of these operations get the sender's authenticated name as their first field.
-_WITH_SENDER: Final = (
+_OPS_WITH_SENDER: Final = (
     *(Op.CHECKIN, Op.WATERMARK, Op.REPORT, Op.STANDING, Op.LAYOUT, Op.ACCESS),
     *(Op.FOLLOW, Op.SEEN, Op.FORMAT),
 )
 
 #: Operations that contact further nodes, whose spans join the trace.
-_COORDINATED: Final = (Op.CREATE, Op.READ, Op.READ_HERE, Op.DELETE, Op.WRITE_HERE, Op.TAKE)
+_COORDINATOR_OPS: Final = (Op.CREATE, Op.READ, Op.READ_HERE, Op.DELETE, Op.WRITE_HERE, Op.TAKE)
 #: Operations that can be traced: those that clients wait for, and SHIP, which replicates writes to
 #: other regions.
-_TRACEABLE: Final = (
-    *(*_COORDINATED, Op.MERGE, Op.FETCH, Op.VOTE, Op.SHIP),
+_TRACEABLE_OPS: Final = (
+    *(*_COORDINATOR_OPS, Op.MERGE, Op.FETCH, Op.VOTE, Op.SHIP),
     *(Op.RESERVE, Op.CONSUME, Op.RELEASE),
 )
 
@@ -64,7 +64,10 @@ class OpenRequests:
         size_bytes: int = 0,
     ) -> None:
         """Run an operation in a task, and send its result as the response."""
-        if len(self._tasks) >= OPEN_REQUESTS_MAX or self._size_bytes + size_bytes > OPEN_BYTES_MAX:
+        if (
+            len(self._tasks) >= OPEN_REQUESTS_MAX
+            or self._size_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
+        ):
             operation.close()
             detail = f"{len(self._tasks)} requests with {self._size_bytes} bytes are in flight"
             connection.fail(request_id, "overloaded", detail)
@@ -90,20 +93,20 @@ class Dispatch:
         self._tracer = tracer
         self._handlers: dict[int, Handler] = {
             **handlers,
-            Op.TRACED: self._traced,
-            Op.TRACES: self._traces,
+            Op.TRACED: self._handle_traced,
+            Op.TRACES: self._handle_traces,
         }
 
     def __call__(self, connection: Responder, peer: str, message: Message) -> None:
         """Serve one request: [operation, request id, timeout_ms, *fields]."""
-        if message[0] in _WITH_SENDER:
+        if message[0] in _OPS_WITH_SENDER:
             message = [*message[:3], peer, *message[3:]]
         handler = self._handlers.get(message[0])
         if handler is None or len(message) < 3:
             raise ProtocolError(f"unknown operation {message[0]} from {peer}")
         request_id, timeout_ms = message[1], message[2]
         if not (isinstance(request_id, int) and isinstance(timeout_ms, int)):
-            raise ProtocolError(f"bad request header from {peer}")
+            raise ProtocolError(f"the request id or timeout from {peer} is not an integer")
         try:
             handler(connection, request_id, timeout_ms / 1000, message[3:])
         except (ValueError, TypeError) as error:
@@ -113,22 +116,24 @@ class Dispatch:
         except StoreError as error:
             _fail(connection, request_id, error)
 
-    def _traced(
+    def _handle_traced(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
         """Execute the operation wrapped in TRACED, with a span for each of its traces."""
         contexts, op, *fields = fields
-        if op not in _TRACEABLE:
+        if op not in _TRACEABLE_OPS:
             raise ValueError(f"operation {op} cannot be traced")
         spans = self._tracer.received(contexts, f"rpc.{Op(op).name.lower()}")
         responder = _TracedResponder(connection, spans)
         try:
-            with use_span(spans[0] if op in _COORDINATED else None):
+            with use_span(spans[0] if op in _COORDINATOR_OPS else None):
                 self._handlers[op](responder, request_id, timeout_s, fields)
         except StoreError as error:
             _fail(responder, request_id, error)
 
-    def _traces(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_traces(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         spans = spans_for(self._tracer, fields)
         connection.reply(request_id, spans_to_wire(spans), 512 * len(spans))
 

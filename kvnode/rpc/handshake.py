@@ -12,8 +12,8 @@ Rules
    (``kvnode.services.layout.phases``).
 3. A rejection has a code and a reason for the operator, which reveal only which field differed.
 4. A link without TLS may lead to an older release, which rejects a HELLO with unknown fields. On
-   such links the nonce starts with MARK and carries the sender's feature flags. (TLS 1.3 signals
-   downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
+   such links the nonce starts with FEATURE_NONCE_PREFIX and carries the sender's feature flags.
+   (TLS 1.3 signals downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
 """
 
 import hashlib
@@ -36,21 +36,21 @@ PROTOCOL_VERSION: Final = 2
 #: links, and watermark reports. They keep an idle node's cost independent of the cluster size.
 NODE_FEATURES: Final = ("quiet", "rest", "reports")
 #: The features that advertise support for cluster formats after the oldest one.
-_FORMATS: Final = {
+_FORMAT_BY_FEATURE: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
 #: The feature of nodes that accept the operation VOTE_MERGE.
 VOTE_MERGE_FEATURE: Final = "vote-merge"
 #: The optional protocol features that this release supports.
-FEATURES: Final = ("access", *NODE_FEATURES, *_FORMATS, VOTE_MERGE_FEATURE)
+FEATURES: Final = ("access", *NODE_FEATURES, *_FORMAT_BY_FEATURE, VOTE_MERGE_FEATURE)
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
 CLIENT_PREFIX: Final = "client/"
 #: The prefix of a nonce that carries feature flags, which are in the following byte. Enough random
 #: bytes remain, because a nonce only needs to be unique.
-MARK: Final = b"stele+"
+FEATURE_NONCE_PREFIX: Final = b"stele+"
 #: Each feature's bit in the flag byte. Features that require TLS have none.
-_BITS: Final = {
+_FEATURE_BITS: Final = {
     feature: 1 << index
     for index, feature in enumerate((*NODE_FEATURES, "format5", VOTE_MERGE_FEATURE))
 }
@@ -58,7 +58,7 @@ _NAME_BYTES_MAX: Final = 64
 _RELEASE_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version
 #: mismatch can always be reported.
-_VERSION, _NAME, _RELEASE = 0, 2, 5
+_VERSION_INDEX, _NAME_INDEX, _RELEASE_INDEX = 0, 2, 5
 
 
 class HandshakeError(ProtocolError):
@@ -129,7 +129,9 @@ class Handshake:
     @property
     def peer_format(self) -> int:
         """The newest cluster format that the peer supports."""
-        return max(_FORMATS.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features))
+        return max(
+            _FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features)
+        )
 
     def hello(self) -> list[Any]:
         return self._own_fields
@@ -144,8 +146,11 @@ class Handshake:
         fields = message[1:]
         if self._peer_fields is not None or not fields:
             raise ProtocolError("not a hello")
-        self.claimed = _printable_field(fields, _NAME, _NAME_BYTES_MAX)
-        if isinstance(fields[_VERSION], int) and fields[_VERSION] != self._own_fields[_VERSION]:
+        self.claimed = _printable_field(fields, _NAME_INDEX, _NAME_BYTES_MAX)
+        if (
+            isinstance(fields[_VERSION_INDEX], int)
+            and fields[_VERSION_INDEX] != self._own_fields[_VERSION_INDEX]
+        ):
             # Check the version first, because another version may differ in everything else, even
             # in the number of fields.
             raise HandshakeError(
@@ -176,10 +181,12 @@ class Handshake:
     def _describe_version_mismatch(self, fields: Sequence[Any]) -> str:
         """Describe a protocol version mismatch and its fix. Both ends produce the same text."""
         sides = []
-        for side in sorted((self._own_fields, fields), key=itemgetter(_VERSION)):
-            name = _printable_field(side, _NAME, _NAME_BYTES_MAX) or "the other side"
-            release = _printable_field(side, _RELEASE, _RELEASE_LENGTH_MAX)
-            sides.append(f"{name} speaks {side[_VERSION]}{release and f' (release {release})'}")
+        for side in sorted((self._own_fields, fields), key=itemgetter(_VERSION_INDEX)):
+            name = _printable_field(side, _NAME_INDEX, _NAME_BYTES_MAX) or "the other side"
+            release = _printable_field(side, _RELEASE_INDEX, _RELEASE_LENGTH_MAX)
+            sides.append(
+                f"{name} speaks {side[_VERSION_INDEX]}{release and f' (release {release})'}"
+            )
         return f"protocol version differs: {', '.join(sides)}; upgrade release by release"
 
     def receive_proof(self, message: Message) -> str:
@@ -213,17 +220,21 @@ def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
 
 def _embed_features(nonce: bytes, features: Sequence[str]) -> bytes:
     """Encode feature flags in a nonce, where older releases ignore them."""
-    bits = sum(_BITS.get(feature, 0) for feature in features)
-    return MARK + bytes([bits]) + nonce[len(MARK) + 1 :] if bits else nonce
+    bits = sum(_FEATURE_BITS.get(feature, 0) for feature in features)
+    return (
+        FEATURE_NONCE_PREFIX + bytes([bits]) + nonce[len(FEATURE_NONCE_PREFIX) + 1 :]
+        if bits
+        else nonce
+    )
 
 
 def _extract_features(nonce: bytes) -> frozenset[str]:
-    """Return the features that are encoded in a nonce; none if it does not start with MARK.
+    """Return the features that are encoded in a nonce after FEATURE_NONCE_PREFIX, if any.
 
-    A random nonce starts with MARK only once in 2 ** 48 times.
+    A random nonce starts with FEATURE_NONCE_PREFIX only once in 2 ** 48 times.
     """
-    bits = nonce[len(MARK)] if nonce.startswith(MARK) else 0
-    return frozenset(feature for feature, bit in _BITS.items() if bits & bit)
+    bits = nonce[len(FEATURE_NONCE_PREFIX)] if nonce.startswith(FEATURE_NONCE_PREFIX) else 0
+    return frozenset(feature for feature, bit in _FEATURE_BITS.items() if bits & bit)
 
 
 def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:

@@ -14,11 +14,11 @@ Rules
 4. All delays have jitter, so that nodes that lost the same peer do not redial it simultaneously.
 5. A peer is *idle* if its link is closed but other nodes report that it is up
    (``kvnode.services.membership.gossip``). An idle peer still counts as connected.
-6. A request to an idle peer waits for a connection for at most WAKE_S, and never past its deadline.
-   If the connection fails, the peer counts as disconnected.
-7. A link that has been unused for REST_S is closed. The dialling node proposes this. The other node
-   declines if it has requests in flight or needs the link. Once a node has proposed or agreed, its
-   requests wait as in rule 6, so none is sent on a link that is about to close.
+6. A request to an idle peer waits for a connection for at most RECONNECT_TIMEOUT_S, and never past
+   its deadline. If the connection fails, the peer counts as disconnected.
+7. A link that has been unused for IDLE_CLOSE_AFTER_S is closed. The dialling node proposes this.
+   The other node declines if it has requests in flight or needs the link. Once a node has proposed
+   or agreed, its requests wait as in rule 6, so none is sent on a link that is about to close.
 8. The queue of requests for an idle peer is limited in number and in bytes.
 """
 
@@ -41,20 +41,20 @@ from kvnode.tracing import CURRENT
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
 #: How long a node waits to be dialled before it knocks, and the maximum delay between knocks.
-DIAL_BACK_S: Final = 2.0
+DIAL_BACK_WAIT_S: Final = 2.0
 DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
 #: How long a node waits for reports that a peer is up before it dials, and the maximum backoff for
 #: such a peer.
 DIAL_DELAY_S: Final = 5.0
 DEFERRED_BACKOFF_MAX_S: Final = 30.0
 #: The time limit for reconnecting to an idle peer.
-WAKE_S: Final = 3.0
-WAITING_MAX: Final = 1024
+RECONNECT_TIMEOUT_S: Final = 3.0
+QUEUED_REQUESTS_MAX: Final = 1024
 #: A link may be closed after this long without a message. Leases are renewed more often.
-REST_S: Final = 90.0
+IDLE_CLOSE_AFTER_S: Final = 90.0
 #: The interval between checks for idle links, and the timeout of a proposal to close one.
 IDLE_CHECK_S: Final = 15.0
-_REST_TIMEOUT_S: Final = 5.0
+_IDLE_CLOSE_TIMEOUT_S: Final = 5.0
 #: The delay between dials when connecting to all idle peers.
 _DIAL_SPACING_S: Final = 0.01
 _SWEEP_TICK_S: Final = 0.05
@@ -69,9 +69,9 @@ class LinkOwner(Protocol):
     links: dict[NodeId, Connection]
     peers: dict[NodeId, Connection]
     dialling: "Dialer"
-    resting: "IdlePeers"
-    may_talk: Callable[[NodeId], bool]
-    may_rest: Callable[[NodeId], bool]
+    idle_peers: "IdlePeers"
+    may_communicate: Callable[[NodeId], bool]
+    may_go_idle: Callable[[NodeId], bool]
     on_peer_change: Callable[[NodeId, bool, str], None]
 
     async def connect(self, node: NodeId) -> bool:
@@ -88,7 +88,7 @@ class Dialer:
         #: The peers whose task is sleeping until its next attempt.
         self._backing_off: dict[NodeId, None] = {}
         #: Whether dialling is enabled, which it is from start-up until shutdown.
-        self.is_on = False
+        self.is_enabled = False
 
     def dials(self, node: NodeId) -> bool:
         """Return whether this process is responsible for dialling ``node`` (rule 1)."""
@@ -103,7 +103,7 @@ class Dialer:
 
     def begin(self, node: NodeId) -> None:
         """Start dialling a peer, after a delay if gossip may make the connection unnecessary."""
-        if self._transport.may_rest(node):
+        if self._transport.may_go_idle(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
         else:
@@ -115,30 +115,32 @@ class Dialer:
         Args:
             at_once: Skip the current backoff delay.
         """
-        is_needed = self._transport.resting.is_needed(node)
-        if not self.is_on or node in self._links or not is_needed:
+        is_needed = self._transport.idle_peers.is_needed(node)
+        if not self.is_enabled or node in self._links or not is_needed:
             return
         task = self._tasks.get(node)
         if task is not None and not task.done():
             if not (at_once and node in self._backing_off):
                 return
             task.cancel()
-        attempts = self._keep_dialled(node) if self.dials(node) else self._await_dial(node, at_once)
+        attempts = (
+            self._dial_with_backoff(node) if self.dials(node) else self._await_dial(node, at_once)
+        )
         self._tasks[node] = self._loop.create_task(attempts, name=f"dial {node}")
 
     async def close(self) -> None:
-        self.is_on = False
+        self.is_enabled = False
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    async def _keep_dialled(self, node: NodeId) -> None:
+    async def _dial_with_backoff(self, node: NodeId) -> None:
         # The link outlives the request for which it is opened.
         CURRENT.set(None)
         backoff_s = DIAL_BACKOFF_MIN_S
-        may_rest = self._transport.may_rest(node)
-        backoff_max_s = DEFERRED_BACKOFF_MAX_S if may_rest else DIAL_BACKOFF_MAX_S
-        while self._transport.resting.is_needed(node):
+        may_go_idle = self._transport.may_go_idle(node)
+        backoff_max_s = DEFERRED_BACKOFF_MAX_S if may_go_idle else DIAL_BACKOFF_MAX_S
+        while self._transport.idle_peers.is_needed(node):
             dialled_s = self._transport.clock.monotonic_s()
             connected = await self._transport.connect(node)
             if connected and self._transport.clock.monotonic_s() - dialled_s > DIAL_BACKOFF_MAX_S:
@@ -150,8 +152,8 @@ class Dialer:
     async def _await_dial(self, node: NodeId, at_once: bool) -> None:
         """Wait for ``node`` to dial this process, and periodically ask it to do so."""
         CURRENT.set(None)
-        pause_s = DIAL_BACK_S
-        while self._transport.resting.is_needed(node):
+        pause_s = DIAL_BACK_WAIT_S
+        while self._transport.idle_peers.is_needed(node):
             if not at_once:
                 random_s = self._transport.entropy.uniform(pause_s / 2, pause_s)
                 await self._back_off(node, random_s + pause_s / 2)
@@ -192,13 +194,13 @@ class IdlePeers:
         #: stay open.
         self._peers: dict[NodeId, None] = {}
         self._reported_up: frozenset[NodeId] = frozenset()
-        self._persistent: frozenset[NodeId] = frozenset()
+        self._persistent_peers: frozenset[NodeId] = frozenset()
         #: For each idle peer that is being reconnected, its queued requests and its timeout.
         self._reconnecting: dict[NodeId, tuple[DeadlineSweep, asyncio.TimerHandle]] = {}
         #: The total size of each peer's queued requests.
         self._queued_bytes: Counter[NodeId] = Counter()
         #: The connections that this node has proposed to close. They are served until they close.
-        self._closing: dict[Connection, None] = {}
+        self._closing_links: dict[Connection, None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def __contains__(self, peer: NodeId) -> bool:
@@ -209,7 +211,7 @@ class IdlePeers:
 
     def serves(self, link: Connection) -> bool:
         """Return whether a link is about to close but must still serve requests."""
-        return link in self._closing
+        return link in self._closing_links
 
     # Tracking idle peers
 
@@ -217,7 +219,7 @@ class IdlePeers:
         """Replace the set of peers that other nodes report as up."""
         before, self._reported_up = self._reported_up, frozenset(nodes)
         for node in sorted(self._reported_up - before - self._links.keys() - self._peers.keys()):
-            if self._transport.may_talk(node):
+            if self._transport.may_communicate(node):
                 self._peers[node] = None
                 self._transport.on_peer_change(node, True, "other nodes report it as up")
         for node in sorted(before - self._reported_up):
@@ -228,11 +230,11 @@ class IdlePeers:
 
     def keep(self, nodes: Iterable[NodeId]) -> None:
         """Replace the set of peers whose links must stay open."""
-        self._persistent = frozenset(nodes)
-        for node in sorted(self._persistent.intersection(self._peers)):
+        self._persistent_peers = frozenset(nodes)
+        for node in sorted(self._persistent_peers.intersection(self._peers)):
             self.need(node)
 
-    def link_all(self) -> None:
+    def reconnect_all(self) -> None:
         """Reconnect to all idle peers, one at a time, so that each can be sent a message."""
         for index, node in enumerate(self._transport.dialling.rotated(self._peers)):
             self._loop.call_later(index * _DIAL_SPACING_S, self.need, node)
@@ -241,7 +243,7 @@ class IdlePeers:
         """Disconnect the idle peers with which communication is no longer allowed."""
         for node in list(self._peers):
             # On a new link, the two nodes may still exchange the state that permits talking.
-            if node not in self._links and not self._transport.may_talk(node):
+            if node not in self._links and not self._transport.may_communicate(node):
                 self._disconnect(node, "an operator changed a region's state")
 
     def _disconnect(self, node: NodeId, reason: str) -> None:
@@ -260,7 +262,7 @@ class IdlePeers:
         if peer in self._peers and peer not in self._reconnecting:
             self._reconnecting[peer] = (
                 DeadlineSweep(self._loop, self._transport.clock, _SWEEP_TICK_S),
-                self._loop.call_later(WAKE_S, self._on_reconnect_timeout, peer),
+                self._loop.call_later(RECONNECT_TIMEOUT_S, self._on_reconnect_timeout, peer),
             )
             self._transport.dialling.dial(peer, at_once=True)
 
@@ -268,7 +270,7 @@ class IdlePeers:
         """Queue a request for an idle peer, and reconnect to it."""
         self.need(peer)
         waiting, _ = self._reconnecting[peer]
-        if len(waiting) >= WAITING_MAX or self._queued_bytes[peer] > UNSENT_BYTES_MAX:
+        if len(waiting) >= QUEUED_REQUESTS_MAX or self._queued_bytes[peer] > UNSENT_BYTES_MAX:
             lost = Lost("overloaded", "too many requests are queued for a connection", sent=False)
             self._loop.call_soon(request.on_outcome, lost)
         else:
@@ -309,37 +311,37 @@ class IdlePeers:
 
     def is_persistent(self, node: NodeId) -> bool:
         """Return whether a link must stay open even when it is unused."""
-        return node not in self._reported_up or node in self._persistent
+        return node not in self._reported_up or node in self._persistent_peers
 
     def _may_close(self, node: NodeId, link: Connection) -> bool:
-        return not (self.is_persistent(node) or link.open_count)
+        return not (self.is_persistent(node) or link.in_flight_count)
 
     def _close_idle_links(self) -> None:
-        """Propose to close each link that has been unused for REST_S."""
+        """Propose to close each link that has been unused for IDLE_CLOSE_AFTER_S."""
         self._timer = self._loop.call_later(IDLE_CHECK_S, self._close_idle_links)
         now_s = self._transport.clock.monotonic_s()
         for node, link in list(self._transport.peers.items()):
-            is_unused = now_s - max(link.heard_s, link.wrote_s) >= REST_S
+            is_unused = now_s - max(link.last_received_s, link.last_sent_s) >= IDLE_CLOSE_AFTER_S
             if is_unused and self._transport.dialling.dials(node) and self._may_close(node, link):
                 self._mark_idle(node)
-                self._closing[link] = None
-                agreed = partial(self._on_rest_response, node, link)
-                link.request(Op.REST, now_s + _REST_TIMEOUT_S, [], 0, agreed)
+                self._closing_links[link] = None
+                agreed = partial(self._on_idle_close_response, node, link)
+                link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, [], 0, agreed)
 
     def _mark_idle(self, node: NodeId) -> None:
         del self._transport.peers[node], self._links[node]
         self._peers[node] = None
 
-    def _on_rest_response(self, node: NodeId, link: Connection, outcome: Outcome) -> None:
+    def _on_idle_close_response(self, node: NodeId, link: Connection, outcome: Outcome) -> None:
         """Close an idle link if the peer agreed to that, or resume using it if it declined."""
-        self._closing.pop(link, None)
+        self._closing_links.pop(link, None)
         if outcome == [False] and node in self._peers and node not in self._links:
             self._links[node] = self._transport.peers[node] = link
             self.end(node, link)
         else:
             link.close("the link is idle")
 
-    def handle_rest(self, node: NodeId, link: Connection, request_id: int) -> None:
+    def handle_idle_close(self, node: NodeId, link: Connection, request_id: int) -> None:
         """Respond to a peer's proposal to close a link. If this node agrees, the peer closes it."""
         closes = self._transport.peers.get(node) is link and self._may_close(node, link)
         if closes:

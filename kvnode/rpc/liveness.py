@@ -2,18 +2,19 @@
 
 Rules
 -----
-1. On a document service's link, both ends send *heartbeats*: an empty frame after HEARTBEAT_S
-   without other traffic. An end that receives nothing for SILENCE_S closes the link.
+1. On a document service's link, both ends send *heartbeats*: an empty frame after
+   HEARTBEAT_INTERVAL_S without other traffic. An end that receives nothing for HEARTBEAT_TIMEOUT_S
+   closes the link.
 2. A link between nodes is *quiet*: it has no heartbeats, and costs nothing while idle. A node that
-   *watches* the link sends a probe when it has received nothing for HEARTBEAT_S.
+   *watches* the link sends a probe when it has received nothing for HEARTBEAT_INTERVAL_S.
 3. The peer on a quiet link becomes *suspect* when a watcher's probe gets no response within
-   PROBE_RESPONSE_S, when a request times out or waits for HEARTBEAT_S without any traffic, or when
-   another node suspects the peer. The peer is then probed, and has PROBE_S to send anything. A hung
-   peer is thus disconnected after 2.5 to 3.7 s, whichever node watches it.
+   PROBE_TIMEOUT_S, when a request times out or waits for HEARTBEAT_INTERVAL_S without any traffic,
+   or when another node suspects the peer. The peer is then probed, and has SUSPECT_TIMEOUT_S to
+   send anything. A hung peer is thus disconnected after 2.5 to 3.7 s, whichever node watches it.
 4. A process that was itself paused does not suspect its peers: when a timer of a quiet link fires
    late, the wait starts again.
-5. A frame that is still incomplete after FRAME_S closes the link. Its length may be corrupt, in
-   which case it would swallow all later frames.
+5. A frame that is still incomplete after FRAME_TIMEOUT_S closes the link. Its length may be
+   corrupt, in which case it would swallow all later frames.
 """
 
 import asyncio
@@ -22,15 +23,15 @@ from typing import Final, Protocol
 from kvnode.ports import Clock
 from kvnode.rpc.timers import Coalescing
 
-HEARTBEAT_S: Final = 1.0
+HEARTBEAT_INTERVAL_S: Final = 1.0
 #: This allows for two missed heartbeats, plus a process pause of half a second.
-SILENCE_S: Final = 3.5
+HEARTBEAT_TIMEOUT_S: Final = 3.5
 #: If a first probe gets no response within this time, other nodes are notified.
-PROBE_RESPONSE_S: Final = 0.6
+PROBE_TIMEOUT_S: Final = 0.6
 #: The time that a suspect peer has to respond before it is disconnected.
-PROBE_S: Final = 1.9
+SUSPECT_TIMEOUT_S: Final = 1.9
 #: The longest time from a frame's first byte to its last.
-FRAME_S: Final = 10.0
+FRAME_TIMEOUT_S: Final = 10.0
 #: If both ends watch a link, the acceptor waits this much longer, so that only the dialer probes.
 _ACCEPTOR_DELAY_S: Final = 0.2
 #: A timer that fires later than this indicates that the process was paused.
@@ -43,8 +44,8 @@ class MonitoredConnection(Protocol):
     """The part of ``kvnode.rpc.connection.Connection`` that a monitor uses."""
 
     #: The times of the last receive, the last send, and the start of the incoming frame.
-    heard_s: float
-    wrote_s: float
+    last_received_s: float
+    last_sent_s: float
     began_s: float
 
     @property
@@ -84,7 +85,9 @@ class LivenessMonitor:
         self._clock = clock
         self._connection = connection
         self._coalescing = coalescing
-        self._probe_after_s = HEARTBEAT_S if probes_first else HEARTBEAT_S + _ACCEPTOR_DELAY_S
+        self._probe_after_s = (
+            HEARTBEAT_INTERVAL_S if probes_first else HEARTBEAT_INTERVAL_S + _ACCEPTOR_DELAY_S
+        )
         self._timer: asyncio.TimerHandle | None = None
         self._schedule()
 
@@ -113,12 +116,12 @@ class LivenessMonitor:
         return due_s if self._coalescing is None else self._coalescing.before(due_s)
 
     def _abort_if_stalled(self, now_s: float) -> bool:
-        """Abort the connection if a frame is still incomplete after FRAME_S.
+        """Abort the connection if a frame is still incomplete after FRAME_TIMEOUT_S.
 
         Returns whether it was aborted.
         """
-        if self._connection.in_frame and now_s - self._connection.began_s > FRAME_S:
-            self._connection.abort(f"a frame is still incomplete after {FRAME_S:g} s")
+        if self._connection.in_frame and now_s - self._connection.began_s > FRAME_TIMEOUT_S:
+            self._connection.abort(f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s")
             return True
         return False
 
@@ -128,15 +131,15 @@ class HeartbeatMonitor(LivenessMonitor):
 
     def _check(self) -> None:
         connection, now_s = self._connection, self._clock.monotonic_s()
-        if now_s - connection.heard_s >= SILENCE_S:
-            connection.abort(f"nothing received for {SILENCE_S:g} s")
+        if now_s - connection.last_received_s >= HEARTBEAT_TIMEOUT_S:
+            connection.abort(f"nothing received for {HEARTBEAT_TIMEOUT_S:g} s")
             return
         if self._abort_if_stalled(now_s):
             return
         # A coalesced timer may fire slightly early. Sending early is cheaper than setting another
         # timer.
         early_s = 0.0 if self._coalescing is None else _CHECK_DELAY_MIN_S
-        if now_s + early_s >= self._coalesce(connection.wrote_s + HEARTBEAT_S):
+        if now_s + early_s >= self._coalesce(connection.last_sent_s + HEARTBEAT_INTERVAL_S):
             connection.send_heartbeat()
         self._schedule()
 
@@ -145,7 +148,8 @@ class HeartbeatMonitor(LivenessMonitor):
         # to a second late.
         connection, now_s = self._connection, self._clock.monotonic_s()
         due_s = min(
-            self._coalesce(connection.wrote_s + HEARTBEAT_S), connection.heard_s + SILENCE_S
+            self._coalesce(connection.last_sent_s + HEARTBEAT_INTERVAL_S),
+            connection.last_received_s + HEARTBEAT_TIMEOUT_S,
         )
         self._timer = self._loop.call_later(max(due_s - now_s, _CHECK_DELAY_MIN_S), self._check)
 
@@ -153,28 +157,31 @@ class HeartbeatMonitor(LivenessMonitor):
 class ProbeMonitor(LivenessMonitor):
     """Detects an unresponsive peer by sending probes on demand, without periodic heartbeats."""
 
-    _watched = False
+    _is_watched = False
     #: Silence before this time is ignored.
-    _since_s = 0.0
+    _monitoring_since_s = 0.0
     #: When the last routine probe was sent.
-    _probed_s = 0.0
+    _last_probe_s = 0.0
     #: When the peer became suspect and was probed; None if it is not suspect.
-    _suspected_s: float | None = None
+    _suspected_since_s: float | None = None
     #: Whether other nodes must be notified, because this watcher raised the suspicion itself.
     _must_report = False
-    _due_s = 0.0
+    _timer_due_s = 0.0
 
     def watch(self, watched: bool) -> None:
-        if watched and not self._watched:
-            self._since_s = self._clock.monotonic_s()
-        self._watched = watched
+        if watched and not self._is_watched:
+            self._monitoring_since_s = self._clock.monotonic_s()
+        self._is_watched = watched
         self._schedule()
 
     def doubt(self, *, report: bool = False) -> None:
         """Suspect and probe the peer, unless an earlier probe is still outstanding."""
-        if self._suspected_s is None or self._connection.heard_s > self._suspected_s:
-            self._suspected_s = self._clock.monotonic_s()
-            self._must_report = report and self._watched
+        if (
+            self._suspected_since_s is None
+            or self._connection.last_received_s > self._suspected_since_s
+        ):
+            self._suspected_since_s = self._clock.monotonic_s()
+            self._must_report = report and self._is_watched
             self._connection.send_probe()
             self._schedule()
 
@@ -188,70 +195,76 @@ class ProbeMonitor(LivenessMonitor):
         connection, now_s = self._connection, self._clock.monotonic_s()
         if self._abort_if_stalled(now_s):
             return
-        if now_s - self._due_s > _PAUSE_THRESHOLD_S:
-            self._since_s = now_s
-            if self._suspected_s is not None:
-                self._suspected_s = now_s
+        if now_s - self._timer_due_s > _PAUSE_THRESHOLD_S:
+            self._monitoring_since_s = now_s
+            if self._suspected_since_s is not None:
+                self._suspected_since_s = now_s
                 connection.send_probe()
-        if self._suspected_s is not None:
-            if connection.heard_s > self._suspected_s:
-                self._suspected_s = None
+        if self._suspected_since_s is not None:
+            if connection.last_received_s > self._suspected_since_s:
+                self._suspected_since_s = None
             elif self._must_report and now_s >= self._report_due_s() - _CHECK_DELAY_MIN_S:
                 self._must_report = False
                 connection.on_unresponsive()
             elif now_s >= self._disconnect_due_s() - _CHECK_DELAY_MIN_S:
-                connection.abort(f"no response to a probe for {PROBE_S:g} s")
+                connection.abort(f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
                 return
-        elif self._watched and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
-            if self._probed_s >= self._silent_from_s():
+        elif self._is_watched and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
+            if self._last_probe_s >= self._silent_from_s():
                 connection.on_unresponsive()
                 self.doubt()
             else:
-                self._probed_s = now_s
+                self._last_probe_s = now_s
                 connection.send_probe()
         self._schedule()
 
     def _report_due_s(self) -> float:
         """Return when a suspect peer is reported to other nodes if it has not responded."""
-        assert self._suspected_s is not None
-        probed_s = self._probed_s if self._probed_s >= self._silent_from_s() else self._suspected_s
-        return probed_s + PROBE_RESPONSE_S
+        assert self._suspected_since_s is not None
+        probed_s = (
+            self._last_probe_s
+            if self._last_probe_s >= self._silent_from_s()
+            else self._suspected_since_s
+        )
+        return probed_s + PROBE_TIMEOUT_S
 
     def _disconnect_due_s(self) -> float:
         """Return when a suspected peer is disconnected if it does not respond.
 
         The peer gets the full time even if the suspicion came from a request with a short deadline.
         """
-        assert self._suspected_s is not None
-        return PROBE_S + max(self._suspected_s, self._connection.heard_s + PROBE_RESPONSE_S)
+        assert self._suspected_since_s is not None
+        return SUSPECT_TIMEOUT_S + max(
+            self._suspected_since_s, self._connection.last_received_s + PROBE_TIMEOUT_S
+        )
 
     def _silent_from_s(self) -> float:
-        return max(self._connection.heard_s, self._since_s)
+        return max(self._connection.last_received_s, self._monitoring_since_s)
 
     def _probe_due_s(self) -> float:
         """Return when the next probe is due, or when an outstanding probe times out."""
         from_s = self._silent_from_s()
-        if self._probed_s >= from_s:
-            return self._probed_s + PROBE_RESPONSE_S
+        if self._last_probe_s >= from_s:
+            return self._last_probe_s + PROBE_TIMEOUT_S
         return self._coalesce(from_s + self._probe_after_s)
 
     def _schedule(self) -> None:
         due_times_s = []
-        if self._suspected_s is not None:
+        if self._suspected_since_s is not None:
             # On a watched link, monitoring must resume as soon as this suspicion is cleared.
             is_first = (
-                self._watched
+                self._is_watched
                 and self._clock.monotonic_s() < self._report_due_s() - _CHECK_DELAY_MIN_S
             )
             due_times_s.append(self._report_due_s() if is_first else self._disconnect_due_s())
-        elif self._watched:
+        elif self._is_watched:
             due_times_s.append(self._probe_due_s())
         if self._connection.in_frame:
-            due_times_s.append(self._connection.began_s + FRAME_S)
+            due_times_s.append(self._connection.began_s + FRAME_TIMEOUT_S)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if due_times_s:
             now_s = self._clock.monotonic_s()
-            self._due_s = max(min(due_times_s), now_s + _CHECK_DELAY_MIN_S)
-            self._timer = self._loop.call_later(self._due_s - now_s, self._check)
+            self._timer_due_s = max(min(due_times_s), now_s + _CHECK_DELAY_MIN_S)
+            self._timer = self._loop.call_later(self._timer_due_s - now_s, self._check)

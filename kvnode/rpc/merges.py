@@ -21,12 +21,12 @@ from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import BAD_ANSWER, MERGE_RECORDS_MAX, Fields, Op, traced
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import OpenSpan
 
 #: How long a batch waits for more records. The event loop's timers resolve milliseconds.
-PAUSE_S: Final = 0.001
-DEFERRED_PAUSE_S: Final = 0.004
+BATCH_DELAY_S: Final = 0.001
+DEFERRED_BATCH_DELAY_S: Final = 0.004
 #: A batch of this size is sent before the tick ends.
 BATCH_BYTES_MAX: Final = 192 * 1024
 _RECORD_OVERHEAD_BYTES: Final = 32
@@ -44,11 +44,11 @@ Exceptions = Mapping[int, bytes | Lost]
 class Sender(Protocol):
     """A sender of records, which is notified of the outcome at each target."""
 
-    def on_sent(self, target: Target, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
         """Called when all records are durable at a target, except those listed as ``Lost``."""
 
 
-class Awaited:
+class FutureSender:
     """A ``Sender`` of one record that exposes the outcome as a future."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Awaited:
             asyncio.get_running_loop().create_future()
         )
 
-    def on_sent(self, target: Target, exceptions: Exceptions) -> None:  # noqa: ARG002
+    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:  # noqa: ARG002
         """Set the result, unless the future was cancelled."""
         if not self.outcome.done():
             self.outcome.set_result(exceptions.get(0))
@@ -68,14 +68,14 @@ class _Batch:
     def __init__(self) -> None:
         self.fields: Fields = []
         #: Each sender with its target and its number of records, in the records' order.
-        self.senders: list[tuple[Sender, Target, int]] = []
+        self.senders: list[tuple[Sender, ReplicaTarget, int]] = []
         self.size_bytes = 0
         self.deadline_s = 0.0
         self.deferrable = True
         #: The spans that wait for the response.
         self.spans: list[OpenSpan] = []
 
-    def trace(self, span: OpenSpan, target: Target) -> None:
+    def trace(self, span: OpenSpan, target: ReplicaTarget) -> None:
         """Start a child of ``span`` that lasts until the target responds."""
         child = span.child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
@@ -92,7 +92,7 @@ class _Batch:
         exceptions: Exceptions = {}
         if not isinstance(outcome, Lost):
             try:
-                exceptions = _parse(outcome)
+                exceptions = _parse_merge_response(outcome)
             except (TypeError, ValueError):
                 outcome = Lost(BAD_ANSWER, "the response to a merge is malformed", sent=True)
         if isinstance(outcome, Lost):
@@ -110,21 +110,21 @@ class _Batch:
             sender.on_sent(target, own)
 
 
-class Merges:
+class MergeBatcher:
     """Collects records in one batch per peer, and sends the batches."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, transport: Transport) -> None:
         self._loop = loop
         self._transport = transport
         self._batches: dict[_BatchKey, _Batch] = {}
-        self._flushed_s = -inf
+        self._last_flush_s = -inf
         #: The next flush, if it is scheduled, and whether an urgent sender waits for it.
-        self._flush_due: asyncio.Handle | None = None
-        self._urgent = False
+        self._flush_handle: asyncio.Handle | None = None
+        self._has_urgent_sender = False
 
     def send(
         self,
-        targets: Iterable[Target],
+        targets: Iterable[ReplicaTarget],
         flat: Sequence[bytes],
         deadline_s: float,
         sender: Sender,
@@ -163,8 +163,8 @@ class Merges:
                 awaited -= 1
             if span is not None:
                 batch.trace(span, target)
-        if self._flush_due is None or (is_urgent and not self._urgent):
-            self._urgent = is_urgent
+        if self._flush_handle is None or (is_urgent and not self._has_urgent_sender):
+            self._has_urgent_sender = is_urgent
             self._schedule()
 
     def flush(self) -> None:
@@ -173,8 +173,8 @@ class Merges:
         An acknowledged record has then been sent to every replica, even if this process is killed
         immediately afterwards.
         """
-        if self._flush_due is not None:
-            self._flush_due.cancel()
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
             self._flush()
 
     def _next_batch(self, key: _BatchKey) -> _Batch:
@@ -187,18 +187,18 @@ class Merges:
 
     def _schedule(self) -> None:
         """Schedule the next flush, or move it forward for an urgent sender."""
-        if self._flush_due is not None:
-            self._flush_due.cancel()
-        pause_s = PAUSE_S if self._urgent else DEFERRED_PAUSE_S
-        if self._loop.time() - self._flushed_s <= pause_s:
-            self._flush_due = self._loop.call_later(pause_s, self._flush)
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
+        pause_s = BATCH_DELAY_S if self._has_urgent_sender else DEFERRED_BATCH_DELAY_S
+        if self._loop.time() - self._last_flush_s <= pause_s:
+            self._flush_handle = self._loop.call_later(pause_s, self._flush)
         else:
-            self._flush_due = self._loop.call_soon(self._flush)
+            self._flush_handle = self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._flush_due = None
-        self._urgent = False
-        self._flushed_s = self._loop.time()
+        self._flush_handle = None
+        self._has_urgent_sender = False
+        self._last_flush_s = self._loop.time()
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
             self._request(key, batch)
@@ -213,7 +213,7 @@ class Merges:
         )
 
 
-def _parse(response: Fields) -> Exceptions:
+def _parse_merge_response(response: Fields) -> Exceptions:
     """Return the stored record or the error for each index that a MERGE response lists.
 
     Raises TypeError or ValueError.
@@ -226,5 +226,5 @@ def _parse(response: Fields) -> Exceptions:
         elif isinstance(held, bytes):
             exceptions[index] = held
         elif held is not None:
-            raise TypeError("record is not bytes")
+            raise TypeError("a record in the response to MERGE is not bytes")
     return exceptions

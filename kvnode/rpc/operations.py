@@ -143,7 +143,7 @@ BAD_ANSWER: Final = "bad-answer"
 Fields = list[Any]
 
 
-def _fields(**types: object) -> type[msgspec.Struct]:
+def _response_type(**types: object) -> type[msgspec.Struct]:
     """Define a response type with these fields, in this order.
 
     A tuple type would be equivalent, but takes four times as long to validate.
@@ -153,37 +153,41 @@ def _fields(**types: object) -> type[msgspec.Struct]:
     )
 
 
-_STORED: Final = _fields(record=bytes, acked=int, required=int, copies=int, hints=int)
-_READ: Final = _fields(record=bytes | None, answered=int, required=int, copies=int)
+_WRITE_RESPONSE: Final = _response_type(
+    record=bytes, acked=int, required=int, copies=int, hints=int
+)
+_READ_RESPONSE: Final = _response_type(record=bytes | None, answered=int, required=int, copies=int)
 #: The response type of each operation. Omitted are those whose responses are ignored, and those
 #: whose callers validate them: MERGE, INSPECT, TRACES, ERASE, gossip and anti-entropy.
 RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
-    Op.FETCH: _fields(result=int, record=bytes | None),
-    Op.VOTE: _fields(fingerprint=bytes, record=bytes | None),
-    Op.RESERVE: _fields(state=int, record=bytes | None),
-    Op.CONSUME: _fields(vote=bool),
-    Op.PROMISE: _fields(veto=str | None, absent=list[str]),
-    Op.CHECKIN: _fields(
+    Op.FETCH: _response_type(result=int, record=bytes | None),
+    Op.VOTE: _response_type(fingerprint=bytes, record=bytes | None),
+    Op.RESERVE: _response_type(state=int, record=bytes | None),
+    Op.CONSUME: _response_type(vote=bool),
+    Op.PROMISE: _response_type(veto=str | None, absent=list[str]),
+    Op.CHECKIN: _response_type(
         remembered=list[tuple[int, bytes]],
         purges=list[tuple[int, int, int]],
         of_others=list[tuple[str, tuple[int, bytes]]],
     ),
-    Op.WATERMARK: _fields(wall_ms=int),
-    Op.REPORT: _fields(wall_ms=int, regions=list[tuple[str, int, int, int, str]]),
-    Op.COMPARED_SINCE: _fields(process=bytes, count=int, done=list[bool]),
-    Op.REST: _fields(closes=bool),
-    Op.FOLLOW: _fields(seen=list[str]),
-    Op.LAYOUT: _fields(
+    Op.WATERMARK: _response_type(wall_ms=int),
+    Op.REPORT: _response_type(wall_ms=int, regions=list[tuple[str, int, int, int, str]]),
+    Op.COMPARED_SINCE: _response_type(process=bytes, count=int, done=list[bool]),
+    Op.REST: _response_type(closes=bool),
+    Op.FOLLOW: _response_type(seen=list[str]),
+    Op.LAYOUT: _response_type(
         versions=list[Any], layouts=list[bytes], region=str, epoch=int, stages=list[Any]
     ),
-    Op.FORMAT: _fields(number=int),
-    Op.ACCESS_PAGE: _fields(rows=list[tuple[bytes, bytes]]),
-    Op.CREATE: _STORED,
-    Op.DELETE: _STORED,
-    Op.WRITE_HERE: _STORED,
-    Op.TAKE: _fields(won=bytes | None, record=bytes | None, acked=int, required=int, copies=int),
-    Op.READ: _READ,
-    Op.READ_HERE: _READ,
+    Op.FORMAT: _response_type(number=int),
+    Op.ACCESS_PAGE: _response_type(rows=list[tuple[bytes, bytes]]),
+    Op.CREATE: _WRITE_RESPONSE,
+    Op.DELETE: _WRITE_RESPONSE,
+    Op.WRITE_HERE: _WRITE_RESPONSE,
+    Op.TAKE: _response_type(
+        won=bytes | None, record=bytes | None, acked=int, required=int, copies=int
+    ),
+    Op.READ: _READ_RESPONSE,
+    Op.READ_HERE: _READ_RESPONSE,
 }
 
 

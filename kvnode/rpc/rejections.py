@@ -13,7 +13,7 @@ from kvnode.views.rejections import Rejection
 #: How long a rejection stays current. A rejected peer redials and is rejected again sooner.
 REJECTION_TTL_S: Final = 10.0
 #: The minimum interval between log lines for the same rejection.
-LOG_AGAIN_S: Final = 60.0
+REPEAT_LOG_INTERVAL_S: Final = 60.0
 #: The limit on tracked names, because an unauthenticated peer can claim any name.
 _PEERS_MAX: Final = 256
 
@@ -62,7 +62,7 @@ class RecentRejections:
                 known.
         """
         before, reason = self._peers.pop(peer, _Entry(refusal)), refusal.reason
-        is_new = reason != before.logged or now_s - before.logged_s >= LOG_AGAIN_S
+        is_new = reason != before.logged or now_s - before.logged_s >= REPEAT_LOG_INTERVAL_S
         is_logged = is_new and self._log_sampler.admit(now_s) is not None
         logged, logged_s = (reason, now_s) if is_logged else (before.logged, before.logged_s)
         self._peers[peer] = _Entry(refusal, now_s, logged, logged_s)

@@ -44,7 +44,7 @@ class Requester:
 
 
 #: The fraction of the remaining time that one node or region gets. The rest is kept for failover.
-_ATTEMPT_SHARE: Final = 0.6
+_ATTEMPT_TIME_FRACTION: Final = 0.6
 #: The error codes that cause failover to the next node.
 _FAILOVER_CODES: Final = (
     *("unreachable", "timeout", "overloaded"),
@@ -90,7 +90,7 @@ class Answer(NamedTuple):
 
 def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
     """Return the deadline for one attempt, which leaves time to try other nodes."""
-    return now_s + (deadline_s - now_s) * _ATTEMPT_SHARE
+    return now_s + (deadline_s - now_s) * _ATTEMPT_TIME_FRACTION
 
 
 async def request_in_turn(

@@ -29,11 +29,11 @@ class Coalescing:
     """
 
     def __init__(self, phase_s: float) -> None:
-        self._phase_s = phase_s
+        self._grid_offset_s = phase_s
 
     def before(self, due_s: float) -> float:
         """Return the last grid time that is not after ``due_s``."""
-        return due_s - (due_s - self._phase_s) % COALESCING_S
+        return due_s - (due_s - self._grid_offset_s) % COALESCING_S
 
     def pause_s(self, now_s: float, pause_s: float) -> float:
         """Adjust a delay from ``now_s`` so that it ends at the nearest grid time.
@@ -78,21 +78,21 @@ class DeadlineSweep:
         self._on_late = on_late
         self._interval_max_s = interval_max_s
         self._entries: dict[int, Expiring] = {}
-        self._next = 0
+        self._last_entry_number = 0
         self._timer: asyncio.TimerHandle | None = None
         #: When the timer is due.
-        self._due_s = inf
+        self._timer_due_s = inf
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def add(self, entry: Expiring) -> int:
         """Track an entry, and return the number to pass to ``pop``."""
-        self._next += 1
-        self._entries[self._next] = entry
-        if entry.deadline_s < self._due_s:
+        self._last_entry_number += 1
+        self._entries[self._last_entry_number] = entry
+        if entry.deadline_s < self._timer_due_s:
             self._schedule(entry.deadline_s)
-        return self._next
+        return self._last_entry_number
 
     def pop(self, number: int) -> Expiring | None:
         """Remove and return an entry; None if it has expired or was already removed."""
@@ -106,15 +106,15 @@ class DeadlineSweep:
     def _schedule(self, deadline_s: float) -> None:
         now_s = self._clock.monotonic_s()
         due_s = max(min(deadline_s, now_s + self._interval_max_s), now_s + self._tick_s)
-        if due_s < self._due_s:
+        if due_s < self._timer_due_s:
             self._cancel_timer()
             self._timer = self._loop.call_later(due_s - now_s, self._sweep)
-            self._due_s = due_s
+            self._timer_due_s = due_s
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._due_s = None, inf
+        self._timer, self._timer_due_s = None, inf
 
     def _sweep(self) -> None:
         self._cancel_timer()

@@ -6,9 +6,9 @@ Rules
    here) to each node. ``kvnode.rpc.links`` decides which end dials, and when idle links are closed.
 2. A newer connection from a peer replaces the older one, which is left over from before a restart.
 3. A request to a disconnected peer fails immediately. The failure is a value, not an exception.
-4. ``may_talk`` can forbid communication with a peer. Such a peer is *linked* (it has a connection)
-   but not *connected* (usable for requests). It is sent only the state that could lift the ban
-   (``broadcast``), and its other requests are rejected. If a connected peer is banned, its
+4. ``may_communicate`` can forbid communication with a peer. Such a peer is *linked* (it has a
+   connection) but not *connected* (usable for requests). It is sent only the state that could lift
+   the ban (``broadcast``), and its other requests are rejected. If a connected peer is banned, its
    connection is closed, so that no request in flight arrives later.
 5. The node at a peer's address must prove that it is that peer. A rejected peer is sent the reason,
    and both ends report it (``kvnode.rpc.rejections``).
@@ -45,7 +45,12 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release
 from kvnode.rpc.timers import Coalescing
 from kvnode.security.contexts import NodeContexts
-from kvnode.security.listener import MIXED, NOT_ACCEPTED, SecureServer, permanent_failure_reason
+from kvnode.security.listener import (
+    NOT_ACCEPTED,
+    TLS_MISMATCH_REASON,
+    SecureServer,
+    permanent_failure_reason,
+)
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Version
@@ -63,8 +68,8 @@ UNAUTHENTICATED_MAX: Final = 32
 OnRequest = Callable[[Connection, str, Message], None]
 OnPeerChange = Callable[[NodeId, bool, str], None]
 #: These requests are accepted from every linked peer. Two of them can change the result of
-#: ``may_talk``, and the others carry state that applies in every region.
-_ALWAYS_ACCEPTED: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
+#: ``may_communicate``, and the others carry state that applies in every region.
+_ALWAYS_ACCEPTED_OPS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
 #: The number of header fields in a request.
 _HEADER_FIELDS: Final = 3
 
@@ -81,14 +86,14 @@ class Transport:
             peer gets a new connection. The reason is empty if the peer was merely idle.
         on_linked: Called with the peer and its layout versions for each new connection, before
             anything else is sent on it.
-        may_talk: Returns whether a linked peer may be connected (rule 4).
+        may_communicate: Returns whether a linked peer may be connected (rule 4).
         on_refused: Called with (peer, reason) after a failed handshake, at a limited rate. The name
             may be empty or unauthenticated.
         on_silent: Called when a watched peer becomes unresponsive.
         tls: The TLS contexts. None disables TLS.
         release: The release to send in HELLO; empty without TLS (``kvnode.rpc.handshake``).
         coalescing: Aligns the timers of heartbeats and probes. None disables coalescing.
-        may_rest: Returns whether other nodes may soon report a peer as up, in which case it need
+        may_go_idle: Returns whether other nodes may soon report a peer as up, in which case it need
             not be dialled immediately.
         process: A unique id that distinguishes processes with the same name.
     """
@@ -106,13 +111,13 @@ class Transport:
         on_request: OnRequest,
         on_peer_change: OnPeerChange,
         on_linked: Callable[[NodeId, list[Version]], None] = lambda *_: None,
-        may_talk: Callable[[NodeId], bool] = lambda _: True,
+        may_communicate: Callable[[NodeId], bool] = lambda _: True,
         on_refused: Callable[[str, str], None] = lambda *_: None,
         on_silent: Callable[[NodeId], None] = lambda _: None,
         tls: NodeContexts | None = None,
         release: str = "",
         coalescing: Coalescing | None = None,
-        may_rest: Callable[[NodeId], bool] = lambda _: False,
+        may_go_idle: Callable[[NodeId], bool] = lambda _: False,
         process: bytes = b"",
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -128,33 +133,33 @@ class Transport:
         self._on_request = on_request
         self.on_peer_change = on_peer_change
         self._on_linked = on_linked
-        self.may_talk = may_talk
-        self.may_rest = may_rest
+        self.may_communicate = may_communicate
+        self.may_go_idle = may_go_idle
         self._on_refused = on_refused
         self._on_silent = on_silent
         #: Returns a rejection message if a connection comes from a node's former host, else an
         #: empty string (rule 7). It may also send that host the node's new address.
         self.outdated: Callable[[NodeId, Connection], str] = lambda *_: ""
-        self._process = process
+        self._process_id = process
         self._required_format = OLDEST_FORMAT
         self._tls = tls
         self._rejections = RecentRejections()
         #: The intended peer of each outgoing connection.
-        self._dialled: dict[Connection, NodeId] = {}
+        self._dialled_peers: dict[Connection, NodeId] = {}
         #: The connection of each linked peer.
         self.links: dict[NodeId, Connection] = {}
         #: The connection of each connected peer, a subset of ``links``. Requests use these.
         self.peers: dict[NodeId, Connection] = {}
         #: The peers whose liveness is monitored continuously.
-        self._watched: frozenset[NodeId] = frozenset()
+        self._watched_peers: frozenset[NodeId] = frozenset()
         #: The peer name of each established connection, including those of clients.
-        self._names: dict[Connection, str] = {}
+        self._peer_names: dict[Connection, str] = {}
         #: All open connections in order of arrival, each with an event that is set when it closes.
         self._connections: dict[Connection, asyncio.Event] = {}
         #: Accepted connections that have not completed the handshake.
         self._unauthenticated: dict[Connection, None] = {}
         self.dialling: Dialer = Dialer(self)
-        self.resting: IdlePeers = IdlePeers(self)
+        self.idle_peers: IdlePeers = IdlePeers(self)
         self._server: asyncio.Server | SecureServer | None = None
         #: Response statistics by peer and operation, accumulated across reconnects.
         self.answered: dict[NodeId, dict[Op, ResponseStats]] = {
@@ -190,7 +195,9 @@ class Transport:
         self._server = SecureServer(
             self._accept,
             self._tls.accept_nodes,
-            plaintext_response=encode_frame([[Op.REFUSED, MIXED, Rejection.TLS_MISMATCH]]),
+            plaintext_response=encode_frame(
+                [[Op.REFUSED, TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH]]
+            ),
             on_refused=lambda address, reason: self._record_rejection(
                 "", Refusal(f"{reason} ({address})", classify(reason))
             ),
@@ -200,7 +207,7 @@ class Transport:
 
     def dial_all(self) -> None:
         """Start dialling all peers (rule 1)."""
-        self.dialling.is_on = True
+        self.dialling.is_enabled = True
         for node in self._addresses:
             self.dialling.begin(node)
 
@@ -244,7 +251,7 @@ class Transport:
     def require_format(self, number: int) -> None:
         """Reject all current and future peers that do not support a cluster format (rule 8)."""
         self._required_format = number
-        for connection, peer in list(self._names.items()):
+        for connection, peer in list(self._peer_names.items()):
             self._reject_if_too_old(connection, peer)
 
     def format_of(self, node: NodeId) -> int | None:
@@ -259,11 +266,11 @@ class Transport:
 
     def formats(self) -> dict[str, int]:
         """Return the newest format that each peer supports, including document services."""
-        return {peer: link.handshake.peer_format for link, peer in self._names.items()}
+        return {peer: link.handshake.peer_format for link, peer in self._peer_names.items()}
 
     def connected(self, node: NodeId) -> bool:
         """Return whether ``node`` can be sent requests. Its link may be open or idle."""
-        return node in self.peers or node in self.resting
+        return node in self.peers or node in self.idle_peers
 
     def linked(self, node: NodeId) -> bool:
         """Return whether ``node`` is connected through an open link."""
@@ -271,11 +278,11 @@ class Transport:
 
     def is_persistent(self, node: NodeId) -> bool:
         """Return whether ``node`` has an open link that is never closed for being idle."""
-        return node in self.peers and self.resting.is_persistent(node)
+        return node in self.peers and self.idle_peers.is_persistent(node)
 
     def connected_peers(self) -> list[NodeId]:
         """Return the peers that can be sent requests, including idle ones."""
-        return [*self.peers, *self.resting]
+        return [*self.peers, *self.idle_peers]
 
     def linked_peers(self) -> list[NodeId]:
         """Return the connected peers that have an open link."""
@@ -286,7 +293,7 @@ class Transport:
 
         Periodic messages to arbitrary peers must go to these, or no link would ever become idle.
         """
-        return [node for node in self.peers if self.resting.is_persistent(node)]
+        return [node for node in self.peers if self.idle_peers.is_persistent(node)]
 
     @property
     def is_secure(self) -> bool:
@@ -294,10 +301,10 @@ class Transport:
 
     def watch(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers whose liveness is monitored continuously."""
-        before, self._watched = self._watched, frozenset(nodes)
-        for node in before ^ self._watched:
+        before, self._watched_peers = self._watched_peers, frozenset(nodes)
+        for node in before ^ self._watched_peers:
             if node in self.links:
-                self.links[node].watch(node in self._watched)
+                self.links[node].watch(node in self._watched_peers)
 
     def doubt(self, nodes: Iterable[NodeId]) -> None:
         """Probe these peers, and disconnect those that do not respond soon."""
@@ -316,12 +323,12 @@ class Transport:
     ) -> None:
         """Send a request (``Connection.request``). It fails at once if ``node`` is disconnected."""
         connection = self.peers.get(node)
-        if connection is None and op in _ALWAYS_ACCEPTED:
+        if connection is None and op in _ALWAYS_ACCEPTED_OPS:
             connection = self.links.get(node)
         if connection is not None:
             connection.request(op, deadline_s, fields, size_bytes, on_outcome)
-        elif node in self.resting:
-            self.resting.enqueue(
+        elif node in self.idle_peers:
+            self.idle_peers.enqueue(
                 node, QueuedRequest(op, deadline_s, fields, size_bytes, on_outcome)
             )
         else:
@@ -352,10 +359,10 @@ class Transport:
             link.request(op, deadline_s, fields, size_bytes, partial(_close_on_failure, link))
 
     def review(self) -> None:
-        """Connect or disconnect each linked peer, according to whether ``may_talk`` allows it."""
+        """Connect or disconnect each linked peer, as ``may_communicate`` now decides."""
         for node, link in list(self.links.items()):
             connected = self.peers.get(node) is link
-            if connected == self.may_talk(node):
+            if connected == self.may_communicate(node):
                 continue
             if connected:
                 del self.peers[node]
@@ -364,15 +371,15 @@ class Transport:
                 self.on_peer_change(node, False, "an operator changed a region's state")
             else:
                 self._connect(node, link)
-        self.resting.review()
+        self.idle_peers.review()
 
     def set_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
-        if self.dialling.is_on:
-            self.resting.set_reported_up([node for node in nodes if node in self._addresses])
+        if self.dialling.is_enabled:
+            self.idle_peers.set_reported_up([node for node in nodes if node in self._addresses])
 
     async def close(self) -> None:
-        self.resting.close()
+        self.idle_peers.close()
         if self._server is not None:
             self._server.close()
         await self.dialling.close()
@@ -386,7 +393,7 @@ class Transport:
 
     def established(self, connection: Connection, peer: str) -> None:
         """Adopt an authenticated connection as the link to ``peer``, or reject it."""
-        self._names[connection] = peer
+        self._peer_names[connection] = peer
         self._unauthenticated.pop(connection, None)
         if subject := self._certificate_mismatch(connection, peer):
             reason = f"{peer} shows the certificate of {subject}"
@@ -395,7 +402,7 @@ class Transport:
         if self._reject_if_too_old(connection, peer) or peer.startswith(CLIENT_PREFIX):
             return
         node = NodeId(peer)
-        expected = self._dialled.get(connection, node)
+        expected = self._dialled_peers.get(connection, node)
         if node != expected:
             connection.refuse(
                 Refusal(f"{peer} responds at the address of {expected}", Rejection.OTHER)
@@ -407,19 +414,21 @@ class Transport:
         if self._reject_if_duplicate(node, connection):
             return
         self._rejections.forget(peer)
-        if connection.is_quiet and self.dialling.dials(node) != (connection in self._dialled):
-            self._handle_knock(node, connection)
+        if connection.uses_probes and self.dialling.dials(node) != (
+            connection in self._dialled_peers
+        ):
+            self._handle_dial_back_request(node, connection)
             return
         connection.answered = self.answered[node]
         older = self.links.get(node)
         self.links[node] = connection
-        connection.watch(node in self._watched)
+        connection.watch(node in self._watched_peers)
         if connection.socket is not None:
             _keep_alive(connection.socket)
         if older is not None:
             older.close("replaced by a newer connection")
         self._on_linked(node, connection.handshake.peer_layouts)
-        if self.may_talk(node):
+        if self.may_communicate(node):
             self._connect(node, connection)
         elif self.peers.pop(node, None) is not None:
             self.on_peer_change(node, False, "replaced by a newer connection")
@@ -452,16 +461,16 @@ class Transport:
         return bool(reason)
 
     def request_received(self, connection: Connection, message: Message) -> None:
-        """Pass a request to ``on_request``, or reject it if ``may_talk`` excludes the peer."""
-        peer = self._names[connection]
+        """Pass a request to ``on_request``, unless ``may_communicate`` excludes the peer."""
+        peer = self._peer_names[connection]
         is_allowed = (
             peer.startswith(CLIENT_PREFIX)
             or self.peers.get(NodeId(peer)) is connection
-            or self.resting.serves(connection)
+            or self.idle_peers.serves(connection)
         )
         if message[0] == Op.REST and len(message) == _HEADER_FIELDS:
-            self.resting.handle_rest(NodeId(peer), connection, message[1])
-        elif is_allowed or message[0] in _ALWAYS_ACCEPTED:
+            self.idle_peers.handle_idle_close(NodeId(peer), connection, message[1])
+        elif is_allowed or message[0] in _ALWAYS_ACCEPTED_OPS:
             self._on_request(connection, peer, message)
         else:
             request_id = message[1] if len(message) > 1 else 0
@@ -471,7 +480,7 @@ class Transport:
 
     def on_unresponsive(self, connection: Connection) -> None:
         """Report that a watched peer has become unresponsive."""
-        node = NodeId(self._names[connection])
+        node = NodeId(self._peer_names[connection])
         if self.peers.get(node) is connection:
             self._on_silent(node)
 
@@ -483,8 +492,8 @@ class Transport:
             closed_event.set()
         if reason.startswith("protocol error"):
             self.protocol_errors += 1
-        dialled = self._dialled.pop(connection, None)
-        peer = self._names.pop(connection, None)
+        dialled = self._dialled_peers.pop(connection, None)
+        peer = self._peer_names.pop(connection, None)
         was_cut_off = reason.startswith(("closed by peer", "connection lost"))
         if dialled and self._tls is not None and was_cut_off and not connection.handshake.claimed:
             # In TLS 1.3, a client learns late, if at all, that its certificate was rejected.
@@ -515,7 +524,7 @@ class Transport:
 
     def _check_dialled_peer(self, connection: Connection) -> str:
         """Return a rejection message if a dial has reached the wrong node (rule 6)."""
-        expected = self._dialled.get(connection)
+        expected = self._dialled_peers.get(connection)
         subject = self._certificate_mismatch(connection, expected) if expected else ""
         who = subject.removeprefix("node ")
         return f"{who} responds at the address of {expected}" if subject else ""
@@ -530,9 +539,9 @@ class Transport:
 
     def _connect(self, node: NodeId, link: Connection) -> None:
         self.peers[node] = link
-        if node in self.resting:
+        if node in self.idle_peers:
             self.on_peer_change(node, True, "")
-            self.resting.end(node, link)
+            self.idle_peers.end(node, link)
         else:
             self.on_peer_change(node, True, "connected")
 
@@ -549,12 +558,12 @@ class Transport:
         self._unauthenticated[connection] = None
         return connection
 
-    def _handle_knock(self, node: NodeId, knock: Connection) -> None:
+    def _handle_dial_back_request(self, node: NodeId, knock: Connection) -> None:
         """Handle a connection that was opened only to ask for a call back, and close it."""
         if self.dialling.dials(node):
             self.doubt([node])
-            self.resting.need(node)
-            self.dialling.dial(node, at_once=self.may_rest(node))
+            self.idle_peers.need(node)
+            self.dialling.dial(node, at_once=self.may_go_idle(node))
         elif knock.certificate is not None:
             # The peer closes the connection, and may first need to report that this node was
             # replaced.
@@ -572,7 +581,7 @@ class Transport:
             nonce=self.entropy.random_bytes(NONCE_BYTES),
             release=self._release,
             features=features_of(self.name),
-            process=self._process,
+            process=self._process_id,
         )
         connection = Connection(
             self._loop, self.clock, handshake, self, self._check_dialled_peer, self._coalescing
@@ -584,7 +593,7 @@ class Transport:
         """Dial a node once, and wait until the connection closes. Returns whether it had opened."""
         host, port = self._addresses[node]
         connection = self._new_connection(dialer=True)
-        self._dialled[connection] = node
+        self._dialled_peers[connection] = node
         closed_event = self._connections[connection]
         tls = self._tls.dial_nodes if self._tls is not None else None
         try:
@@ -594,7 +603,7 @@ class Transport:
             connection.abandon()
             # Otherwise ``close`` would wait for this connection forever.
             self._connections.pop(connection, None)
-            self._dialled.pop(connection, None)
+            self._dialled_peers.pop(connection, None)
             if not isinstance(error, OSError | TimeoutError | UnicodeError):
                 raise
             if reason := permanent_failure_reason(error):

@@ -70,10 +70,10 @@ class Certificates:
         self._read = read
         self._save = save
         self._log = log
-        self._loaded_stamps = self._stamps()
+        self._loaded_file_versions = self._file_versions()
         self._presented = read()
         self._subject = Subject(self._presented.own.kind, cluster_id, self._presented.own.name)
-        self._check(self._presented.own)
+        self._validate_certificate(self._presented.own)
         self.contexts = NodeContexts(authority, *self._presented)
         #: Returns the warning about the identity provider's keys, if there is a provider.
         self.provider_warning: Callable[[], str] = lambda: ""
@@ -101,16 +101,16 @@ class Certificates:
 
     def reload_if_changed(self) -> None:
         """Reload the files if they have changed."""
-        seen = self._stamps()
-        if seen != self._loaded_stamps:
-            self._loaded_stamps = seen
+        seen = self._file_versions()
+        if seen != self._loaded_file_versions:
+            self._loaded_file_versions = seen
             self.reload()
 
     def reload(self) -> None:
         try:
             presented = self._read()
             if presented != self._presented:
-                self._use(presented)
+                self._install(presented)
                 self._log.info("certificate.renewed", detail="new connections use it")
             self._reload_error = ""
         except (OSError, ValueError) as error:
@@ -128,7 +128,7 @@ class Certificates:
         before = self._presented
         own = Credentials(before.own.kind, before.own.name, certificate, key, before.own.listen)
         try:
-            self._use(before._replace(own=own))
+            self._install(before._replace(own=own))
         except ssl.SSLError as error:
             raise ValueError(
                 f"cannot load the certificate and key: {error.reason or error}"
@@ -136,9 +136,9 @@ class Certificates:
         try:
             self._save(own)
         except OSError:
-            self._use(before)
+            self._install(before)
             raise
-        self._loaded_stamps, self._reload_error = self._stamps(), ""
+        self._loaded_file_versions, self._reload_error = self._file_versions(), ""
         self._log.info("certificate.renewed", detail="new connections use it")
 
     def ending(self, now_s: float) -> list[CertificateWarning]:
@@ -156,12 +156,12 @@ class Certificates:
         """Return the certificate warnings as one text, which is empty if there are none."""
         return ", ".join(warning.what for warning in self.ending(now_s))
 
-    def _use(self, presented: PresentedCertificates) -> None:
-        self._check(presented.own)
+    def _install(self, presented: PresentedCertificates) -> None:
+        self._validate_certificate(presented.own)
         self.contexts.renew(*presented)
         self._presented = presented
 
-    def _check(self, own: Credentials) -> None:
+    def _validate_certificate(self, own: Credentials) -> None:
         presented = x509.load_pem_x509_certificate(own.certificate.encode())
         try:
             presented.verify_directly_issued_by(
@@ -176,7 +176,7 @@ class Certificates:
                 f"the certificate names {whose}, not {self._subject.kind} {self._subject.name}"
             )
 
-    def _stamps(self) -> list[tuple[int, int, int]]:
+    def _file_versions(self) -> list[tuple[int, int, int]]:
         """Return a value per file that changes when the file is modified, replaced or removed."""
         stamps = []
         for path in self._files:

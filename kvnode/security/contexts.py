@@ -17,7 +17,7 @@ from typing import Final
 
 from kvnode.security.identity import Credentials
 
-_HTTP: Final = ["http/1.1"]
+_ALPN_PROTOCOLS: Final = ["http/1.1"]
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ``ssl`` module has no constant.
 _NO_CHECK_TIME: Final = ssl.VerifyFlags(0x200000)
 
@@ -39,22 +39,22 @@ class NodeContexts:
         self._authority = authority
         #: The listeners' contexts for new connections, and the context for dialling other nodes.
         #: Read ``dial_nodes`` for each connection, because a renewal replaces it.
-        *self._newest, self.dial_nodes = self._build(own, certificate, key)
+        *self._newest_contexts, self.dial_nodes = self._build(own, certificate, key)
         #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
         #: may present one or send a token, and clients of the HTTP API send tokens.
-        self.accept_nodes, self.operations, self.clients = self._newest
-        for index, context in enumerate(self._newest):
+        self.accept_nodes, self.operations, self.clients = self._newest_contexts
+        for index, context in enumerate(self._newest_contexts):
             context.sni_callback = partial(self._use_newest, index)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. If they are invalid, it raises and keeps the old ones."""
-        *self._newest, self.dial_nodes = self._build(own, certificate, key)
+        *self._newest_contexts, self.dial_nodes = self._build(own, certificate, key)
 
     def _use_newest(
         self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
     ) -> None:
         """Switch a connection to the newest context. Runs in every handshake, even without SNI."""
-        connection.context = self._newest[index]
+        connection.context = self._newest_contexts[index]
 
     def _build(self, own: Credentials, certificate: str, key: str) -> tuple[ssl.SSLContext, ...]:
         accept, dial = map(ssl.SSLContext, (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT))
@@ -63,7 +63,7 @@ class NodeContexts:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=self._authority)
-            _load(context, own.certificate, own.key)
+            _load_certificate(context, own.certificate, own.key)
         operations = _http_server_context(own.certificate, own.key)
         operations.verify_mode = ssl.CERT_OPTIONAL
         operations.load_verify_locations(cadata=self._authority)
@@ -76,8 +76,8 @@ class NodeContexts:
 def _http_server_context(certificate: str, key: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.set_alpn_protocols(_HTTP)
-    _load(context, certificate, key)
+    context.set_alpn_protocols(_ALPN_PROTOCOLS)
+    _load_certificate(context, certificate, key)
     return context
 
 
@@ -102,11 +102,11 @@ def client_context(
     if allow_expired:
         context.verify_flags |= _NO_CHECK_TIME
     if own is not None:
-        _load(context, own.certificate, own.key)
+        _load_certificate(context, own.certificate, own.key)
     return context
 
 
-def _load(context: ssl.SSLContext, certificate: str, key: str) -> None:
+def _load_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
     """Load a certificate and key into a context. OpenSSL can only read them from a file."""
     with NamedTemporaryFile("w", prefix="stele-", encoding="utf-8") as file:
         file.write(f"{key}\n{certificate}")

@@ -29,47 +29,47 @@ TLS_FIRST_BYTE: Final = b"\x16"
 #: Reasons for a failed connection, which follow the peer's name. Released nodes and commands parse
 #: these texts (``kvnode.views.rejections``), so do not reword them.
 EXPIRED: Final = "its certificate has expired"
-NOT_YET: Final = "its certificate is not valid yet"
-FOREIGN: Final = "its certificate is not of this cluster"
+CERTIFICATE_NOT_YET_VALID: Final = "its certificate is not valid yet"
+FOREIGN_CERTIFICATE: Final = "its certificate is not of this cluster"
 NO_CERTIFICATE: Final = "it shows no certificate"
 NOT_ACCEPTED: Final = "it does not accept this side's certificate"
-MIXED: Final = "one side speaks TLS, the other plain text"
-TOO_SLOW: Final = "no TLS handshake in time"
-TOO_MANY: Final = "too many TLS handshakes at the same time"
-BROKEN_OFF: Final = "it broke off the TLS handshake"
+TLS_MISMATCH_REASON: Final = "one side speaks TLS, the other plain text"
+HANDSHAKE_TIMED_OUT: Final = "no TLS handshake in time"
+TOO_MANY_HANDSHAKES: Final = "too many TLS handshakes at the same time"
+HANDSHAKE_ABORTED: Final = "it broke off the TLS handshake"
 UNKNOWN_HOST: Final = "the name of its host is not known"
 
 #: The reason for each of OpenSSL's certificate verification errors (X509_V_ERR_...).
-_CERTIFICATE_ERRORS: Final = {9: NOT_YET, 10: EXPIRED} | dict.fromkeys(
-    (2, 7, 18, 19, 20, 21), FOREIGN
+_CERTIFICATE_ERRORS: Final = {9: CERTIFICATE_NOT_YET_VALID, 10: EXPIRED} | dict.fromkeys(
+    (2, 7, 18, 19, 20, 21), FOREIGN_CERTIFICATE
 )
 #: The reason for each of OpenSSL's protocol errors.
 _PROTOCOL_ERRORS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE,
-    "WRONG_VERSION_NUMBER": MIXED,
-    "RECORD_LAYER_FAILURE": MIXED,
+    "WRONG_VERSION_NUMBER": TLS_MISMATCH_REASON,
+    "RECORD_LAYER_FAILURE": TLS_MISMATCH_REASON,
 }
 
-HANDSHAKE_S: Final = 3.0
+TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
 HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
 #: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
 EVICTABLE_AFTER_S: Final = 1.0
-_FULL_PAUSE_S: Final = 0.01
+_HANDSHAKE_LIMIT_RETRY_S: Final = 0.01
 #: How long accepting pauses when there are no file descriptors left (rule 3).
-_PAUSE_S: Final = 1.0
+_ACCEPT_RETRY_S: Final = 1.0
 _READ_BYTES: Final = 64 * 1024
 #: How long to wait for the peer to close its end of a connection.
-SHUTDOWN_S: Final = 1.0
+TLS_SHUTDOWN_TIMEOUT_S: Final = 1.0
 #: The host value that means all IPv4 and IPv6 addresses.
-ANYWHERE: Final = "*"
+ALL_INTERFACES: Final = "*"
 #: The errors that mean that the machine lacks IPv4 or IPv6.
 _NO_SUCH_FAMILY: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
-_NEEDS_TLS: Final = b"This port speaks HTTPS: use a URL that begins with https://.\n"
+_NEEDS_TLS_BODY: Final = b"This port speaks HTTPS: use a URL that begins with https://.\n"
 #: The response of an HTTPS listener to a plaintext request.
 NEEDS_TLS: Final = (
     b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n"
-    b"Content-Length: %d\r\n\r\n%b" % (len(_NEEDS_TLS), _NEEDS_TLS)
+    b"Content-Length: %d\r\n\r\n%b" % (len(_NEEDS_TLS_BODY), _NEEDS_TLS_BODY)
 )
 
 
@@ -85,7 +85,7 @@ class SecureServer(msgspec.Struct, eq=False):
     handshakes_max: int = HANDSHAKES_MAX
     #: After this end closes a connection, how long the peer may take to read the remaining data and
     #: close its own end.
-    shutdown_s: float = SHUTDOWN_S
+    shutdown_s: float = TLS_SHUTDOWN_TIMEOUT_S
     sockets: list[socket.socket] = []
     _loop: asyncio.AbstractEventLoop = msgspec.field(default_factory=asyncio.get_running_loop)
     #: The handshakes in progress, oldest first, with their start times.
@@ -94,7 +94,7 @@ class SecureServer(msgspec.Struct, eq=False):
 
     async def start(self, host: str, port: int) -> None:
         """Bind and listen. Raises OSError if an address is not available."""
-        anywhere = host == ANYWHERE
+        anywhere = host == ALL_INTERFACES
         addresses = await self._loop.getaddrinfo(
             None if anywhere else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
@@ -134,14 +134,14 @@ class SecureServer(msgspec.Struct, eq=False):
     async def _accept(self, listening: socket.socket) -> None:
         while True:
             if len(self._handshakes) >= self.handshakes_max and not self._abort_oldest():
-                await asyncio.sleep(_FULL_PAUSE_S)
+                await asyncio.sleep(_HANDSHAKE_LIMIT_RETRY_S)
                 continue
             try:
                 stream, address = await self._loop.sock_accept(listening)
             except ConnectionAbortedError:
                 continue
             except OSError:
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             task = self._loop.create_task(self._serve_handshake(stream, str(address[0])))
             self._handshakes[task] = self._loop.time()
@@ -159,7 +159,7 @@ class SecureServer(msgspec.Struct, eq=False):
         try:
             reason = await self._handshake(stream)
         except asyncio.CancelledError:
-            reason = TOO_MANY if self.sockets else ""
+            reason = TOO_MANY_HANDSHAKES if self.sockets else ""
         except (OSError, TimeoutError) as error:
             reason = reason_of(error)
         else:
@@ -174,20 +174,20 @@ class SecureServer(msgspec.Struct, eq=False):
 
         The reason is empty if the client sent nothing, as in a load balancer's TCP health check.
         """
-        async with asyncio.timeout(HANDSHAKE_S):
+        async with asyncio.timeout(TLS_HANDSHAKE_TIMEOUT_S):
             first = await self._first_byte(stream)
             if first == TLS_FIRST_BYTE:
                 await self._loop.connect_accepted_socket(
-                    partial(_Handover, self.new_protocol),
+                    partial(_DeferredProtocol, self.new_protocol),
                     stream,
                     ssl=self.context,
-                    ssl_handshake_timeout=HANDSHAKE_S,
+                    ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_S,
                     ssl_shutdown_timeout=self.shutdown_s,
                 )
                 return None
             if first:
                 await self._respond_in_plaintext(stream)
-        return MIXED if first else ""
+        return TLS_MISMATCH_REASON if first else ""
 
     async def _first_byte(self, stream: socket.socket) -> bytes:
         """Wait for the first byte, and return it without consuming it."""
@@ -207,14 +207,14 @@ class SecureServer(msgspec.Struct, eq=False):
         Closing with unread input would reset the connection, and the response could be lost.
         """
         with suppress(OSError, TimeoutError):
-            async with asyncio.timeout(SHUTDOWN_S):
+            async with asyncio.timeout(TLS_SHUTDOWN_TIMEOUT_S):
                 await self._loop.sock_sendall(stream, self.plaintext_response)
                 stream.shutdown(socket.SHUT_WR)
                 while await self._loop.sock_recv(stream, _READ_BYTES):
                     pass
 
 
-class _Handover(asyncio.Protocol):
+class _DeferredProtocol(asyncio.Protocol):
     """Creates a connection's real protocol once the handshake has succeeded (rule 1)."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
@@ -247,4 +247,8 @@ def reason_of(error: BaseException) -> str:
             name, f"the TLS handshake failed: {name.replace('_', ' ').lower()}"
         )
     # uvloop reports a handshake timeout as an aborted connection.
-    return TOO_SLOW if isinstance(error, TimeoutError | ConnectionAbortedError) else BROKEN_OFF
+    return (
+        HANDSHAKE_TIMED_OUT
+        if isinstance(error, TimeoutError | ConnectionAbortedError)
+        else HANDSHAKE_ABORTED
+    )

@@ -26,7 +26,7 @@ from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unverifia
 from kvnode.topology.settings import AuthSettings
 
 #: The exceptions that PyJWT raises, besides its own, for keys with missing or invalid fields.
-_MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
+_MALFORMED_KEY_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 ALGORITHMS: Final = ("RS256", "ES256", "EdDSA")
 #: A provider normally has one or two keys, and a few more during key rotation.
 KEYS_MAX: Final = 32
@@ -48,7 +48,7 @@ class IdentityProvider:
 
     def __init__(self, settings: AuthSettings) -> None:
         self._settings = settings
-        self._published = b""
+        self._published_key_set = b""
         #: Why the last fetch of the provider's keys failed; empty if it succeeded.
         self.trouble = "they have not been fetched yet"
         self._keys: tuple[_Key, ...] = ()
@@ -62,9 +62,9 @@ class IdentityProvider:
         Raises:
             UnusableKeys: The set has no usable key. The previous keys are kept.
         """
-        if published != self._published:
+        if published != self._published_key_set:
             self._keys = _parse_key_set(published)
-            self._published = published
+            self._published_key_set = published
             for changed in self.changed:
                 changed()
         self.trouble = ""
@@ -118,7 +118,7 @@ def _parse_key_set(published: bytes) -> tuple[_Key, ...]:
             and isinstance(key.key, PublicKey)
             and not (isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN)
         )
-    except (jwt.PyJWTError, *_MALFORMED) as error:
+    except (jwt.PyJWTError, *_MALFORMED_KEY_ERRORS) as error:
         raise UnusableKeys("This is not a JSON Web Key Set (RFC 7517).") from error
     if not keys:
         raise UnusableKeys(f"The key set has no signing key for {', '.join(ALGORITHMS)}.")

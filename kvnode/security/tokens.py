@@ -36,7 +36,7 @@ PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
 
 ALGORITHM: Final = "EdDSA"
 AUDIENCE: Final = "stele"
-_ISSUER: Final = "stele:"
+_ISSUER_PREFIX: Final = "stele:"
 #: This is below the HTTP API's header line limit. An identity provider may list up to 200 groups in
 #: a token, which then has 11 KB.
 TOKEN_LENGTH_MAX: Final = 14 * 1024
@@ -45,14 +45,14 @@ CLOCK_SKEW_S: Final = 60
 #: No token is valid for longer, so a revocation can be dropped after this time.
 TOKEN_LIFETIME_MAX_S: Final = 400 * 86_400
 _KEY_BYTES: Final = 32
-_PURPOSE: Final = b"stele client tokens "
+_KEY_DERIVATION_LABEL: Final = b"stele client tokens "
 #: The last second of the year 9999.
 TIME_MAX_S: Final = 253_402_300_799
 
 #: The limit on a revoked token's name (``kvnode.replica.access``).
 _NAME_BYTES_MAX: Final = 128
 #: An optional prefix of scope names, for identity providers that share scopes among services.
-_PREFIX: Final = "stele:"
+_SCOPE_PREFIX: Final = "stele:"
 #: Some providers use fractional timestamps.
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX_S)]
 
@@ -132,7 +132,7 @@ class Signer:
 
     def __init__(self, secret: bytes, cluster_id: str) -> None:
         self._key = _derive_key(secret, cluster_id)
-        self._issuer = _ISSUER + cluster_id
+        self._issuer = _ISSUER_PREFIX + cluster_id
 
     def sign(self, grant: Grant) -> str:
         """Issue the token for a grant.
@@ -173,9 +173,9 @@ class Verifier:
 
     def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:
         self._key = _derive_key(secret, cluster_id).public_key()
-        self._issuer = _ISSUER + cluster_id
-        self._expected = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
-        self._other = other
+        self._issuer = _ISSUER_PREFIX + cluster_id
+        self._expected_claims = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
+        self._external_issuer = other
         #: Callbacks for when earlier verification results may have become invalid.
         self.changed: list[Callable[[], None]] = other.changed if other is not None else []
 
@@ -195,16 +195,16 @@ class Verifier:
         except (jwt.InvalidTokenError, UnicodeError) as error:
             raise malformed() from error
         signer = str(header.get("kid", ""))
-        if self._other is not None and not signer.startswith(_ISSUER):
-            return self._other.verify(token, header, now_s)
+        if self._external_issuer is not None and not signer.startswith(_ISSUER_PREFIX):
+            return self._external_issuer.verify(token, header, now_s)
         if header.get("alg") != ALGORITHM:
             raise Rejected(
                 Reason.ALGORITHM,
                 f"The token is not signed with {ALGORITHM}, which this cluster requires.",
             )
-        if signer.startswith(_ISSUER) and signer != self._issuer:
+        if signer.startswith(_ISSUER_PREFIX) and signer != self._issuer:
             raise Rejected(Reason.OTHER_CLUSTER, "The token was issued by another cluster.")
-        return granted(token, self._key, ALGORITHM, self._expected, now_s)
+        return granted(token, self._key, ALGORITHM, self._expected_claims, now_s)
 
 
 def granted(
@@ -271,7 +271,7 @@ def _can_be_revoked(name: str) -> bool:
 def _scopes(claim: object) -> frozenset[Scope]:
     """Parse a space-separated string or a list of scopes. Unknown scopes are ignored."""
     named = claim.split() if isinstance(claim, str) else claim if isinstance(claim, list) else []
-    return frozenset(scope for scope in Scope if scope in named or _PREFIX + scope in named)
+    return frozenset(scope for scope in Scope if scope in named or _SCOPE_PREFIX + scope in named)
 
 
 def malformed(fault: str = "") -> Rejected:
@@ -286,6 +286,6 @@ _SKIP_TIME_CHECKS: Final[Options] = {"verify_exp": False, "verify_iat": False, "
 
 
 def _derive_key(secret: bytes, cluster_id: str) -> Ed25519PrivateKey:
-    purpose = _PURPOSE + cluster_id.encode()
+    purpose = _KEY_DERIVATION_LABEL + cluster_id.encode()
     seed = HKDF(SHA256(), _KEY_BYTES, salt=None, info=purpose).derive(secret)
     return Ed25519PrivateKey.from_private_bytes(seed)

@@ -61,8 +61,8 @@ class AccessSync(Component):
     def revoke(self, name: str) -> None:
         self._broadcast(self._registry.revoke(name, self.now_s, self._max_clock_skew_s))
 
-    def note_issued(self, grant: Grant) -> None:
-        self._broadcast(self._registry.note_issued(grant, self.now_s))
+    def record_issued_token(self, grant: Grant) -> None:
+        self._broadcast(self._registry.record_issued_token(grant, self.now_s))
 
     def set_quota(self, tenant: str, quota: Quota) -> None:
         self._broadcast(self._registry.set_quota(tenant, quota, self.now_s))
@@ -113,7 +113,7 @@ class AccessSync(Component):
             return ""
         self._rejected_former_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
-            entries = self._registry.entry_of(peer)
+            entries = self._registry.address_entries(peer)
             fields = [entries, self._synced_event.is_set()]
             connection.request(
                 Op.ACCESS, self._deadline_s(), fields, _entries_size_bytes(entries), lambda _: None

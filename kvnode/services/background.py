@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.merges import Merges
+from kvnode.rpc.merges import MergeBatcher
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
 from kvnode.services.budget import Budget
@@ -140,7 +140,7 @@ class BackgroundServices(Component):
         with suppress(TimeoutError):
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await all_connected.wait()
-        merges = Merges(asyncio.get_running_loop(), transport)
+        merges = MergeBatcher(asyncio.get_running_loop(), transport)
         as_client = msgspec.structs.replace(self._context, merges=merges, is_up=transport.connected)
         await Handoff(as_client).flush(DISMISSED_HINT_FLUSH_TIMEOUT_S)
         await transport.close()

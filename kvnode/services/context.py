@@ -17,7 +17,7 @@ from kvnode.ports import Clock, Entropy
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import Outcome
-from kvnode.rpc.merges import Merges
+from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
@@ -43,7 +43,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     rings: Rings
     replica: Replica
     transport: Transport
-    merges: Merges
+    merges: MergeBatcher
     requester: Requester
     budget: Budget
     jobs: Jobs

@@ -4,14 +4,14 @@ from collections.abc import Iterable
 
 from kvnode.errors import StaleCopy
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.merges import Awaited, Merges
+from kvnode.rpc.merges import FutureSender, MergeBatcher
 from kvnode.rpc.operations import FetchResult
 from kvnode.topology.ids import DocumentId, NodeId
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 
 
 async def deliver(
-    merges: Merges,
+    merges: MergeBatcher,
     records: Iterable[tuple[NodeId, DocumentId, bytes]],
     deadline_s: float,
     *,
@@ -33,10 +33,10 @@ async def deliver(
     """
     sent = []
     for owner, document_id, encoded in records:
-        sender = Awaited()
+        sender = FutureSender()
         sent.append(sender)
         flat = [document_id, encoded]
-        merges.send([Target(owner)], flat, deadline_s, sender, sender_purged=sender_purged)
+        merges.send([ReplicaTarget(owner)], flat, deadline_s, sender, sender_purged=sender_purged)
     outcomes = [await sender.outcome for sender in sent]
     if sender_purged is not None:
         return outcomes

@@ -30,7 +30,7 @@ class Indexing(Component):
         horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_LEAD_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             await self._replica.durable()
-        if records.index_next_page(_RECORDS_PER_RUN):
+        if records.scan_next_id_page(_RECORDS_PER_RUN):
             return Work.BUSY
         self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_CLOCK_INTERVAL_S
         return Work.IDLE

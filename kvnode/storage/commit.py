@@ -7,14 +7,15 @@ Rules
 -----
 1. One commit is in flight at a time. All writes that arrive meanwhile form the next batch. An idle
    engine commits at the end of the tick (event loop iteration).
-2. Under concurrent load, commits start at least PAUSE_S apart, because a commit of one record takes
-   ten times as much CPU time per record as a commit of sixteen. Load counts as concurrent if a
-   client's write arrived while another was being committed, or if a commit held several clients'
-   writes. A single client is therefore never delayed. Neither is a large batch of creates, which
-   has already waited.
-3. Commits for which no client waits start at least DEFERRED_PAUSE_S apart, at any load. A replica
-   whose copy is not needed for W can thus put more records under one fsync. With three nodes and 32
-   connections at W=1, the fsyncs of the two other replicas were half of the cost of a create.
+2. Under concurrent load, commits start at least COMMIT_INTERVAL_S apart, because a commit of one
+   record takes ten times as much CPU time per record as a commit of sixteen. Load counts as
+   concurrent if a client's write arrived while another was being committed, or if a commit held
+   several clients' writes. A single client is therefore never delayed. Neither is a large batch of
+   creates, which has already waited.
+3. Commits for which no client waits start at least DEFERRED_COMMIT_INTERVAL_S apart, at any load. A
+   replica whose copy is not needed for W can thus put more records under one fsync. With three
+   nodes and 32 connections at W=1, the fsyncs of the two other replicas were half of the cost of a
+   create.
 4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
    ``get`` reads the database, and never sees a value that a crash could lose.
 5. A *barrier* is a callback that fires when all earlier writes are durable. Barriers fire in order.
@@ -44,14 +45,14 @@ Changes = dict[bytes, bytes | None]
 
 #: The minimum time between the starts of two commits, so that more writes can join the second. The
 #: event loop's timers resolve milliseconds.
-PAUSE_S: Final = 0.002
-DEFERRED_PAUSE_S: Final = 0.008
+COMMIT_INTERVAL_S: Final = 0.002
+DEFERRED_COMMIT_INTERVAL_S: Final = 0.008
 #: How long after a commit with several callers more writes are expected.
-_RECENT_S: Final = 0.02
+_CONCURRENCY_WINDOW_S: Final = 0.02
 #: A batch of this size is committed without a pause.
-_NO_PAUSE_BYTES: Final = 256 * 1024
+_IMMEDIATE_COMMIT_BYTES: Final = 256 * 1024
 #: A batch with this many keys is committed without a pause if a client waits for it.
-_NO_PAUSE_KEYS: Final = 8
+_IMMEDIATE_COMMIT_KEYS: Final = 8
 #: Pending bytes beyond which the engine reports itself full.
 PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
@@ -75,7 +76,7 @@ class Engine(ABC):
         self, loop: asyncio.AbstractEventLoop, failed: Callable[[BaseException], None]
     ) -> None:
         self._loop = loop
-        self._failed = failed
+        self._on_failure = failed
         self._before_commit: Callable[[], int] = int
         self._pending: Changes = {}
         self._pending_bytes = 0
@@ -86,23 +87,23 @@ class Engine(ABC):
         #: How many records the batch in flight changes.
         self._records_in_flight = 0
         #: The scheduled start of the next commit, and whether that is a timer.
-        self._start_due: asyncio.Handle | None = None
+        self._commit_start_handle: asyncio.Handle | None = None
         self._is_paused = False
         #: Whether a client waits for the pending batch.
-        self._urgent = False
+        self._has_waiting_client = False
         #: Whether the pending batch has a deferrable barrier.
         self._has_deferrable = False
         #: Whether a client waits for the batch in flight, and whether it has deferrable writes too.
-        self._urgent_in_flight = self._deferrable_in_flight = False
+        self._in_flight_has_waiting_client = self._in_flight_has_deferrable = False
         #: Whether a commit has failed, so that no barrier fires any more.
         self.broken = False
         #: Whether commits wait for free space (rule 7).
         self.out_of_space = False
         self.is_closed = False
         #: When concurrent load was last seen (rule 2).
-        self._concurrent_s = -inf
-        self._began_s = self._ended_s = -inf
-        self._average_s = 0.0
+        self._last_concurrent_load_s = -inf
+        self._began_s = self._commit_ended_s = -inf
+        self._average_commit_s = 0.0
 
     # Implemented by each engine.
 
@@ -185,7 +186,9 @@ class Engine(ABC):
         """
         pairs, gaps = self.salvage(start, stop, limit, bytes_max)
         if gaps:
-            raise CorruptBlock(f"can't read all of {gaps[0][0].hex()}..{gaps[0][1].hex()}")
+            raise CorruptBlock(
+                f"the database is corrupt between keys {gaps[0][0].hex()} and {gaps[0][1].hex()}"
+            )
         return pairs
 
     def latest(self, key: bytes) -> bytes | None:
@@ -210,7 +213,11 @@ class Engine(ABC):
 
     def commit_s(self) -> float:
         """Return the recent average duration of a commit; 0 if there was none recently."""
-        return self._average_s if self._loop.time() - self._ended_s < _AVERAGE_VALID_S else 0.0
+        return (
+            self._average_commit_s
+            if self._loop.time() - self._commit_ended_s < _AVERAGE_VALID_S
+            else 0.0
+        )
 
     # Writing.
 
@@ -225,23 +232,23 @@ class Engine(ABC):
     def put(self, key: bytes, value: bytes) -> None:
         """Add a new value to the pending batch. The last change of a key wins."""
         self._pending[key] = value
-        self._grow(len(key) + len(value))
+        self._add_pending_bytes(len(key) + len(value))
 
     def put_all(self, changes: Mapping[bytes, bytes]) -> None:
         """Add several new values to the pending batch."""
         self._pending.update(changes)
-        self._grow(sum(map(len, changes)) + sum(map(len, changes.values())))
+        self._add_pending_bytes(sum(map(len, changes)) + sum(map(len, changes.values())))
 
     def delete(self, key: bytes) -> None:
         """Add a deletion to the pending batch. The key may be absent."""
         self._pending[key] = None
-        self._grow(len(key))
+        self._add_pending_bytes(len(key))
 
-    def _grow(self, size_bytes: int) -> None:
+    def _add_pending_bytes(self, size_bytes: int) -> None:
         self._pending_bytes += size_bytes
-        if self._start_due is None and not self.batch_in_flight:
+        if self._commit_start_handle is None and not self.batch_in_flight:
             # The pause depends on the barriers that follow in this tick, so it is chosen later.
-            self._start_due = self._loop.call_soon(self._start_or_pause)
+            self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
 
     def barrier(self, done: Callable[[], None], *, deferrable: bool = False) -> None:
         """Call ``done`` once, in a later tick, when everything put so far is durable.
@@ -252,8 +259,8 @@ class Engine(ABC):
             self._pending_barriers.append(done)
             if deferrable:
                 self._has_deferrable = True
-            elif not self._urgent:
-                self._urgent = True
+            elif not self._has_waiting_client:
+                self._has_waiting_client = True
                 if self._is_paused:
                     self._reschedule()
         elif self.batch_in_flight:
@@ -283,53 +290,65 @@ class Engine(ABC):
             return
         if error is not None:
             self.broken = True
-            self._failed(error)
+            self._on_failure(error)
             return
-        self._ended_s = self._loop.time()
-        self._average_s += _AVERAGE_WEIGHT * (self._ended_s - self._began_s - self._average_s)
-        had_several = self._records_in_flight > 1 and not self._deferrable_in_flight
-        if self._urgent_in_flight and (self._urgent or had_several):
-            self._concurrent_s = self._ended_s
+        self._commit_ended_s = self._loop.time()
+        self._average_commit_s += _AVERAGE_WEIGHT * (
+            self._commit_ended_s - self._began_s - self._average_commit_s
+        )
+        had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable
+        if self._in_flight_has_waiting_client and (self._has_waiting_client or had_several):
+            self._last_concurrent_load_s = self._commit_ended_s
         barriers = self._barriers_in_flight
         self.batch_in_flight, self._barriers_in_flight = {}, []
         if self._pending:
-            self._start_due = self._loop.call_soon(self._start_or_pause)
+            self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
         for done in barriers:
             done()
 
     def _reschedule(self) -> None:
         """Recompute the delay of the next commit, because a client is now waiting for it."""
-        assert self._start_due is not None
-        self._start_due.cancel()
+        assert self._commit_start_handle is not None
+        self._commit_start_handle.cancel()
         self._is_paused = False
-        self._start_due = self._loop.call_soon(self._start_or_pause)
+        self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
 
-    def _start_or_pause(self) -> None:
+    def _start_or_delay_commit(self) -> None:
         """Start the next commit, or delay it briefly so that more writes can join the batch."""
         now_s, pause_s = self._loop.time(), 0.0
-        is_large = self._pending_bytes >= _NO_PAUSE_BYTES or (
-            self._urgent and len(self._pending) >= _NO_PAUSE_KEYS
+        is_large = self._pending_bytes >= _IMMEDIATE_COMMIT_BYTES or (
+            self._has_waiting_client and len(self._pending) >= _IMMEDIATE_COMMIT_KEYS
         )
-        if not is_large and (not self._urgent or now_s - self._concurrent_s < _RECENT_S):
-            pause_s = self._began_s + (PAUSE_S if self._urgent else DEFERRED_PAUSE_S) - now_s
+        if not is_large and (
+            not self._has_waiting_client
+            or now_s - self._last_concurrent_load_s < _CONCURRENCY_WINDOW_S
+        ):
+            pause_s = (
+                self._began_s
+                + (COMMIT_INTERVAL_S if self._has_waiting_client else DEFERRED_COMMIT_INTERVAL_S)
+                - now_s
+            )
         if pause_s > 0.0:
             self._is_paused = True
-            self._start_due = self._loop.call_later(pause_s, self._start)
+            self._commit_start_handle = self._loop.call_later(pause_s, self._start)
         else:
             self._start()
 
     def _start(self) -> None:
         self._is_paused = False
         if self.batch_in_flight or self.broken or not self._pending:
-            self._start_due = None
+            self._commit_start_handle = None
             return
         self._began_s = self._loop.time()
         self._records_in_flight = self._before_commit()
         # Cleared only now, or the puts of that callback would schedule another start.
-        self._start_due = None
+        self._commit_start_handle = None
         self.batch_in_flight, self._pending = self._pending, {}
         self._barriers_in_flight, self._pending_barriers = self._pending_barriers, []
         self._pending_bytes = 0
-        self._urgent_in_flight, self._deferrable_in_flight = self._urgent, self._has_deferrable
-        self._urgent = self._has_deferrable = False
+        self._in_flight_has_waiting_client, self._in_flight_has_deferrable = (
+            self._has_waiting_client,
+            self._has_deferrable,
+        )
+        self._has_waiting_client = self._has_deferrable = False
         self._begin(self.batch_in_flight)

@@ -28,7 +28,7 @@ from typing import Any, Final
 from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.native import core, leveldb
 from kvnode.storage.commit import Changes
-from kvnode.storage.disk import FULL, has_free_space
+from kvnode.storage.disk import DISK_FULL_ERRNOS, has_free_space
 from kvnode.storage.recovery.mapped import is_unreadable
 from kvnode.storage.recovery.powercut import inspect_files
 
@@ -52,10 +52,12 @@ _TABLE_BYTES: Final = 8 * 1024 * 1024
 _OPEN_TABLES_MAX: Final = 50_000
 
 #: The extra space needed to open a database, for new table indexes and the next commits.
-_SPARE_BYTES: Final = 1024 * 1024
+_OPEN_HEADROOM_BYTES: Final = 1024 * 1024
 
 #: Matches LevelDB's message for an I/O error (EIO), and captures the file name.
-_EIO: Final = re.compile(rf"IO error: (.*): {re.escape(os.strerror(errno.EIO))}", re.DOTALL)
+_IO_ERROR_PATTERN: Final = re.compile(
+    rf"IO error: (.*): {re.escape(os.strerror(errno.EIO))}", re.DOTALL
+)
 
 #: Files that every database has. If any of them is there, the directory holds a database.
 _DATABASE_FILES: Final = ("CURRENT", "MANIFEST-*", "*.log", "*.ldb")
@@ -131,7 +133,7 @@ def has_space_to_open(directory: Path) -> bool:
         # If the database is still open, LevelDB may be removing a log.
         with suppress(FileNotFoundError):
             copied_bytes += path.stat().st_size
-    return has_free_space(directory, copied_bytes + copied_bytes // 8 + _SPARE_BYTES)
+    return has_free_space(directory, copied_bytes + copied_bytes // 8 + _OPEN_HEADROOM_BYTES)
 
 
 @contextmanager
@@ -152,7 +154,7 @@ def locked(directory: Path) -> Iterator[None]:
         yield
 
 
-def batch_of(database: Any, changes: Changes, *, sync: bool) -> Any:  # noqa: ANN401
+def build_write_batch(database: Any, changes: Changes, *, sync: bool) -> Any:  # noqa: ANN401
     """Build a LevelDB write batch from a set of changes."""
     batch = database.write_batch(sync=sync)
     for key, value in changes.items():
@@ -171,7 +173,7 @@ def create_database(directory: Path, first: Changes) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
         database = _open(directory, create_if_missing=True, error_if_exists=True)
-        batch_of(database, first, sync=True).write()
+        build_write_batch(database, first, sync=True).write()
         database.close()
         # Reopening makes LevelDB move the log's content to a table. A corrupt log can be mistaken
         # for a torn write, whereas a corrupt table cannot.
@@ -209,17 +211,19 @@ def is_corruption(error: BaseException) -> bool:
     if isinstance(error, leveldb.CorruptionError) or _has_errno(error, errno.EINVAL):
         return True
     # An I/O error may be transient, so read the file once more.
-    match = _EIO.fullmatch(text_of(error)) if isinstance(error, leveldb.IOError) else None
+    match = (
+        _IO_ERROR_PATTERN.fullmatch(text_of(error)) if isinstance(error, leveldb.IOError) else None
+    )
     return match is not None and Path(match[1]).exists() and is_unreadable(Path(match[1]))
 
 
 def is_full(error: BaseException) -> bool:
     """Return whether an error, or its cause, means that the disk is full."""
-    if isinstance(error, OSError) and error.errno in FULL:
+    if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
         return True
     if error.__cause__ is not None:
         return is_full(error.__cause__)
-    return any(_has_errno(error, number) for number in FULL)
+    return any(_has_errno(error, number) for number in DISK_FULL_ERRNOS)
 
 
 def _has_database(directory: Path) -> bool:

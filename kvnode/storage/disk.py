@@ -29,7 +29,7 @@ from kvnode.errors import CannotStart
 
 BALLAST_NAME: Final = "ballast"
 #: The errors that mean no space: a full disk, an exhausted quota, or a file size limit.
-FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 #: The entries that file systems and NAS devices create by themselves. A directory that contains
 #: only these counts as empty. They must not be moved.
 FILESYSTEM_ENTRIES: Final = frozenset(
@@ -43,7 +43,7 @@ FILESYSTEM_ENTRIES: Final = frozenset(
     }
 )
 #: The errors from file systems that cannot fsync a directory, such as SMB and VM shared folders.
-_NO_SYNC: Final = (errno.EINVAL, errno.ENOTSUP)
+_FSYNC_UNSUPPORTED_ERRNOS: Final = (errno.EINVAL, errno.ENOTSUP)
 _AT_FDCWD: Final = -100
 _STATX_BTIME: Final = 0x800
 #: The needed fields of ``struct statx``: mask, inode number, and birth time (s and ns).
@@ -58,7 +58,7 @@ class DiskGuard:
         self._directory = directory
         self._ballast = directory / BALLAST_NAME
         self._ballast_bytes = ballast_bytes
-        self._low_bytes = low_bytes
+        self._min_free_bytes = low_bytes
         self.free_bytes = 0
         self.low = False
         #: Whether the database is waiting for free space (rule 4).
@@ -67,19 +67,21 @@ class DiskGuard:
     def check(self) -> None:
         """Measure free space, and update the ballast and ``low``. Raises CannotStart on error."""
         try:
-            self.free_bytes = self._measure()
+            self.free_bytes = self._measure_free_bytes()
             has_ballast = self._ballast.exists()
             spare_bytes = 0 if self.exhausted else self.free_bytes - self._ballast_bytes
             if has_ballast and self.free_bytes < self._ballast_bytes // 2:
                 self._ballast.unlink()
-                self.free_bytes = self._measure()
-            elif not has_ballast and spare_bytes > max(self._low_bytes, self._ballast_bytes // 2):
-                self._allocate()
-                self.free_bytes = self._measure()
+                self.free_bytes = self._measure_free_bytes()
+            elif not has_ballast and spare_bytes > max(
+                self._min_free_bytes, self._ballast_bytes // 2
+            ):
+                self._allocate_ballast()
+                self.free_bytes = self._measure_free_bytes()
         except OSError as error:
             msg = f"cannot check the free space for {self._directory}: {error}"
             raise CannotStart(msg) from error
-        enough_bytes = self._low_bytes + (self._low_bytes // 4 if self.low else 0)
+        enough_bytes = self._min_free_bytes + (self._min_free_bytes // 4 if self.low else 0)
         self.low = self.exhausted or self.free_bytes < enough_bytes
 
     def place(self) -> bytes:
@@ -97,11 +99,11 @@ class DiskGuard:
         """Delete the ballast after a write has failed for lack of space. Raises OSError."""
         self._ballast.unlink(missing_ok=True)
 
-    def _measure(self) -> int:
+    def _measure_free_bytes(self) -> int:
         stats = os.statvfs(self._directory)
         return stats.f_bavail * stats.f_frsize
 
-    def _allocate(self) -> None:
+    def _allocate_ballast(self) -> None:
         if self._ballast_bytes == 0:
             return
         descriptor = os.open(self._ballast, os.O_CREAT | os.O_WRONLY, 0o600)
@@ -109,7 +111,7 @@ class DiskGuard:
             os.posix_fallocate(descriptor, 0, self._ballast_bytes)
             os.fsync(descriptor)
         except OSError as error:
-            if error.errno not in FULL:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
             # Another program took the space first. A later check tries again.
             self._ballast.unlink()
@@ -128,7 +130,7 @@ def has_free_space(directory: Path, size_bytes: int) -> bool:
         with tempfile.TemporaryFile(dir=directory) as probe:
             os.posix_fallocate(probe.fileno(), 0, size_bytes)
     except OSError as error:
-        if error.errno not in FULL:
+        if error.errno not in DISK_FULL_ERRNOS:
             raise
         return False
     return True
@@ -168,7 +170,7 @@ def sync_directory(directory: Path) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno not in _NO_SYNC:
+        if error.errno not in _FSYNC_UNSUPPORTED_ERRNOS:
             raise
     finally:
         os.close(descriptor)

@@ -23,7 +23,7 @@ from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.settings import ClusterSettings
 
 #: The kind of note that records a start on a full disk: number(8) id(8).
-_START: Final = "start"
+_START_NOTE_KIND: Final = "start"
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -115,14 +115,16 @@ def begin_incarnation(
         numbers.append(int.from_bytes(start[:8]))
         engine.put(own_incarnation_key(numbers[-1], start[8:]), b"")
 
-    engine.replay_notes(_START, replay_start)
+    engine.replay_notes(_START_NOTE_KIND, replay_start)
     started = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
     _put(engine, started, incarnation_id)
-    engine.barrier_or_note(Note(_START, started.incarnation.to_bytes(8) + incarnation_id), done)
+    engine.barrier_or_note(
+        Note(_START_NOTE_KIND, started.incarnation.to_bytes(8) + incarnation_id), done
+    )
     return started
 
 
-def take_replaced(engine: Engine) -> Replaced | None:
+def pop_replacement_marker(engine: Engine) -> Replaced | None:
     """Return and delete the marker that says this database replaces a lost one; None if absent.
 
     The caller must fence all partitions in the same batch.

@@ -34,16 +34,16 @@ HINT_PREFIX: Final = b"h"
 PENDING_REPAIR_PREFIX: Final = b"x"
 IDENTITY_KEY: Final = b"i"
 REPLACED_KEY: Final = b"d"
-RECORDS_KEY: Final = b"n"
+RECORD_TOTALS_KEY: Final = b"n"
 TREE_PREFIX: Final = b"t"
 LEAVES_PREFIX: Final = b"l"
-CHANGES_PREFIX: Final = b"m"
-ENDING_PREFIX: Final = b"e"
+LEAF_CHANGES_PREFIX: Final = b"m"
+EXPIRY_INDEX_PREFIX: Final = b"e"
 PURGE_PREFIX: Final = b"f"
 PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
 INCARNATION_PREFIX: Final = b"b"
-PLACE_KEY: Final = b"p"
+COPY_DETECTION_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
 CURSOR_PREFIX: Final = b"a"
@@ -99,7 +99,7 @@ def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
     """Return the possible last 16 id bits of the hints for ``target`` between two keys."""
     prefix = hint_prefix(target)
     tail_at = slice(len(prefix), len(prefix) + 2)
-    if stop <= prefix or start >= prefix_stop(prefix):
+    if stop <= prefix or start >= prefix_end_key(prefix):
         return range(0)
     first = int.from_bytes(start[tail_at], "big") if start.startswith(prefix) else 0
     last = int.from_bytes(stop[tail_at], "big") if stop.startswith(prefix) else LEAVES - 1
@@ -127,15 +127,17 @@ def tail_key(tail: int) -> bytes:
 
     For ``tail == LEAVES`` it returns the key after all records.
     """
-    return RECORD_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else prefix_stop(RECORD_PREFIX)
+    return (
+        RECORD_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else prefix_end_key(RECORD_PREFIX)
+    )
 
 
 def leaves_key(chunk: int) -> bytes:
     return LEAVES_PREFIX + bytes((chunk,))
 
 
-def change_key(slot: int) -> bytes:
-    return CHANGES_PREFIX + slot.to_bytes(2, "big")
+def leaf_change_key(slot: int) -> bytes:
+    return LEAF_CHANGES_PREFIX + slot.to_bytes(2, "big")
 
 
 def bucket_key(bucket: Bucket) -> bytes:
@@ -147,12 +149,12 @@ def bucket_of_key(key: bytes) -> Bucket:
     return Bucket(Family(key[1]), partition, number)
 
 
-def ending_prefix(bucket: Bucket) -> bytes:
-    return ENDING_PREFIX + _bucket_bytes(bucket)
+def expiry_index_prefix(bucket: Bucket) -> bytes:
+    return EXPIRY_INDEX_PREFIX + _bucket_bytes(bucket)
 
 
-def ending_key(bucket: Bucket, document_id: bytes) -> bytes:
-    return ending_prefix(bucket) + document_id[14:] + document_id[:14]
+def expiry_index_key(bucket: Bucket, document_id: bytes) -> bytes:
+    return expiry_index_prefix(bucket) + document_id[14:] + document_id[:14]
 
 
 def number_of(key: bytes) -> int:
@@ -210,7 +212,7 @@ def _bucket_bytes(bucket: Bucket) -> bytes:
     )
 
 
-def prefix_stop(prefix: bytes) -> bytes:
+def prefix_end_key(prefix: bytes) -> bytes:
     """Return the exclusive end of the key range with ``prefix``, which must not be all 0xff."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,))
@@ -222,7 +224,7 @@ _PAGE: Final = 1000
 
 def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield every durable pair with a prefix, in key order. Raises CorruptRecord."""
-    return scan_range(engine, prefix, prefix_stop(prefix))
+    return scan_range(engine, prefix, prefix_end_key(prefix))
 
 
 def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -243,7 +245,7 @@ def salvage_prefix(
     Args:
         gaps: Receives the key ranges that were skipped (``kvnode.ports.Salvage``).
     """
-    start, stop = prefix, prefix_stop(prefix)
+    start, stop = prefix, prefix_end_key(prefix)
     while True:
         page = engine.salvage(start, stop, _PAGE, PAGE_BYTES)
         if gaps is not None:

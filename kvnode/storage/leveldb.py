@@ -32,17 +32,21 @@ from kvnode.storage.commit import Changes, Engine, NotExpunged
 from kvnode.storage.database import can_open_read_only, has_space_to_open, is_full, open_database
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import Note, read_notes, write_note
-from kvnode.storage.recovery.replacement import ASIDE_PREFIX, TAKING_NAME, truncate_torn_writes
+from kvnode.storage.recovery.replacement import (
+    ASIDE_PREFIX,
+    RECOVERY_COPY_NAME,
+    truncate_torn_writes,
+)
 from kvnode.storage.tables import Table, file_numbers, live_tables
 
 FSYNC_INTERVAL_S: Final = 1.0
 #: How often an engine that is out of space checks the disk.
-SPACE_CHECK_S: Final = 1.0
+SPACE_CHECK_INTERVAL_S: Final = 1.0
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
 #: The number of attempts for each step of ``expunge``. It exceeds LevelDB's number of levels.
-_TRIES: Final = 10
+_EXPUNGE_ATTEMPTS: Final = 10
 #: A key after all others. Compacting it only flushes the write buffer and removes obsolete files.
 _PAST_ALL_KEYS: Final = b"\xff" * 64
 
@@ -79,11 +83,11 @@ class LevelDBEngine(Engine):
     ) -> None:
         super().__init__(loop, failed)
         self._directory = directory
-        self._make_room = make_room
+        self._release_space = make_room
         #: Whether the batch in flight has already failed once because the disk was full.
         self._retried_when_full = False
-        self._space_changed = space_changed
-        self._space_check: asyncio.TimerHandle | None = None
+        self._on_space_changed = space_changed
+        self._space_check_timer: asyncio.TimerHandle | None = None
         #: The calls of ``barrier_or_note`` that are still waiting, each under a unique key.
         self._waiting_notes: dict[object, tuple[Note | None, Callable[[], None]]] = {}
         self._is_closing = False
@@ -97,13 +101,13 @@ class LevelDBEngine(Engine):
             if not self._is_writable:
                 self._wait_for_space(error)
         self._fsync = fsync
-        self._synced_s = time.monotonic()
+        self._last_fsync_s = time.monotonic()
         #: With fsync "interval", the timer that syncs the most recent batches.
-        self._sync_due: asyncio.TimerHandle | None = None
+        self._fsync_timer: asyncio.TimerHandle | None = None
         _tune_malloc()
-        self._written = os.eventfd(0)
-        self._writer = (core if leveldb is core else writer).Writer(self._written)
-        loop.add_reader(self._written, self._on_written)
+        self._write_done_eventfd = os.eventfd(0)
+        self._writer = (core if leveldb is core else writer).Writer(self._write_done_eventfd)
+        loop.add_reader(self._write_done_eventfd, self._on_written)
         self._compactor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
         self._compaction: Future[Any] | None = None
 
@@ -184,8 +188,8 @@ class LevelDBEngine(Engine):
         if self.out_of_space:
             await self.durable()
         before_bytes = self._written_bytes()
-        await self._in_compactor(partial(self._database.compact_range, start=start, stop=stop))
-        return self._written_since(before_bytes, start, stop)
+        await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
+        return self._bytes_written_since(before_bytes, start, stop)
 
     async def expunge(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.
@@ -208,14 +212,14 @@ class LevelDBEngine(Engine):
             await self._flush_logs()
             await self._rewrite_tables(start, stop)
             await self._remove_obsolete_tables()
-            await self._in_compactor(partial(sync_directory, self._directory))
+            await self._run_in_compactor(partial(sync_directory, self._directory))
         except (OSError, CorruptBlock) as error:
             raise NotExpunged(f"the database's files can't be read: {error}") from error
-        return self._written_since(before_bytes, start, stop)
+        return self._bytes_written_since(before_bytes, start, stop)
 
     async def _flush_logs(self) -> None:
         logs = file_numbers(self._directory, ".log")
-        for _ in range(_TRIES):
+        for _ in range(_EXPUNGE_ATTEMPTS):
             await self._compact_range(_PAST_ALL_KEYS, _PAST_ALL_KEYS)
             if not logs & file_numbers(self._directory, ".log"):
                 return
@@ -223,7 +227,7 @@ class LevelDBEngine(Engine):
 
     async def _rewrite_tables(self, start: bytes, stop: bytes) -> None:
         tables = old = await self._tables_in(start, stop)
-        for _ in range(_TRIES):
+        for _ in range(_EXPUNGE_ATTEMPTS):
             if not tables:
                 return
             for table in old:
@@ -240,9 +244,9 @@ class LevelDBEngine(Engine):
 
     async def _remove_obsolete_tables(self) -> None:
         files = file_numbers(self._directory, ".ldb")
-        for _ in range(_TRIES):
+        for _ in range(_EXPUNGE_ATTEMPTS):
             # A table that is being written is not live yet. The flush waits for it.
-            live = await self._in_compactor(partial(live_tables, self._database))
+            live = await self._run_in_compactor(partial(live_tables, self._database))
             files &= file_numbers(self._directory, ".ldb") - {table.number for table in live}
             if not files:
                 return
@@ -257,7 +261,7 @@ class LevelDBEngine(Engine):
             self.put(key, value)
 
     async def _tables_in(self, start: bytes, stop: bytes) -> list[Table]:
-        tables = await self._in_compactor(partial(live_tables, self._database))
+        tables = await self._run_in_compactor(partial(live_tables, self._database))
         return [table for table in tables if table.first_key < stop and table.last_key >= start]
 
     async def _wait_for_commits(self) -> None:
@@ -266,7 +270,7 @@ class LevelDBEngine(Engine):
 
     async def _compact_range(self, start: bytes, stop: bytes) -> None:
         self._require_writable()
-        await self._in_compactor(partial(self._database.compact_range, start=start, stop=stop))
+        await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
 
     def _require_writable(self) -> None:
         if self._is_closing or self.broken:
@@ -274,7 +278,7 @@ class LevelDBEngine(Engine):
         if self.out_of_space or not self._is_writable:
             raise NotExpunged("the disk is full: free space on it")
 
-    async def _in_compactor(self, call: Callable[[], _T]) -> _T:
+    async def _run_in_compactor(self, call: Callable[[], _T]) -> _T:
         self._compaction = future = self._compactor.submit(call)
         return await asyncio.wrap_future(future)
 
@@ -283,9 +287,11 @@ class LevelDBEngine(Engine):
 
     def set_aside(self) -> list[str]:
         paths = sorted(self._directory.iterdir())
-        return [str(path) for path in paths if path.name.startswith((ASIDE_PREFIX, TAKING_NAME))]
+        return [
+            str(path) for path in paths if path.name.startswith((ASIDE_PREFIX, RECOVERY_COPY_NAME))
+        ]
 
-    def _written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
+    def _bytes_written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
         # LevelDB's statistics are in MiB, and the range may be smaller than that.
         return max(self.size_bytes(start, stop), self._written_bytes() - before_bytes)
 
@@ -306,12 +312,12 @@ class LevelDBEngine(Engine):
             self._database.unthrottle()
 
     def _release(self) -> None:
-        for timer in (self._sync_due, self._space_check):
+        for timer in (self._fsync_timer, self._space_check_timer):
             if timer is not None:
                 timer.cancel()
         self._writer.close()
-        self._loop.remove_reader(self._written)
-        os.close(self._written)
+        self._loop.remove_reader(self._write_done_eventfd)
+        os.close(self._write_done_eventfd)
         self._close_database()
         self._compactor.shutdown()
 
@@ -327,22 +333,22 @@ class LevelDBEngine(Engine):
             return
         now_s = time.monotonic()
         sync = self._fsync == "always" or (
-            self._fsync == "interval" and now_s - self._synced_s >= FSYNC_INTERVAL_S
+            self._fsync == "interval" and now_s - self._last_fsync_s >= FSYNC_INTERVAL_S
         )
         if sync:
-            self._synced_s = now_s
-        elif self._fsync == "interval" and self._sync_due is None:
-            self._sync_due = self._loop.call_later(FSYNC_INTERVAL_S, self._sync)
+            self._last_fsync_s = now_s
+        elif self._fsync == "interval" and self._fsync_timer is None:
+            self._fsync_timer = self._loop.call_later(FSYNC_INTERVAL_S, self._sync)
         self._writer.write(self._database, changes, sync)
 
     def _sync(self) -> None:
         """Force an fsync of the log by deleting the empty key, which never exists."""
-        self._sync_due, self._synced_s = None, -inf
+        self._fsync_timer, self._last_fsync_s = None, -inf
         self.delete(b"")
 
     def _on_written(self) -> None:
         """Collect the writer thread's result."""
-        os.eventfd_read(self._written)
+        os.eventfd_read(self._write_done_eventfd)
         self.finished(self._writer.result())
 
     def finished(self, error: BaseException | None) -> None:
@@ -367,7 +373,7 @@ class LevelDBEngine(Engine):
         try:
             self._database, self._is_writable = open_database(self._directory), True
         except CannotStart as error:
-            if not (is_full(error) and self._space_changed and can_open_read_only()):
+            if not (is_full(error) and self._on_space_changed and can_open_read_only()):
                 raise
             self._is_writable = False
             self._database = open_database(self._directory, read_only=True)
@@ -378,7 +384,7 @@ class LevelDBEngine(Engine):
             return
         try:
             if not self.out_of_space:
-                self._make_room()
+                self._release_space()
             if has_space_to_open(self._directory):
                 self._close_database()
                 # The page cache is intact, so only the last batch can be torn.
@@ -397,30 +403,32 @@ class LevelDBEngine(Engine):
             self._set_out_of_space(False)
 
     def _wait_for_space(self, error: BaseException) -> None:
-        if self._space_changed is None:
+        if self._on_space_changed is None:
             super().finished(error)
         elif self._is_closing:
             super().finished(ClosedWhileFull())
         else:
             self._set_out_of_space(True)
-            self._space_check = self._loop.call_later(SPACE_CHECK_S, self._reopen, error)
+            self._space_check_timer = self._loop.call_later(
+                SPACE_CHECK_INTERVAL_S, self._reopen, error
+            )
             while self._waiting_notes:
-                self._note(*self._waiting_notes.pop(next(iter(self._waiting_notes))))
+                self._save_note(*self._waiting_notes.pop(next(iter(self._waiting_notes))))
 
     def _set_out_of_space(self, is_out: bool) -> None:
-        if self._space_changed is not None and is_out != self.out_of_space:
+        if self._on_space_changed is not None and is_out != self.out_of_space:
             self.out_of_space = is_out
-            self._space_changed(is_out)
+            self._on_space_changed(is_out)
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
         if self.out_of_space:
-            self._note(note, done)
+            self._save_note(note, done)
             return
         key = object()
         self._waiting_notes[key] = note, done
         self.barrier(lambda: done() if self._waiting_notes.pop(key, None) else None)
 
-    def _note(self, note: Note | None, done: Callable[[], None]) -> None:
+    def _save_note(self, note: Note | None, done: Callable[[], None]) -> None:
         try:
             if note is not None and write_note(self._directory, note):
                 self._remove_when_durable(note)

@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from kvnode.storage.commit import Changes
-from kvnode.storage.database import batch_of
+from kvnode.storage.database import build_write_batch
 
 
 class Writer:
@@ -27,7 +27,7 @@ class Writer:
         """Start writing a batch."""
         # Build the batch here, in the event loop. plyvel releases the GIL for each change, so the
         # thread would compete with the loop to reacquire it.
-        self._batches.put(batch_of(database, changes, sync=sync))
+        self._batches.put(build_write_batch(database, changes, sync=sync))
 
     def result(self) -> Exception | None:
         """Return the last batch's error, or None if it succeeded."""

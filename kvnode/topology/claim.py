@@ -52,24 +52,24 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvnode.topology.ring import Owners, scatter
+from kvnode.topology.ring import Owners, stable_hash
 from kvnode.topology.settings import NodeSettings
 
 #: The holders of each partition, as node numbers.
-Places = tuple[tuple[int, ...], ...]
+HoldersByPartition = tuple[tuple[int, ...], ...]
 
 #: A set of nodes, as a bit mask.
-_Nodes = int
-#: The node that gives up a slot; ``_EMPTY`` if the slot is vacant.
-_Source = int
-_EMPTY: Final = -1
+_NodeMask = int
+#: The node that gives up a slot; ``_EMPTY_SLOT`` if the slot is vacant.
+_SourceNode = int
+_EMPTY_SLOT: Final = -1
 #: The possible costs of a single step.
-_COSTS: Final = (-1, 0, 1)
+_STEP_COSTS: Final = (-1, 0, 1)
 #: For each cost, the nodes that may take a slot.
-_Takers = tuple[_Nodes, _Nodes, _Nodes]
+_CandidatesByCost = tuple[_NodeMask, _NodeMask, _NodeMask]
 
 
-class _Limits(msgspec.Struct, frozen=True):
+class _SpreadLimits(msgspec.Struct, frozen=True):
     """How many owners a partition has, and how many of them may share a zone or a host."""
 
     owners: int
@@ -91,12 +91,12 @@ def claim(
             copies. None for a new cluster.
     """
     nodes = sorted(candidates, key=lambda member: member.id)
-    names, shape = [member.node_id for member in nodes], _shape(nodes)
+    names, shape = [member.node_id for member in nodes], _node_locations(nodes)
     if previous is None:
-        found = _first_claim(shape, partitions, copies)
+        found = _initial_assignment(shape, partitions, copies)
     else:
         places = {node: place for place, node in enumerate(names)}
-        found = _claim(
+        found = _assign_partitions(
             shape,
             copies,
             tuple(tuple(places[own] for own in owners if own in places) for owners in previous),
@@ -111,10 +111,10 @@ class _Location(NamedTuple):
 
 
 #: The zone, host and weight of each node, indexed by node number.
-_Shape = tuple[_Location, ...]
+_NodeLocations = tuple[_Location, ...]
 
 
-def _shape(nodes: Sequence[NodeSettings]) -> _Shape:
+def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
     zones = {zone: index for index, zone in enumerate(dict.fromkeys(node.zone for node in nodes))}
     hosts = {
         host: index
@@ -126,24 +126,26 @@ def _shape(nodes: Sequence[NodeSettings]) -> _Shape:
 
 
 @lru_cache(maxsize=8)
-def _first_claim(shape: _Shape, partitions: int, copies: int) -> Places:
+def _initial_assignment(shape: _NodeLocations, partitions: int, copies: int) -> HoldersByPartition:
     """Return the initial assignment of partitions to nodes for a new region.
 
     The result is cached. It depends on the nodes' zones, hosts and weights (``shape``) but not on
     their names, and most regions of a cluster have the same shape.
     """
-    return _claim(shape, copies, ((),) * partitions)
+    return _assign_partitions(shape, copies, ((),) * partitions)
 
 
-def _claim(shape: _Shape, copies: int, before: Places) -> Places:
-    limits = _limits(shape, min(copies, len(shape)))
+def _assign_partitions(
+    shape: _NodeLocations, copies: int, before: HoldersByPartition
+) -> HoldersByPartition:
+    limits = _spread_limits(shape, min(copies, len(shape)))
     low, high = _quotas(shape, len(before), limits)
     in_zone, on_host = defaultdict[int, int](int), defaultdict[int, int](int)
     for number, place in enumerate(shape):
         in_zone[place.zone] |= 1 << number
         on_host[place.host] |= 1 << number
 
-    def with_room(_: int, others: Sequence[int]) -> int:
+    def allowed_nodes(_: int, others: Sequence[int]) -> int:
         zones = [shape[other].zone for other in others]
         hosts = [shape[other].host for other in others]
         barred = 0
@@ -155,7 +157,7 @@ def _claim(shape: _Shape, copies: int, before: Places) -> Places:
                 barred |= on_host[host]
         return ~barred
 
-    owners = _Assignment(before, limits.owners, low, with_room)
+    owners = _Assignment(before, limits.owners, low, allowed_nodes)
     owners.fill(low)
     owners.fill(high)
     owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
@@ -169,16 +171,16 @@ def _claim(shape: _Shape, copies: int, before: Places) -> Places:
     firsts.fill(low)
     firsts.fill(high)
     return tuple(
-        (first, *_in_order(old, [owner for owner in new if owner != first]))
+        (first, *_in_previous_order(old, [owner for owner in new if owner != first]))
         for (first,), old, new in zip(firsts.holders, before, owners.holders, strict=True)
     )
 
 
-def _in_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
+def _in_previous_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
     return [owner for owner in old if owner in new] + [owner for owner in new if owner not in old]
 
 
-def _limits(shape: _Shape, owners: int) -> _Limits:
+def _spread_limits(shape: _NodeLocations, owners: int) -> _SpreadLimits:
     """Return the lowest replica limits per host, then per zone, that allow ``owners`` replicas."""
     nodes_by_host = Counter((place.zone, place.host) for place in shape)
 
@@ -191,16 +193,18 @@ def _limits(shape: _Shape, owners: int) -> _Limits:
     bounds = range(1, owners + 1)
     host_max = next(bound for bound in bounds if places(owners, bound) >= owners)
     zone_max = next(bound for bound in bounds if places(bound, host_max) >= owners)
-    return _Limits(owners, zone_max, host_max)
+    return _SpreadLimits(owners, zone_max, host_max)
 
 
-def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int], list[int]]:
+def _quotas(
+    shape: _NodeLocations, partitions: int, limits: _SpreadLimits
+) -> tuple[list[int], list[int]]:
     """Return each node's minimum and maximum partition count, minimising the load per weight.
 
     The two differ by one where a node's last replica could equally well go to another node.
     """
 
-    def bid(node: int, load: int) -> float:
+    def load_per_weight(node: int, load: int) -> float:
         return load / shape[node].weight
 
     numbers = range(len(shape))
@@ -212,7 +216,7 @@ def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int],
         left[zone] = limits.zone_max * partitions
         left[region] = limits.owners * partitions
     quotas = [0] * len(shape)
-    bids = [(bid(node, 1), node) for node in numbers]
+    bids = [(load_per_weight(node, 1), node) for node in numbers]
     heapify(bids)
     while left["region", 0]:
         _, node = bids[0]
@@ -223,22 +227,24 @@ def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int],
         quotas[node] += 1
         for group in groups[node]:
             left[group] -= 1
-        heapreplace(bids, (bid(node, quotas[node] + 1), node))
+        heapreplace(bids, (load_per_weight(node, quotas[node] + 1), node))
 
     def full(node: int) -> tuple[str, int]:
         """Return a node's smallest group (host, zone or region) that has no room left."""
         return next(group for group in groups[node] if not left[group])
 
-    won = {(group, bid(node, quotas[node])) for node in numbers for group in groups[node]}
+    won = {
+        (group, load_per_weight(node, quotas[node])) for node in numbers for group in groups[node]
+    }
     lost = {
-        node: (full(node), bid(node, quota + 1))
+        node: (full(node), load_per_weight(node, quota + 1))
         for node, quota in enumerate(quotas)
         if quota < partitions
     }
     tied = set(lost.values())
     low, high = list(quotas), list(quotas)
     for node, quota in enumerate(quotas):
-        low[node] -= any((group, bid(node, quota)) in tied for group in groups[node])
+        low[node] -= any((group, load_per_weight(node, quota)) in tied for group in groups[node])
         high[node] += lost.get(node) in won
     return low, high
 
@@ -252,10 +258,10 @@ class _Assignment:
 
     def __init__(
         self,
-        before: Places,
+        before: HoldersByPartition,
         places: int,
         quotas: Sequence[int],
-        joining: Callable[[int, Sequence[int]], _Nodes],
+        joining: Callable[[int, Sequence[int]], _NodeMask],
     ) -> None:
         """Start from the previous assignment, keeping as much of it as the limits allow.
 
@@ -264,9 +270,9 @@ class _Assignment:
             quotas: The maximum number of partitions that each node keeps.
             joining: Returns the nodes that may hold a partition alongside the given ones.
         """
-        self._places = places
-        self._joining = joining
-        self._before = [sum(1 << node for node in nodes) for nodes in before]
+        self._slots_per_partition = places
+        self._allowed_nodes = joining
+        self._previous_holders = [sum(1 << node for node in nodes) for nodes in before]
         self._had_holders = any(before)
         self.loads = [0] * len(quotas)
         self.holders: list[list[int]] = [[] for _ in before]
@@ -277,29 +283,30 @@ class _Assignment:
                 if fits and self.loads[node] < quotas[node]:
                     holders.append(node)
                     self.loads[node] += 1
-        #: All partitions in the order of rule 6, with the cached results of ``_takers``.
-        self._partitions: dict[int, dict[_Source, _Takers]] = {
+        #: All partitions in the order of rule 6, with the cached results of
+        #: ``_candidates_by_cost``.
+        self._partitions: dict[int, dict[_SourceNode, _CandidatesByCost]] = {
             partition: {} for partition in range(len(before))
         }
         #: The partitions with an empty slot, in the same order, with the nodes that may take it.
-        self._open = {
-            partition: self._takers(partition, _EMPTY)
+        self._unfilled_partitions = {
+            partition: self._candidates_by_cost(partition, _EMPTY_SLOT)
             for partition, holders in enumerate(self.holders)
             if len(holders) < places
         }
         #: The cache of ``_one_step_away`` for the current cost: the nodes that can join a
         #: partition, keyed by the first such partition, and the nodes that can join none.
         self._cost = 0
-        self._first: dict[int, _Nodes] = {}
-        self._near: _Nodes = 0
-        self._far: _Nodes = 0
+        self._candidates_by_first_partition: dict[int, _NodeMask] = {}
+        self._directly_assignable: _NodeMask = 0
+        self._not_directly_assignable: _NodeMask = 0
 
     def fill(self, quotas: Sequence[int]) -> None:
         """Fill empty slots until none is left, or every node has reached its quota.
 
         The quotas must be feasible, which guarantees that a path exists whenever one is needed.
         """
-        empty = self._places * len(self.holders) - sum(self.loads)
+        empty = self._slots_per_partition * len(self.holders) - sum(self.loads)
         missing = [max(0, quota - load) for quota, load in zip(quotas, self.loads, strict=True)]
         sinks = sum(1 << node for node, count in enumerate(missing) if count)
         cost = 0
@@ -309,64 +316,77 @@ class _Assignment:
             # Costs never fall from one path to the next, so a single step at the last cost is a
             # cheapest path. Most paths are found in this way.
             if found := self._one_step_away(sinks, cost):
-                end = _draw(missing if found == sinks else _among(found, missing))
-                first = next(
-                    candidate for candidate, nodes in self._first.items() if nodes >> end & 1
+                end = _draw_weighted_node(
+                    missing if found == sinks else _missing_counts_in(found, missing)
                 )
-                last_steps = {end: (_EMPTY, first)}
+                first = next(
+                    candidate
+                    for candidate, nodes in self._candidates_by_first_partition.items()
+                    if nodes >> end & 1
+                )
+                last_steps = {end: (_EMPTY_SLOT, first)}
             else:
                 labels, last_steps = self._cheapest_paths(sinks)
-                best = min(labels[node] for node in _each(sinks) if node in labels)
-                found = sum(1 << node for node in _each(sinks) if labels.get(node) == best)
-                end, cost = _draw(_among(found, missing)), best[0]
-            self._follow(last_steps, end)
+                best = min(labels[node] for node in _nodes_in_mask(sinks) if node in labels)
+                found = sum(1 << node for node in _nodes_in_mask(sinks) if labels.get(node) == best)
+                end, cost = _draw_weighted_node(_missing_counts_in(found, missing)), best[0]
+            self._apply_path(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
                 sinks ^= 1 << end
 
-    def _takers(self, partition: int, source: _Source) -> _Takers:
+    def _candidates_by_cost(self, partition: int, source: _SourceNode) -> _CandidatesByCost:
         known = self._partitions[partition]
         if source not in known:
-            holders, before = self.holders[partition], self._before[partition]
+            holders, before = self.holders[partition], self._previous_holders[partition]
             others = [holder for holder in holders if holder != source]
-            free = self._joining(partition, others)
-            if source != _EMPTY:
+            free = self._allowed_nodes(partition, others)
+            if source != _EMPTY_SLOT:
                 free &= ~(1 << source)
             home, away = free & before, free & ~before
-            was_there = source == _EMPTY or before >> source & 1
+            was_there = source == _EMPTY_SLOT or before >> source & 1
             known[source] = (0, home, away) if was_there else (home, away, 0)
         return known[source]
 
-    def _one_step_away(self, sinks: _Nodes, cost: int) -> _Nodes:
+    def _one_step_away(self, sinks: _NodeMask, cost: int) -> _NodeMask:
         """Return the nodes in ``sinks`` that can directly fill an empty slot at ``cost``."""
-        if cost not in _COSTS:
+        if cost not in _STEP_COSTS:
             return 0
         if cost != self._cost:
-            self._cost, self._first, self._near, self._far = cost, {}, 0, 0
-        unknown = sinks & ~(self._near | self._far)
-        for partition, takers in self._open.items() if unknown else ():
+            (
+                self._cost,
+                self._candidates_by_first_partition,
+                self._directly_assignable,
+                self._not_directly_assignable,
+            ) = cost, {}, 0, 0
+        unknown = sinks & ~(self._directly_assignable | self._not_directly_assignable)
+        for partition, takers in self._unfilled_partitions.items() if unknown else ():
             if found := takers[cost + 1] & unknown:
-                self._first[partition] = self._first.get(partition, 0) | found
-                self._near |= found
+                self._candidates_by_first_partition[partition] = (
+                    self._candidates_by_first_partition.get(partition, 0) | found
+                )
+                self._directly_assignable |= found
                 unknown ^= found
                 if not unknown:
                     break
-        self._far |= unknown
-        return sinks & self._near
+        self._not_directly_assignable |= unknown
+        return sinks & self._directly_assignable
 
-    def _changed(self, partition: int) -> None:
+    def _invalidate_partition(self, partition: int) -> None:
         """Invalidate the cached results for a partition whose holders have changed."""
         del self._partitions[partition]
         self._partitions[partition] = {}
-        self._near ^= self._first.pop(partition, 0)
-        self._open.pop(partition, None)
-        if len(self.holders[partition]) < self._places:
-            takers = self._open[partition] = self._takers(partition, _EMPTY)
-            self._far &= ~takers[self._cost + 1]
+        self._directly_assignable ^= self._candidates_by_first_partition.pop(partition, 0)
+        self._unfilled_partitions.pop(partition, None)
+        if len(self.holders[partition]) < self._slots_per_partition:
+            takers = self._unfilled_partitions[partition] = self._candidates_by_cost(
+                partition, _EMPTY_SLOT
+            )
+            self._not_directly_assignable &= ~takers[self._cost + 1]
 
     def _cheapest_paths(
-        self, sinks: _Nodes
-    ) -> tuple[dict[_Source, tuple[int, int]], dict[int, tuple[_Source, int]]]:
+        self, sinks: _NodeMask
+    ) -> tuple[dict[_SourceNode, tuple[int, int]], dict[int, tuple[_SourceNode, int]]]:
         """Find the cheapest chains of moves that give a replica to a node in ``sinks``.
 
         Each chain starts at an empty slot. The algorithm is Bellman-Ford.
@@ -375,25 +395,28 @@ class _Assignment:
             For each node, its path's cost and length, and its path's last step: the node whose slot
                 it takes, and the partition.
         """
-        held = defaultdict[_Source, list[int]](list, {_EMPTY: list(self._open)})
+        held = defaultdict[_SourceNode, list[int]](
+            list, {_EMPTY_SLOT: list(self._unfilled_partitions)}
+        )
         for partition in self._partitions:
             for source in self.holders[partition]:
                 held[source].append(partition)
         every = (1 << len(self.loads)) - 1
-        labels: dict[_Source, tuple[int, int]] = {_EMPTY: (0, 0)}
-        labelled = defaultdict[tuple[int, int], _Nodes](int)
-        last_steps: dict[int, tuple[_Source, int]] = {}
-        frontier: list[_Source] = [_EMPTY]
+        labels: dict[_SourceNode, tuple[int, int]] = {_EMPTY_SLOT: (0, 0)}
+        labelled = defaultdict[tuple[int, int], _NodeMask](int)
+        last_steps: dict[int, tuple[_SourceNode, int]] = {}
+        frontier: list[_SourceNode] = [_EMPTY_SLOT]
         # One round per node is enough, because a cheapest path visits no node twice.
         for _ in range(len(self.loads) + 1):
-            improved: dict[_Source, None] = {}
+            improved: dict[_SourceNode, None] = {}
             for source in frontier:
                 cost, steps = labels[source]
                 takers = [
-                    (candidate, self._takers(candidate, source)) for candidate in held[source]
+                    (candidate, self._candidates_by_cost(candidate, source))
+                    for candidate in held[source]
                 ]
                 nearer = 0
-                for step in _COSTS:
+                for step in _STEP_COSTS:
                     label = cost + step, steps + 1
                     left = every - sum(
                         nodes_at for other, nodes_at in labelled.items() if other <= label
@@ -401,54 +424,54 @@ class _Assignment:
                     for partition, by_cost in takers if left else ():
                         if not (found := by_cost[step + 1] & left):
                             continue
-                        for node in _each(found):
+                        for node in _nodes_in_mask(found):
                             if node in labels:
                                 labelled[labels[node]] ^= 1 << node
                             labels[node], last_steps[node] = label, (source, partition)
                         labelled[label] |= found
                         left ^= found
                         nearer |= found
-                improved |= dict.fromkeys(_each(nearer))
+                improved |= dict.fromkeys(_nodes_in_mask(nearer))
             frontier = list(improved)
             if not self._had_holders and frontier:
                 # No step has a negative cost here, so a node that is further than a sink cannot
                 # lead to a nearer one.
-                reached = [labels[node] for node in _each(sinks) if node in labels]
+                reached = [labels[node] for node in _nodes_in_mask(sinks) if node in labels]
                 if reached and min(reached) <= min(labels[node] for node in frontier):
                     frontier = []
         assert not frontier, "negative cycle: an earlier path was not the cheapest"
         return labels, last_steps
 
-    def _follow(self, last_steps: Mapping[int, tuple[_Source, int]], end: int) -> None:
+    def _apply_path(self, last_steps: Mapping[int, tuple[_SourceNode, int]], end: int) -> None:
         node = end
-        while node != _EMPTY:
+        while node != _EMPTY_SLOT:
             source, partition = last_steps[node]
-            if source != _EMPTY:
+            if source != _EMPTY_SLOT:
                 self.holders[partition].remove(source)
                 self.loads[source] -= 1
             self.holders[partition].append(node)
             self.loads[node] += 1
-            self._changed(partition)
+            self._invalidate_partition(partition)
             node = source
 
 
-def _each(nodes: _Nodes) -> Iterator[int]:
+def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
     while nodes:
         lowest = nodes & -nodes
         yield lowest.bit_length() - 1
         nodes ^= lowest
 
 
-def _among(nodes: _Nodes, missing: Sequence[int]) -> list[int]:
+def _missing_counts_in(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
     """Return the number of replicas that each node lacks, or 0 if it is not in ``nodes``."""
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 
 
-def _draw(missing: Sequence[int]) -> int:
+def _draw_weighted_node(missing: Sequence[int]) -> int:
     """Draw a node pseudo-randomly, weighted by the number of replicas that it lacks.
 
     Always choosing the neediest node would make the same few groups of nodes share all partitions.
     A failed node's load would then fall on two nodes instead of on all.
     """
     cumulative = list(accumulate(missing))
-    return bisect(cumulative, scatter(cumulative[-1], "urn") % cumulative[-1])
+    return bisect(cumulative, stable_hash(cumulative[-1], "urn") % cumulative[-1])

@@ -34,13 +34,13 @@ DOCUMENT_ID_BYTES: Final = 16
 UUID7_RANDOM_BYTES: Final = 10
 _RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
 #: The bits between time and tail that are random in a UUIDv7, and may be masked (rule 5).
-_FREE_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
+_MASKABLE_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
-_UUID7_FIXED: Final = 0x7000_8000_0000_0000_0000
+_UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 #: The HTTP header that identifies the cluster in admin API requests and responses.
 CLUSTER_HEADER: Final = "Stele-Cluster"
-_TAIL_VALUES: Final = 1 << 16
-_MASK_PURPOSE: Final = b"stele tenant "
+_ID_SUFFIX_VALUES: Final = 1 << 16
+_MASK_HMAC_LABEL: Final = b"stele tenant "
 _CANONICAL_LENGTH: Final = 36
 
 
@@ -65,10 +65,10 @@ def uuid7(
     ``partition`` sets the top bits of the tail, so that a node can mint ids in its own partitions.
     The lower bits stay random.
     """
-    width = _TAIL_VALUES // partitions
+    width = _ID_SUFFIX_VALUES // partitions
     drawn = int.from_bytes(random, "big")
     tail = partition * width + drawn % width
-    number = wall_ms << _RANDOM_BITS | drawn & _FREE_BITS | _UUID7_FIXED | tail
+    number = wall_ms << _RANDOM_BITS | drawn & _MASKABLE_BITS | _UUID7_VERSION_AND_VARIANT | tail
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
 
 
@@ -107,8 +107,8 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
     """
     if not tenant:
         return 0
-    digest = hmac.digest(secret, _MASK_PURPOSE + tenant.encode(), "sha256")
-    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _FREE_BITS
+    digest = hmac.digest(secret, _MASK_HMAC_LABEL + tenant.encode(), "sha256")
+    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _MASKABLE_BITS
 
 
 def masked(document_id: bytes, mask: int) -> DocumentId:

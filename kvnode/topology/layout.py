@@ -52,7 +52,7 @@ from kvnode.topology.ring import Move, Owners, Ring
 from kvnode.topology.settings import NODES_MAX, NodeSettings
 
 _DIGEST_BYTES: Final = 8
-_OWNERS: Final = ("old", "new", "target")
+_OWNER_FIELD_NAMES: Final = ("old", "new", "target")
 _Index = Annotated[int, Meta(ge=0)]
 
 
@@ -100,7 +100,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
                 if not ids.issuperset(replicas):
                     raise ValueError(f"an owner of partition {partition} is not a member")
         if self.phase is Phase.STABLE and self.old != self.new:
-            raise ValueError("a stable layout has one set of owners")
+            raise ValueError("a stable layout must have one set of owners, but old and new differ")
 
     @property
     def is_last_step(self) -> bool:
@@ -151,14 +151,14 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
             return [[indices[node] for node in replicas] for replicas in owners]
 
         plain = msgspec.to_builtins(self)
-        plain |= {name: as_indices(getattr(self, name)) for name in _OWNERS}
+        plain |= {name: as_indices(getattr(self, name)) for name in _OWNER_FIELD_NAMES}
         return msgspec.msgpack.encode(plain)
 
     def gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _differing(self.new, self.old, node)
+        return _partitions_only_in(self.new, self.old, node)
 
     def lost_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _differing(self.old, self.new, node)
+        return _partitions_only_in(self.old, self.new, node)
 
     def moves_left(self) -> int:
         """Return the number of replicas still to be moved, including those of this step."""
@@ -184,7 +184,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
 
 
-def _differing(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
+def _partitions_only_in(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
     return tuple(
         PartitionId(partition)
         for partition, (replicas, others) in enumerate(zip(here, there, strict=True))
@@ -196,10 +196,10 @@ def decode_layout(encoded: bytes) -> Layout:
     """Decode the result of ``Layout.encoded``. Raises ValueError if it is malformed."""
     plain = msgspec.msgpack.decode(encoded, type=dict[str, Any])
     ids = [member.id for member in msgspec.convert(plain.get("members"), list[NodeSettings])]
-    for name in _OWNERS:
+    for name in _OWNER_FIELD_NAMES:
         owners = msgspec.convert(plain.get(name), list[list[_Index]])
         if any(index >= len(ids) for replicas in owners for index in replicas):
-            raise ValueError("an owner is not a member")
+            raise ValueError("the layout assigns a partition to a node that is not a member")
         plain[name] = [[ids[index] for index in replicas] for replicas in owners]
     layout = msgspec.convert(plain, Layout)
     _check_owners(layout)

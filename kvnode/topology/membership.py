@@ -25,9 +25,9 @@ Rules
 7. The members are those of the current layout. Updates about other nodes are ignored, because they
    cannot be reached.
 
-In one exchange, A sends ``digest()``. B responds with ``news_for`` that digest and with its own
-digest. A merges the updates, and sends ``news_for`` B's digest. Nodes with equal ``summary`` hashes
-skip the exchange.
+In one exchange, A sends ``digest()``. B responds with ``updates_for_digest`` that digest and with
+its own digest. A merges the updates, and sends ``updates_for_digest`` B's digest. Nodes with equal
+``summary`` hashes skip the exchange.
 
 Source: Das, Gupta, Motivala, "SWIM", DSN 2002, section 4.2 (suspicion, incarnation); van Renesse et
 al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS 2008 (digests of
@@ -48,14 +48,14 @@ from kvnode.topology.ids import NodeId
 MEMBERS_MAX: Final = 1024
 #: After this many intervals of silence, a member is doubted, then suspected, then dead. A process
 #: has time to restart before it is suspected.
-DOUBT_INTERVALS: Final = 2.0
+LIVENESS_QUERY_INTERVALS: Final = 2.0
 SUSPECT_INTERVALS: Final = 4.0
 DEAD_INTERVALS: Final = 30.0
 #: After a refutation, the member is not doubted again for this many intervals.
-REFUTED_INTERVALS: Final = 10.0
+QUERY_COOLDOWN_INTERVALS: Final = 10.0
 #: A longer gap between checks means that this process was paused.
-PAUSE_INTERVALS: Final = 5.0
-PAUSE_S: Final = 0.5
+PROCESS_PAUSE_INTERVALS: Final = 5.0
+PROCESS_PAUSE_MIN_S: Final = 0.5
 
 _Name = Annotated[NodeId, Meta(min_length=1, max_length=64)]
 _Count = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -137,7 +137,7 @@ class Membership:
         assert incarnation >= 1
         self.node = node
         self._interval_s = interval_s
-        self._checked_s = now_s
+        self._last_check_s = now_s
         #: The members, sorted by id. Replacing a row keeps its position.
         self._members = {
             name: Member(name, incarnation if name == node else 0, 0, Status.ALIVE, 0)
@@ -147,10 +147,10 @@ class Membership:
         #: future, which postpones the next doubt.
         self._silent_since_s = {peer: now_s for peer in self._members if peer != node}
         #: By node, the heartbeat (incarnation, heartbeat) that was last doubted.
-        self._doubted: dict[NodeId, tuple[int, int]] = {}
+        self._queried_heartbeats: dict[NodeId, tuple[int, int]] = {}
         #: The updates to push to the neighbours immediately.
-        self._urgent: dict[NodeId, Member] = {}
-        self._summary = b""
+        self._urgent_updates: dict[NodeId, Member] = {}
+        self._summary_hash = b""
         #: The members that are alive, including this node. Use it only for membership tests.
         self.up = frozenset(self._members)
 
@@ -181,12 +181,12 @@ class Membership:
             for peer in self._members
             if peer in self._silent_since_s or peer not in before
         }
-        self._summary = b""
+        self._summary_hash = b""
         self._update_up()
 
     def connected(self, node: NodeId) -> None:
         self._silent_since_s.pop(node, None)
-        self._doubted.pop(node, None)
+        self._queried_heartbeats.pop(node, None)
 
     def disconnected(self, node: NodeId, now_s: float) -> None:
         if node in self._members:
@@ -200,16 +200,16 @@ class Membership:
 
     def _set_own(self, own: Member) -> None:
         if own.ring_epoch != self.own().ring_epoch:
-            self._urgent[self.node] = own
+            self._urgent_updates[self.node] = own
         self._members[self.node] = own
-        self._summary = b""
+        self._summary_hash = b""
 
     def summary(self) -> bytes:
         """Return a hash of all members' versions. Nodes with equal hashes need no exchange."""
-        if not self._summary:
+        if not self._summary_hash:
             rows = msgspec.msgpack.encode(self.digest())
-            self._summary = hashlib.blake2b(rows, digest_size=8).digest()
-        return self._summary
+            self._summary_hash = hashlib.blake2b(rows, digest_size=8).digest()
+        return self._summary_hash
 
     def digest(self) -> tuple[Version, ...]:
         """Return this node's version of each member, so that a peer can send what is newer."""
@@ -218,7 +218,7 @@ class Membership:
             for known in self.members()
         )
 
-    def news_for(self, digest: Iterable[Version]) -> tuple[Member, ...]:
+    def updates_for_digest(self, digest: Iterable[Version]) -> tuple[Member, ...]:
         """Return the members whose state is newer here than in a peer's ``digest``."""
         theirs = {row.node: row.order() for row in digest}
         return tuple(
@@ -257,8 +257,8 @@ class Membership:
                 known.incarnation,
                 known.ring_epoch,
             ):
-                self._urgent[row.node] = row
-            changes += self._replace(row, silent_s)
+                self._urgent_updates[row.node] = row
+            changes += self._replace_member(row, silent_s)
         return changes
 
     def _note_heartbeat(self, row: Member, known: Member, now_s: float) -> bool:
@@ -266,12 +266,12 @@ class Membership:
 
         Returns whether that heartbeat answers an open query about whether the member is alive.
         """
-        is_doubted = row.node in self._doubted
+        is_doubted = row.node in self._queried_heartbeats
         is_beat = row.beat > known.beat
         since_s = now_s
         if is_beat and is_doubted:
-            del self._doubted[row.node]
-            since_s += REFUTED_INTERVALS * self._interval_s
+            del self._queried_heartbeats[row.node]
+            since_s += QUERY_COOLDOWN_INTERVALS * self._interval_s
         if row.node in self._silent_since_s:
             before_s = self._silent_since_s[row.node]
             self._silent_since_s[row.node] = since_s if is_beat else min(before_s, now_s)
@@ -283,11 +283,11 @@ class Membership:
         if (incarnation, heartbeat) >= own.beat:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
             self._set_own(own)
-        self._urgent[self.node] = own
+        self._urgent_updates[self.node] = own
 
     def urgent(self) -> tuple[Member, ...]:
         """Return and clear the updates that must be forwarded immediately."""
-        rows, self._urgent = tuple(self._urgent.values()), {}
+        rows, self._urgent_updates = tuple(self._urgent_updates.values()), {}
         return rows
 
     def doubt(self, doubt: Doubt, now_s: float) -> bool:
@@ -299,33 +299,33 @@ class Membership:
         known = self._members.get(doubt.node)
         if known is not None and doubt.beat < known.beat:
             return False
-        if doubt.beat <= self._doubted.get(doubt.node, ()):
+        if doubt.beat <= self._queried_heartbeats.get(doubt.node, ()):
             return False
-        self._doubted[doubt.node] = doubt.beat
+        self._queried_heartbeats[doubt.node] = doubt.beat
         if doubt.node in self._silent_since_s:
             self._silent_since_s[doubt.node] = min(self._silent_since_s[doubt.node], now_s)
         return True
 
-    def due_doubts(self, now_s: float) -> tuple[Doubt, ...]:
+    def due_liveness_queries(self, now_s: float) -> tuple[Doubt, ...]:
         """Return a liveness query for each member that has newly been unresponsive for too long."""
-        limit_s = DOUBT_INTERVALS * self._interval_s
-        return self.doubts_of(
+        limit_s = LIVENESS_QUERY_INTERVALS * self._interval_s
+        return self.liveness_queries_for(
             node
             for node, since_s in self._silent_since_s.items()
             if now_s - since_s >= limit_s
-            and node not in self._doubted
+            and node not in self._queried_heartbeats
             and self._members[node].status is Status.ALIVE
         )
 
-    def doubts_of(self, nodes: Iterable[NodeId]) -> tuple[Doubt, ...]:
+    def liveness_queries_for(self, nodes: Iterable[NodeId]) -> tuple[Doubt, ...]:
         known = [self._members[node] for node in nodes if node in self._members]
         return tuple(Doubt(member.node, member.incarnation, member.heartbeat) for member in known)
 
     def check_timeouts(self, now_s: float) -> list[MemberChanged]:
         """Mark silent peers as suspect or dead. Call this once per interval, after ``receive``."""
-        since_s = now_s - self._checked_s
-        self._checked_s = now_s
-        if since_s > max(PAUSE_S, PAUSE_INTERVALS * self._interval_s):
+        since_s = now_s - self._last_check_s
+        self._last_check_s = now_s
+        if since_s > max(PROCESS_PAUSE_MIN_S, PROCESS_PAUSE_INTERVALS * self._interval_s):
             for peer, silent_since_s in self._silent_since_s.items():
                 self._silent_since_s[peer] = min(silent_since_s + since_s, now_s)
         changes: list[MemberChanged] = []
@@ -337,13 +337,15 @@ class Membership:
             status = Status.DEAD if dead else Status.SUSPECT
             known = self._members[peer]
             if status > known.status:
-                changes += self._replace(msgspec.structs.replace(known, status=status), silent_s)
+                changes += self._replace_member(
+                    msgspec.structs.replace(known, status=status), silent_s
+                )
         return changes
 
-    def _replace(self, member: Member, silent_s: float) -> list[MemberChanged]:
+    def _replace_member(self, member: Member, silent_s: float) -> list[MemberChanged]:
         before, after = self._members[member.node].status, member.status
         self._members[member.node] = member
-        self._summary = b""
+        self._summary_hash = b""
         if before == after:
             return []
         self._update_up()

@@ -126,10 +126,10 @@ def fallback_nodes(
     others = [node for node in zones if node not in primaries]
     if (count := len(others)) > FALLBACKS_MAX:
         others.sort()
-        start = scatter(partition, "stand-ins")
+        start = stable_hash(partition, "stand-ins")
         steps = (index * count // FALLBACKS_MAX for index in range(FALLBACKS_MAX))
         others = [others[(start + step) % count] for step in steps]
-    others.sort(key=lambda node: (scatter(partition, node), node))
+    others.sort(key=lambda node: (stable_hash(partition, node), node))
     ranks: dict[NodeId, int] = {}
     for node in others:
         ranks[node] = per_zone[zones[node]]
@@ -137,7 +137,7 @@ def fallback_nodes(
     return tuple(sorted(others, key=ranks.__getitem__))
 
 
-class Target(msgspec.Struct, frozen=True, gc=False):
+class ReplicaTarget(msgspec.Struct, frozen=True, gc=False):
     """A node to contact. If it is a fallback node, ``hint_for`` is the primary that it replaces."""
 
     node: NodeId
@@ -150,7 +150,7 @@ def preference_list(
     up: Container[NodeId],
     *,
     sloppy: bool = True,
-) -> tuple[Target, ...]:
+) -> tuple[ReplicaTarget, ...]:
     """Choose the nodes that serve a partition, with fallback nodes for primaries that are down.
 
     Args:
@@ -158,21 +158,21 @@ def preference_list(
         sloppy: Whether to use fallback nodes. If false, only live primaries are returned.
     """
     fallbacks_up = iter([node for node in fallbacks if node in up] if sloppy else ())
-    targets: list[Target] = []
+    targets: list[ReplicaTarget] = []
     for primary in primaries:
         if primary in up:
-            targets.append(Target(primary))
+            targets.append(ReplicaTarget(primary))
         elif (fallback := next(fallbacks_up, None)) is not None:
-            targets.append(Target(fallback, hint_for=primary))
+            targets.append(ReplicaTarget(fallback, hint_for=primary))
     return tuple(targets)
 
 
 def read_order(
-    targets: Sequence[Target],
+    targets: Sequence[ReplicaTarget],
     self_node: NodeId | None,
     zones: Mapping[NodeId, str],
     latency_s: Mapping[NodeId, float],
-) -> tuple[Target, ...]:
+) -> tuple[ReplicaTarget, ...]:
     """Sort the targets of a read so that the likely fastest comes first.
 
     Primaries precede fallback nodes, because a fallback node holds only writes since the primary
@@ -187,7 +187,7 @@ def read_order(
     """
     self_zone = None if self_node is None else zones.get(self_node)
 
-    def distance(target: Target) -> tuple[bool, bool, bool, float]:
+    def distance(target: ReplicaTarget) -> tuple[bool, bool, bool, float]:
         node = target.node
         return (
             target.hint_for is not None,
@@ -199,7 +199,7 @@ def read_order(
     return tuple(sorted(targets, key=distance))
 
 
-def scatter(partition: int, key: str) -> int:
+def stable_hash(partition: int, key: str) -> int:
     """Return a 64-bit hash of both arguments that is the same on every node."""
     digest = hashlib.blake2b(f"{partition}/{key}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big")

@@ -52,7 +52,10 @@ class Rings:
         """
         layout = decode_layout(encoded)
         if layout.partitions != self.partitions:
-            raise ValueError("a layout of another cluster")
+            raise ValueError(
+                f"the layout belongs to another cluster: it has {layout.partitions} partitions, "
+                f"but this cluster has {self.partitions}"
+            )
         known = self.layouts.get(layout.region)
         return layout if known is not None and layout.order() > known.order() else None
 

@@ -25,27 +25,27 @@ from typing import Final
 from kvnode.topology.ids import NodeId
 
 #: Up to this cluster size, every node can send a message to every other node each second.
-SMALL_NODES: Final = 16
+SMALL_CLUSTER_NODES_MAX: Final = 16
 #: In a larger cluster, idle links between regions may be closed (``kvnode.rpc.links``).
-LINKED_NODES: Final = 33
+FULL_MESH_NODES_MAX: Final = 33
 #: The number of lookouts that a region has for each other region; see rule 5.
-LOOKOUTS: Final = 3
+REGION_MONITOR_COUNT: Final = 3
 #: With two circles a node has at most four neighbours, and is cut off only if all of them fail.
-CIRCLES: Final = 2
+NEIGHBOUR_CIRCLE_COUNT: Final = 2
 
 
 def is_large(nodes: int) -> bool:
-    return nodes > SMALL_NODES
+    return nodes > SMALL_CLUSTER_NODES_MAX
 
 
-def may_rest(nodes: int) -> bool:
-    return nodes > LINKED_NODES
+def may_go_idle(nodes: int) -> bool:
+    return nodes > FULL_MESH_NODES_MAX
 
 
 def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
     """Return the nodes that ``node`` monitors: those next to it in each of several hash orders."""
     found: dict[NodeId, None] = {}
-    for circle in range(CIRCLES):
+    for circle in range(NEIGHBOUR_CIRCLE_COUNT):
         position = _position(node, circle)
         ordered = sorted(others, key=lambda other: _position(other, circle))
         after = next(
@@ -69,7 +69,9 @@ def counterparts(
 
 def lookouts(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
     """Choose which of ``nodes`` monitor another region. The choice differs for each region."""
-    return nsmallest(LOOKOUTS, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0))
+    return nsmallest(
+        REGION_MONITOR_COUNT, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0)
+    )
 
 
 @lru_cache(maxsize=16_384)

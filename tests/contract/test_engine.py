@@ -10,7 +10,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvnode.storage.commit import DEFERRED_PAUSE_S, PAUSE_S, PENDING_BYTES_MAX, Changes, Engine
+from kvnode.storage.commit import (
+    COMMIT_INTERVAL_S,
+    DEFERRED_COMMIT_INTERVAL_S,
+    PENDING_BYTES_MAX,
+    Changes,
+    Engine,
+)
 from tests.contract.engines import Bench, LevelDBBench, MemoryBench
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.torn import memory_directory
@@ -309,14 +315,14 @@ def test_concurrent_writers_are_delayed_for_batching():
     disk.loop.run_all()
     disk.put(b"e")
     disk.commit.finished(None)
-    disk.loop.run_until(PAUSE_S / 2)
+    disk.loop.run_until(COMMIT_INTERVAL_S / 2)
     disk.put(b"f")
     assert len(disk.begun) == 1
-    disk.loop.run_until(PAUSE_S)
+    disk.loop.run_until(COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"e": b"v", b"f": b"v"}]
     disk.commit.finished(None)
     disk.commit.put(b"large", bytes(1 << 20))
-    disk.loop.run_until(PAUSE_S)
+    disk.loop.run_until(COMMIT_INTERVAL_S)
     assert len(disk.begun) == 3
 
 
@@ -324,10 +330,10 @@ def test_no_batching_delay_after_a_slow_commit():
     disk = Committed()
     for key in (b"a", b"b"):
         disk.put(key)
-    disk.loop.run_until(PAUSE_S)
+    disk.loop.run_until(COMMIT_INTERVAL_S)
     disk.commit.finished(None)
     disk.put(b"c")
-    disk.loop.run_until(PAUSE_S)
+    disk.loop.run_until(COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"c": b"v"}]
 
 
@@ -341,10 +347,10 @@ def test_deferrable_writes_wait_until_an_urgent_write_arrives():
     start_s = disk.loop.now_s
     disk.commit.put(b"e", b"v")
     disk.commit.barrier(lambda: None, deferrable=True)
-    disk.loop.run_until(start_s + 2 * PAUSE_S)
+    disk.loop.run_until(start_s + 2 * COMMIT_INTERVAL_S)
     assert len(disk.begun) == 1
     disk.put(b"f")
-    disk.loop.run_until(start_s + 3 * PAUSE_S)
+    disk.loop.run_until(start_s + 3 * COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"e": b"v", b"f": b"v"}]
 
     for key in (b"g", b"h", b"i", b"j"):
@@ -355,7 +361,7 @@ def test_deferrable_writes_wait_until_an_urgent_write_arrives():
     start_s = disk.loop.now_s
     disk.commit.put(b"k", b"v")
     disk.commit.barrier(lambda: None, deferrable=True)
-    disk.loop.run_until(start_s + DEFERRED_PAUSE_S)
+    disk.loop.run_until(start_s + DEFERRED_COMMIT_INTERVAL_S)
     assert disk.begun[-1] == {b"k": b"v"}
 
 
@@ -371,13 +377,13 @@ def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
     disk.commit.finished(None)
     for step, key in enumerate((b"b", b"c", b"d"), 1):
         replicate(key)
-        disk.loop.run_until(step * DEFERRED_PAUSE_S / 4)
+        disk.loop.run_until(step * DEFERRED_COMMIT_INTERVAL_S / 4)
     assert len(disk.begun) == 1
-    disk.loop.run_until(DEFERRED_PAUSE_S)
+    disk.loop.run_until(DEFERRED_COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"b": b"v", b"c": b"v", b"d": b"v"}]
     disk.put(b"awaited")
     disk.commit.finished(None)
-    disk.loop.run_until(DEFERRED_PAUSE_S)
+    disk.loop.run_until(DEFERRED_COMMIT_INTERVAL_S)
     assert disk.begun[2:] == [{b"awaited": b"v"}]
 
 

@@ -139,7 +139,7 @@ def file_size_limit(size_bytes):
 
 @pytest.fixture(autouse=True)
 def _frequent_space_checks(monkeypatch):
-    monkeypatch.setattr("kvnode.storage.leveldb.SPACE_CHECK_S", 0.01)
+    monkeypatch.setattr("kvnode.storage.leveldb.SPACE_CHECK_INTERVAL_S", 0.01)
 
 
 @pytest.mark.usefixtures("library")
@@ -257,7 +257,7 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
     await writer.engine.durable()
     assert incarnations.knows(Incarnation(number - 2, b"first id"))
     assert incarnations.knows(Incarnation(number - 1, b"secondid"))
-    assert incarnations.newest_known() == [(peer, met)]
+    assert incarnations.newest_peer_incarnations() == [(peer, met)]
     assert list(tmp_path.glob("note-*")) == []
     await writer.engine.close()
 

@@ -246,4 +246,4 @@ def test_database_marked_corrupt_is_not_truncated(tmp_path):
     mark_corrupt(tmp_path, "a compaction met it")
     assert truncate_torn_writes(tmp_path, synced=True) == ()
     assert log.read_bytes() == b"torn"
-    assert (tmp_path / replacement.MARK_NAME).exists()
+    assert (tmp_path / replacement.CORRUPTION_MARKER_NAME).exists()

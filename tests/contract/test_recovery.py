@@ -58,7 +58,7 @@ def check_replaced(directory, before):
     assert replaced.reason
     aside = files_of(directory / replaced.aside)
     assert {name: aside.get(name) for name in before} == before
-    assert not (directory / replacement.MARK_NAME).exists()
+    assert not (directory / replacement.CORRUPTION_MARKER_NAME).exists()
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None, "once is enough"
 
 
@@ -231,7 +231,7 @@ def test_directory_without_a_database_is_rejected_and_unchanged(tmp_path, name):
         (directory / "notes.txt").write_bytes(b"")
     with pytest.raises(CannotStart, match=r"'python -m kvnode\.storage'"):
         replace_if_corrupt(directory, OWN, NOW_MS)
-    assert not (directory / replacement.MARK_NAME).exists()
+    assert not (directory / replacement.CORRUPTION_MARKER_NAME).exists()
     assert list(tmp_path.rglob("damaged-*")) == []
 
 
@@ -320,7 +320,7 @@ async def test_corruption_in_compaction_stops_node_and_restart_replaces_database
     await engine.close()
     mark_corrupt(tmp_path, str(error))
     before = files_of(tmp_path)
-    del before[replacement.MARK_NAME]
+    del before[replacement.CORRUPTION_MARKER_NAME]
     assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is not None
     check_replaced(tmp_path, before)
 

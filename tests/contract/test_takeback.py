@@ -49,9 +49,9 @@ def check_taken_back(aside, before):
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     with closing(open_database(directory)) as opened:
         assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
-    assert files_of(aside) == before | {replacement.TAKEN_NAME: b""}
+    assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find(directory, synced=True) == []
-    assert not (directory / replacement.TAKING_NAME).exists()
+    assert not (directory / replacement.RECOVERY_COPY_NAME).exists()
     assert not replacement.has_set_aside(directory), "so a damaged database is set aside at once"
 
 
@@ -80,9 +80,9 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
         patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
         with pytest.raises(CannotStart, match=r"^cannot take back .*No space left"):
             take_back(aside.parent, SETTINGS, A1)
-    assert not (aside.parent / replacement.TAKING_NAME).exists()
-    (aside / replacement.TAKEN_NAME).unlink(missing_ok=True)
-    (aside.parent / replacement.TAKING_NAME / "of a killed process").mkdir(parents=True)
+    assert not (aside.parent / replacement.RECOVERY_COPY_NAME).exists()
+    (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)
+    (aside.parent / replacement.RECOVERY_COPY_NAME / "of a killed process").mkdir(parents=True)
     take_back(aside.parent, SETTINGS, A1)
     check_taken_back(aside, before)
 

@@ -292,7 +292,7 @@ async def test_connections_over_the_limit_get_an_error_response():
     settings = HttpSettings(connections_max=1)
     async with serving(http=settings) as served:
         async with AsyncExitStack() as stack:
-            served.capacity.refused_max = 8
+            served.capacity.rejection_slots_max = 8
             served.store.gate = asyncio.Event()
             busy = await stack.enter_async_context(await served.connect())
             busy.send(request("POST", "/documents", BODY))
@@ -312,7 +312,7 @@ async def test_connections_over_the_limit_get_an_error_response():
 async def test_burst_of_connections_over_the_limit_gets_503_without_resets():
     """Clients that were cut off come again together; none may see a reset."""
     async with serving(http=HttpSettings(connections_max=1)) as served:
-        served.capacity.refused_max = 200
+        served.capacity.rejection_slots_max = 200
         served.store.gate = asyncio.Event()
 
         async def ask():
@@ -330,7 +330,7 @@ async def test_burst_of_connections_over_the_limit_gets_503_without_resets():
 
 async def test_draining_server_closes_keep_alive_connections(monkeypatch):
     """Programs keep their connections for ever, and don't ask whether a node is ready."""
-    monkeypatch.setattr(connection, "IDLE_S", 0.05)
+    monkeypatch.setattr(connection, "EVICT_AFTER_IDLE_S", 0.05)
     async with serving(http=HttpSettings(header_timeout_s=0.1)) as served:  # for a finer clock
         async with await served.connect() as busy, await served.connect() as idle:
             for wire in (busy, idle):

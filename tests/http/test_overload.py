@@ -27,7 +27,7 @@ MIB = 1024 * 1024
 
 @pytest.fixture(autouse=True)
 def _any_pause_is_idleness(monkeypatch):
-    monkeypatch.setattr(listener, "IDLE_S", 0.0)
+    monkeypatch.setattr(listener, "EVICT_AFTER_IDLE_S", 0.0)
 
 
 @asynccontextmanager
@@ -90,7 +90,7 @@ async def test_all_clients_are_served_at_ten_times_the_connection_limit():
             async with asyncio.timeout(PATIENCE_S):
                 while not await gets(await stack.enter_async_context(await served.connect())):
                     pass
-        assert len(served.listener.connections) <= 8 + served.capacity.refused_max
+        assert len(served.listener.connections) <= 8 + served.capacity.rejection_slots_max
 
 
 async def test_low_memory_reduces_the_connection_limit():
@@ -98,7 +98,7 @@ async def test_low_memory_reduces_the_connection_limit():
     async with serving() as served, used(served, 2) as (first, _):
         served.capacity.memory_left = lambda: 10 * MIB
         served.capacity.measure_memory()
-        assert served.capacity.admitted_max == 128
+        assert served.capacity.effective_connections_max == 128
         assert "only 10 MiB of memory are left" in served.capacity.trouble
         ask = bulk({"op": "get", "id": TARGET[11:]}, 100)
         refused = await first.ask(ask + GET)

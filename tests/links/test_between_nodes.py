@@ -48,14 +48,14 @@ REFUSED = {
     ),
     "the one that is called has expired": (
         contexts("a1"), showing(credentials("a2", age_days=2)),
-        listener.EXPIRED, listener.BROKEN_OFF,
+        listener.EXPIRED, listener.HANDSHAKE_ABORTED,
     ),
     "another cluster": (
         contexts("a1", cluster_id=OTHER_CLUSTER), contexts("a2"),
-        listener.FOREIGN, listener.BROKEN_OFF,
+        listener.FOREIGN_CERTIFICATE, listener.HANDSHAKE_ABORTED,
     ),
     "another cluster's certificate": (
-        showing(FOREIGN), contexts("a2"), listener.NOT_ACCEPTED, listener.FOREIGN
+        showing(FOREIGN), contexts("a2"), listener.NOT_ACCEPTED, listener.FOREIGN_CERTIFICATE
     ),
     "another node's certificate": (
         contexts("a3"), contexts("a2"),
@@ -66,10 +66,10 @@ REFUSED = {
         "a1 shows the certificate of operator anna", "a1 shows the certificate of operator anna",
     ),
     "only the one that is called speaks TLS": (
-        None, contexts("a2"), listener.MIXED, listener.MIXED
+        None, contexts("a2"), listener.TLS_MISMATCH_REASON, listener.TLS_MISMATCH_REASON
     ),
     "only the one that calls speaks TLS": (
-        contexts("a1"), None, listener.MIXED, listener.MIXED
+        contexts("a1"), None, listener.TLS_MISMATCH_REASON, listener.TLS_MISMATCH_REASON
     ),
 }  # fmt: skip
 
@@ -125,16 +125,18 @@ async def test_client_may_use_any_certificate_of_the_cluster(link):
 
 async def test_stalled_handshakes_are_closed_and_do_not_block_peers(new_peer, monkeypatch):
     """Neither silence nor half a handshake; and of too many, the oldest goes first."""
-    monkeypatch.setattr(listener, "HANDSHAKE_S", 0.1)
+    monkeypatch.setattr(listener, "TLS_HANDSHAKE_TIMEOUT_S", 0.1)
     acceptor = new_peer("a2", tls=contexts("a2"))
     address = await acceptor.listen()
     stalled = [await RawPeer.connect(address) for _ in range(2)]
     stalled[1].send_raw(listener.TLS_FIRST_BYTE)
     for one in stalled:
         assert await one.message() is None
-    assert acceptor.refusals == [("", f"{listener.TOO_SLOW} ({HOST})")], "the same is told once"
+    assert acceptor.refusals == [("", f"{listener.HANDSHAKE_TIMED_OUT} ({HOST})")], (
+        "the same is told once"
+    )
 
-    monkeypatch.setattr(listener, "HANDSHAKE_S", 60.0)
+    monkeypatch.setattr(listener, "TLS_HANDSHAKE_TIMEOUT_S", 60.0)
     monkeypatch.setattr(listener, "EVICTABLE_AFTER_S", 0.1)
     crowd = [await RawPeer.connect(address) for _ in range(33)]
     assert await crowd[0].message() is None

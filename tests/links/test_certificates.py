@@ -14,7 +14,7 @@ from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import subject_of
-from kvnode.security.listener import ANYWHERE, SecureServer
+from kvnode.security.listener import ALL_INTERFACES, SecureServer
 from kvnode.topology.settings import TlsSettings
 from tests.support.trusted import CLUSTER, DAY_S, authority, credentials, write_cluster
 
@@ -152,7 +152,7 @@ async def test_text_around_a_pem_certificate_is_ignored(files):
 def test_node_with_a_host_name_listens_on_ipv4_and_ipv6(files):
     """The name may lead to either. Files made by the first release say so in the same way."""
     (own,), (node,) = read_trust_bundle(files.path).credentials, read_cluster_file(files.path).node
-    for host, listen in (("node1.example", ANYWHERE), ("10.0.0.1", "0.0.0.0")):
+    for host, listen in (("node1.example", ALL_INTERFACES), ("10.0.0.1", "0.0.0.0")):
         files.change(replace(own, listen="0.0.0.0"), node=(replace(node, host=host),))
         assert files.read().listen == listen
 

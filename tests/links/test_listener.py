@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from kvnode.security import listener as listener_module
-from kvnode.security.listener import ANYWHERE, SecureServer
+from kvnode.security.listener import ALL_INTERFACES, SecureServer
 from tests.support.trusted import contexts
 
 HOST = "127.0.0.1"
@@ -56,7 +56,7 @@ async def test_listens_on_all_available_address_families(monkeypatch, missing):
 
     monkeypatch.setattr(socket, "create_server", create_server)
     server = SecureServer(Greeter, contexts("a1").accept_nodes)
-    await server.start(ANYWHERE, 0)
+    await server.start(ALL_INTERFACES, 0)
     try:
         families = {one.family for one in server.sockets}
         assert families == {socket.AF_INET, socket.AF_INET6} - {missing}

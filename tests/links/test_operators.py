@@ -22,7 +22,7 @@ from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import name_of_operator
-from kvnode.security.listener import EXPIRED, FOREIGN
+from kvnode.security.listener import EXPIRED, FOREIGN_CERTIFICATE
 from kvnode.security.tokens import Grant, Scope, Signer, Verifier
 from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
@@ -207,7 +207,7 @@ async def test_foreign_or_expired_certificate_fails_the_handshake(listening):
                 await client.get("/admin/status", ssl=client_context(OURS, shown))
     # A browser only says that the connection was reset.
     assert list(dict.fromkeys(listening.refused)) == [
-        ("127.0.0.1", FOREIGN),
+        ("127.0.0.1", FOREIGN_CERTIFICATE),
         ("127.0.0.1", EXPIRED),
     ]
 

@@ -14,7 +14,7 @@ from itertools import count, permutations
 
 import msgspec
 
-from kvnode.rpc.liveness import FRAME_S, HEARTBEAT_S
+from kvnode.rpc.liveness import FRAME_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import fallback_nodes
 from kvnode.topology.rings import rings_of
@@ -254,7 +254,7 @@ class SimCluster(Clients):
                 machine.start()
         # If the length of a frame was changed, it swallows what follows until the connection is
         # given up.
-        given_up_s = self.loop.network.damaged_s + FRAME_S + 2 * HEARTBEAT_S
+        given_up_s = self.loop.network.damaged_s + FRAME_TIMEOUT_S + 2 * HEARTBEAT_INTERVAL_S
         await asyncio.sleep(max(0.0, given_up_s - self.loop.time()))
         await self.ready()
 

@@ -219,7 +219,7 @@ def unlevel(cluster):
     """Partitions of which two owners hold different records or are purged differently."""
     found = []
     replicas = {one.name: one.serving.replica for one in cluster.alive()}
-    expiring = max(one.lifecycle.first_compared_expiring() for one in replicas.values())
+    expiring = max(one.lifecycle.first_bucket_to_compare() for one in replicas.values())
     for partition in range(cluster.rings.partitions):
         seen = {}
         for owner in cluster.rings.owners(partition):

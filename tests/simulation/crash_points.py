@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from kvnode.errors import KeyReused, StoreError
-from kvnode.rpc.liveness import SILENCE_S
+from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.services.layout.phases import PhaseProgress
 from kvnode.services.removal.purge import Agreement
 from kvnode.topology.ids import partition_of
@@ -200,7 +200,7 @@ async def exchange(cluster, crash):
         await cluster.create(via, f"only known to {via}", key=next(keys), write=1)
         await cluster.delete(via, before.document_id, write=1)
     # By then the nodes have noticed the cut.
-    await asyncio.sleep(2 * SILENCE_S)
+    await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
     cluster.loop.network.heal_all()
     connected = cluster.nodes[one].serving.transport.connected
     await cluster.until(lambda: connected(other), _WITHIN_S, "not connected")

@@ -10,7 +10,7 @@ from random import Random
 import msgspec
 
 from kvnode.node import DISK_CHECK_INTERVAL_S
-from kvnode.rpc.liveness import SILENCE_S
+from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.topology.settings import (
     AntiEntropySettings,
     GossipSettings,
@@ -380,7 +380,9 @@ async def recovered(cluster):
             TEST not in (end.process.name, end.get_extra_info("peername")[0]) for end in ends
         )
 
-    await cluster.until(lambda: not half_open(), 2 * SILENCE_S, "connections are half open")
+    await cluster.until(
+        lambda: not half_open(), 2 * HEARTBEAT_TIMEOUT_S, "connections are half open"
+    )
     await cluster.ready()
     await cluster.until_none(lambda: fenced(cluster), _REBUILT_S)
     await cluster.until_none(lambda: _low(cluster), 2 * DISK_CHECK_INTERVAL_S)

@@ -240,7 +240,7 @@ class LevelDBMachine(NodeMachine):
             engine = _open_engine(
                 disk.directory, decode_identity(self._identity), self.settings.storage, disk, log
             )
-        engine._failed = self._engine_failed
+        engine._on_failure = self._engine_failed
         engine._writer = _Writer(self, engine)
         engine._compactor = _AtOnce()
         disk.opened(engine)

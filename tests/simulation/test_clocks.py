@@ -8,13 +8,13 @@ import pytest
 
 from docservice.documents import DocumentDeleted
 from kvnode.admin.health import findings
-from kvnode.clocks.guard import SETTLE_MS
+from kvnode.clocks.guard import PEER_JUMP_WAIT_MS
 from kvnode.clocks.skew import PROBE
 from kvnode.errors import ClockWrong, Refused, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.membership.gossip import Gossip
-from kvnode.store import WriteOptions, stored_in
+from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import uuid7
 from kvnode.topology.settings import HintSettings, RegionSettings
 from tests.simulation.clocks import HOUR_S, NOTICED_S, YEAR_S, jump
@@ -55,7 +55,7 @@ def codes(cluster, name):
 async def settled(cluster):
     """Wait until every node has stored its first checkpoint, and judge disks by true time."""
     cluster.watch.judge_by_true_time()
-    await asyncio.sleep(SETTLE_MS / 1000 + 1.0)
+    await asyncio.sleep(PEER_JUMP_WAIT_MS / 1000 + 1.0)
 
 
 async def purge_once(cluster):
@@ -162,7 +162,9 @@ async def test_write_that_replicas_discard_is_not_acknowledged(cluster):
     async def write(document_id, record):
         deadline_s, options = machine.clock.monotonic_s() + 2.0, WriteOptions(1, sloppy=True)
         coordinator = machine.serving.coordinator
-        stored_in(await coordinator.writes.start([(document_id, record)], options, deadline_s))
+        single_result_or_raise(
+            await coordinator.writes.start([(document_id, record)], options, deadline_s)
+        )
 
     for pair in ((uuid7(old_ms, bytes(10)), old), (target.document_id, tombstone)):
         with pytest.raises(WriteTimeout):
@@ -239,7 +241,7 @@ async def test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump(clust
 @simulated(brief())
 async def test_a_cluster_that_was_off_for_a_month_catches_up(cluster, operator):
     """It serves at once. Removal waits for monotonic time, or for a confirmation on any node."""
-    await asyncio.sleep(SETTLE_MS / 1000)
+    await asyncio.sleep(PEER_JUMP_WAIT_MS / 1000)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     cluster.kill(*cluster.nodes)
     jump(cluster, 30 * 24 * HOUR_S)

@@ -13,7 +13,7 @@ import pytest
 
 from kvnode.replica.hints import Hints
 from kvnode.services.removal.purge import Purge
-from kvnode.topology.watching import SMALL_NODES
+from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.simulation.histories import (
     large_history,
     random_history,
@@ -148,4 +148,4 @@ def test_large_cluster_survives_crash_partition_and_host_replacement():
 
     ``make simulate KIND=many SEEDS=4`` plays histories of a hundred.
     """
-    large_history(1, "ab", SMALL_NODES // 2 + 1)
+    large_history(1, "ab", SMALL_CLUSTER_NODES_MAX // 2 + 1)

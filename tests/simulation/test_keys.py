@@ -11,7 +11,7 @@ import pytest
 
 from docservice.documents import Created
 from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
-from kvnode.rpc.liveness import SILENCE_S
+from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import vote_key
 from tests.simulation.checker.history import NoAnswer
@@ -138,7 +138,7 @@ async def test_create_with_a_lost_response_is_not_reported_as_not_applied(cluste
     """
     first, second, third = cluster.owners(id_of_key(KEY))
     cluster.loop.network.partition([second], [first, third])
-    await asyncio.sleep(2 * SILENCE_S)
+    await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
     cluster.loop.network.cut(first, DOCS)
     with pytest.raises(WriteTimeout):
         await cluster.create(DOCS, BODIES[0], key=KEY, write=2)

@@ -11,8 +11,8 @@ from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.liveness import SILENCE_S
-from kvnode.rpc.merges import Merges
+from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
+from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.storage.keys import hint_key
@@ -310,13 +310,13 @@ _SETTINGS = settings_of(
 _DUE_S = 9.0
 _SLOW_S = 3.0
 #: After this long a silence a node closes the connection.
-_SILENT_S = SILENCE_S + 1.0
+_SILENT_S = HEARTBEAT_TIMEOUT_S + 1.0
 
 
 @simulated(_SETTINGS)
 async def test_copy_pushed_during_a_purge_is_not_resurrected(cluster):
     """Regression: an owner vouched for it, so it was not checked how far was purged."""
-    send = Merges.send
+    send = MergeBatcher.send
     first, second, third = _owners(cluster)
     document_id = await _created(cluster, without=())
     await _deleted(cluster, document_id, without=(third,))
@@ -327,7 +327,7 @@ async def test_copy_pushed_during_a_purge_is_not_resurrected(cluster):
         send(self, targets, *what, **how)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Merges, "send", slowly)
+        patch.setattr(MergeBatcher, "send", slowly)
         await _purged_meanwhile(cluster, third, second, document_id)
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvnode.rpc.links import DIAL_BACK_BACKOFF_MAX_S
-from kvnode.rpc.liveness import PROBE_RESPONSE_S, PROBE_S
+from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import DEAD_INTERVALS, Status
@@ -128,7 +128,7 @@ async def test_half_open_connection_is_reestablished(cluster):
     dials, waits = strangers(cluster)
     cluster.loop.network.partition([dials], [waits])
     cluster.nodes[waits].serving.transport.doubt([NodeId(dials)])
-    await asyncio.sleep(PROBE_S + PROBE_RESPONSE_S + 0.1)
+    await asyncio.sleep(SUSPECT_TIMEOUT_S + PROBE_TIMEOUT_S + 0.1)
     assert connected(cluster, dials, waits)
     assert not connected(cluster, waits, dials)
     cluster.loop.network.heal_all()
@@ -164,9 +164,9 @@ SETTINGS = settings_of(8, regions="ab", partitions=2)
 @pytest.fixture
 def large(monkeypatch):
     """Two small regions behave like those of a large cluster."""
-    monkeypatch.setattr(watching, "LINKED_NODES", 8)
+    monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", 8)
     monkeypatch.setattr("kvnode.services.membership.neighbours._CONNECTIONS_PER_REGION", 2)
-    monkeypatch.setattr("kvnode.rpc.links.REST_S", 2.0)
+    monkeypatch.setattr("kvnode.rpc.links.IDLE_CLOSE_AFTER_S", 2.0)
     monkeypatch.setattr("kvnode.rpc.links.IDLE_CHECK_S", 0.5)
 
 

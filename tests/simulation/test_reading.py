@@ -12,7 +12,7 @@ import pytest
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.codec import HEADER_BYTES
 from kvnode.errors import StoreError, Unavailable
-from kvnode.rpc.liveness import PROBE_RESPONSE_S
+from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HintSettings
@@ -185,7 +185,7 @@ async def test_reads_never_return_data_that_is_not_durable(cluster):
         await cluster.read("a1", id_of_key("key"), read=3)
 
 
-#: Slow, but far from PROBE_RESPONSE_S.
+#: Slow, but far from PROBE_TIMEOUT_S.
 SLOW_COMMIT_S = (0.001, 0.15)
 SLOW_LINK_S = (0.001, 0.05)
 STRUCK = "a3"
@@ -241,7 +241,7 @@ async def test_next_request_sees_an_acknowledged_write(cluster):
 async def test_down_node_does_not_affect_clients_of_other_nodes(cluster, strike):
     """From the first moment on, also before anybody has noticed; and once it has its hints, all."""
     await work(cluster, 1.0)
-    await asyncio.sleep(PROBE_RESPONSE_S)
+    await asyncio.sleep(PROBE_TIMEOUT_S)
     strike(cluster, STRUCK)
     await work(cluster, 5.0, without=STRUCK)
     cluster.watch.violations += judge_next(cluster.history, unwell=[STRUCK])

@@ -23,7 +23,7 @@ NODES = ("a1", "a2", "a3")
 #: There is no room for hints, so only reads heal replicas.
 NO_HINTS = HintSettings(total_bytes_max=0)
 CONTENT = "some content"
-#: Longer than a read without a session waits for an owner (``PROBE_RESPONSE_S``).
+#: Longer than a read without a session waits for an owner (``PROBE_TIMEOUT_S``).
 SLOW_S = (0.7, 0.75)
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.errors import KeyDeleted, StoreError, Unavailable, WriteTimeout
-from kvnode.replica.reservations import TAKE_MAX_S
-from kvnode.rpc.liveness import SILENCE_S
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
+from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import record_key
 from kvnode.topology.layout import Phase
@@ -41,7 +41,7 @@ _OUTCOMES = {
 }
 
 
-async def take(cluster, via, document_id, timeout_s=TAKE_MAX_S):
+async def take(cluster, via, document_id, timeout_s=TAKE_TIMEOUT_MAX_S):
     try:
         await cluster.take(via, document_id, timeout_s=timeout_s)
     except StoreError as error:
@@ -195,7 +195,7 @@ async def test_replica_rebuilt_from_a_stale_peer_cannot_allow_a_second_take(clus
         lambda: cluster.nodes["a1"].disk.values.get(record_key(taken)) == restored, 60, "no copy"
     )
     await cluster.until_none(lambda: fenced(cluster), 60.0)
-    await asyncio.sleep(3 * TAKE_MAX_S)
+    await asyncio.sleep(3 * TAKE_TIMEOUT_MAX_S)
     cluster.kill("a1")
     await cluster.restart("a1")
     assert await race(cluster, taken) == {"unavailable": RACERS}
@@ -215,7 +215,7 @@ async def test_disk_loss_during_a_take_does_not_let_a_second_take_succeed(cluste
     loop = cluster.loop
     intercept(cluster, via, Op.MERGE, lambda *_: None)
     intercept(cluster, via, Op.RESERVE, lambda send, to: to == missed or send())
-    delays_s = {lost: 0.0, slow: TAKE_MAX_S - 0.3, missed: 2 * TAKE_MAX_S}
+    delays_s = {lost: 0.0, slow: TAKE_TIMEOUT_MAX_S - 0.3, missed: 2 * TAKE_TIMEOUT_MAX_S}
     intercept(cluster, via, Op.CONSUME, lambda send, to: loop.call_later(delays_s[to], send))
     first = asyncio.ensure_future(take(cluster, via, document_id))
     await asyncio.sleep(0.1)
@@ -278,7 +278,7 @@ async def test_take_finds_a_document_not_yet_replicated_from_another_region(clus
 async def test_take_fails_while_a_region_is_cut_off_until_it_is_declared_gone(cluster):
     document_id = await secret(cluster, write=2, sloppy=False, each_region=True)
     cluster.cut_off("b")
-    await asyncio.sleep(2 * SILENCE_S)
+    await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
     assert await race(cluster, document_id) == {"unavailable": RACERS}
     say(cluster, "a1", "b", gone=True)
     await asyncio.sleep(1.0)
@@ -330,7 +330,7 @@ async def test_take_fails_on_both_sides_of_an_even_split_during_rebalancing(clus
     document_id = await moving(cluster, Phase.SWITCH)
     await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
     cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])
-    await asyncio.sleep(2 * SILENCE_S)
+    await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
     assert [await take(cluster, via, document_id) for via in ("a2", "a3")] == ["unavailable"] * 2
 
 

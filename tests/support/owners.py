@@ -11,7 +11,7 @@ from kvnode.codec import encode
 from kvnode.errors import StoreError
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.merges import Merges
+from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.services.repair.tree_reader import TreeReader
@@ -121,7 +121,7 @@ class Wire:
         return Requester(self, clock)
 
     def merges(self):
-        return Merges(self._loop, self)
+        return MergeBatcher(self._loop, self)
 
     def request(self, node, op, deadline_s, fields, size_bytes, on_outcome):
         """As ``kvnode.rpc.transport.Transport.request``."""

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from kvnode.storage.database import batch_of, create_database, open_database
+from kvnode.storage.database import build_write_batch, create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.recovery.logcheck import find_broken_batch
@@ -81,7 +81,7 @@ def put_files(directory, files):
 
 
 def write(database, changes, *, sync=False):
-    batch_of(database, changes, sync=sync).write()
+    build_write_batch(database, changes, sync=sync).write()
 
 
 def rows_in(database, start=b""):

@@ -87,24 +87,24 @@ def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
     book.changed.append(lambda: told.append("changed"))
     long = Grant("shop", "t1", frozenset({Scope.CREATE}), NOW_S, NOW_S + 90 * DAY_S)
     short = Grant("shop", "t1", frozenset({Scope.METRICS}), NOW_S, NOW_S + DAY_S)
-    heard.take(book.note_issued(long, NOW_S), NOW_S)
-    heard.take(book.note_issued(short, NOW_S), NOW_S)
+    heard.take(book.record_issued_token(long, NOW_S), NOW_S)
+    heard.take(book.record_issued_token(short, NOW_S), NOW_S)
     both = Grant("shop", "t1", long.scopes | short.scopes, NOW_S + 1, long.expires_s)
     assert book.issued == heard.issued == {("shop", "t1"): both}
     assert not told, "what a token is worth has not changed"
 
     book.revoke("shop", both.issued_s, 0)
     after = Grant("shop", "t1", short.scopes, NOW_S + 20, NOW_S + 2 * DAY_S)
-    book.note_issued(after, NOW_S + 20)
+    book.record_issued_token(after, NOW_S + 20)
     assert book.issued == {("shop", "t1"): after}
     book.forget(after.expires_s)
     assert not book.issued
 
-    monkeypatch.setattr(access, "ISSUED_MAX", 1)
-    assert heard.note_issued(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S) == []
-    monkeypatch.setattr(access, "ISSUED_MAX", 2)
+    monkeypatch.setattr(access, "ISSUED_NAMES_MAX", 1)
+    assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S) == []
+    monkeypatch.setattr(access, "ISSUED_NAMES_MAX", 2)
     for _ in range(2):
-        assert heard.note_issued(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S)
+        assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S)
 
 
 @given(entries, entries, entries)
@@ -169,7 +169,7 @@ def test_revocation_is_kept_until_its_last_token_expires():
 
 
 def test_full_registry_rejects_operators_but_accepts_peer_entries(monkeypatch):
-    monkeypatch.setattr(access, "REVOKED_MAX", 2)
+    monkeypatch.setattr(access, "REVOKED_NAMES_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
     monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
     book = AccessRegistry()
@@ -276,7 +276,7 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
     assert book.backed_up_s == 0
     for complete_to_s in (NOW_S - 5, NOW_S - 9):
         book.take([backup_entry(complete_to_s * 1000 + 999)], NOW_S)
-    assert book.portable() == []
+    assert book.entries_for_restore() == []
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_quota("", Quota(2, 3), NOW_S)
     commit()

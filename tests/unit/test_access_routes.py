@@ -203,7 +203,9 @@ async def test_restoring_access_entries_from_a_backup_is_idempotent(secure):
     told.access_sync.revoke("ann#2")
     told.access_sync.set_quota("shop", Quota(5, 6))
     told.access_sync.set_address("a1", Address(**ADDRESS))
-    entries = [[b64encode(part).decode() for part in one] for one in told.access.portable()]
+    entries = [
+        [b64encode(part).decode() for part in one] for one in told.access.entries_for_restore()
+    ]
     async with listening(node) as client:
         for news in (2, 0):
             async with client.post("/admin/access", json=entries) as answer:

@@ -208,7 +208,7 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
     if hinted:
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
-    replica.fenced[0], replica._owned = not is_readable, lambda _: owns
+    replica.fenced[0], replica._owns_partition = not is_readable, lambda _: owns
     (tree,) = (await cluster.reading.query(TreesRequest([0], leaves=False))).trees
     has_some = owns or hinted
     assert (tree.serves, tree.doubted) == (is_readable and owns, has_some and not is_readable)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from kvnode.coordinator.batching import BATCH_DELAY_S, Batcher
-from kvnode.store import TOGETHER_MAX, WriteOptions
+from kvnode.store import BATCH_RECORDS_MAX, WriteOptions
 from tests.support.owners import virtually
 
 ONE, TWO = WriteOptions(1, sloppy=True), WriteOptions(2, sloppy=True)
@@ -42,11 +42,11 @@ class Writes:
 @virtually
 async def test_full_batch_is_written_immediately_and_the_rest_asynchronously():
     writes = Writes()
-    futures = [writes.add(f"a{number}") for number in range(TOGETHER_MAX + 6)]
-    assert writes.sizes == [TOGETHER_MAX]
+    futures = [writes.add(f"a{number}") for number in range(BATCH_RECORDS_MAX + 6)]
+    assert writes.sizes == [BATCH_RECORDS_MAX]
     results = await asyncio.gather(*futures)
-    assert writes.sizes == [TOGETHER_MAX, 6]
-    assert results == [f"A{number}" for number in range(TOGETHER_MAX + 6)]
+    assert writes.sizes == [BATCH_RECORDS_MAX, 6]
+    assert results == [f"A{number}" for number in range(BATCH_RECORDS_MAX + 6)]
 
 
 @virtually

@@ -12,7 +12,7 @@ from structlog.testing import LogCapture
 
 from cluster.planner import plan_cluster
 from kvnode.capacity.capacity import (
-    SPARE_BYTES,
+    MEMORY_HEADROOM_BYTES,
     WARNING_TTL_S,
     Capacity,
     MemoryReservation,
@@ -20,9 +20,9 @@ from kvnode.capacity.capacity import (
 )
 from kvnode.capacity.limits import (
     MemoryMonitor,
-    connections_within,
+    connections_within_file_limit,
     fit_to_file_limit,
-    refusals_within,
+    rejection_slots_within_file_limit,
 )
 from kvnode.errors import CannotStart
 from kvnode.topology.settings import HttpSettings
@@ -61,17 +61,17 @@ def test_capacity_rejection_raises_a_temporary_warning_with_advice():
 
 
 def test_low_memory_is_reported_until_it_clears():
-    left = [SPARE_BYTES + MIB]
+    left = [MEMORY_HEADROOM_BYTES + MIB]
     capacity = Capacity(HttpSettings(), lambda: 0.0, lambda: left[0])
     capacity.measure_memory()
     assert capacity.take(MIB)
-    left[0] = SPARE_BYTES - 1
+    left[0] = MEMORY_HEADROOM_BYTES - 1
     capacity.measure_memory()
     assert "only 63 MiB of memory are left" in capacity.trouble
     assert capacity.view().short_of == ["memory"]
     assert not capacity.take(MIB)
     assert capacity.take(1024)
-    left[0] = SPARE_BYTES
+    left[0] = MEMORY_HEADROOM_BYTES
     capacity.measure_memory()
     assert capacity.trouble == ""
 
@@ -126,7 +126,7 @@ def test_connection_limit_fits_open_file_limit_and_suggested_ulimit_suffices(lim
     """
     told = LogCapture()
     log = structlog.wrap_logger(None, processors=[told])
-    room = connections_within(limit, len(PLAN.node), tables=tables)
+    room = connections_within_file_limit(limit, len(PLAN.node), tables=tables)
     try:
         found = fit_to_file_limit(wanting(wanted), limit, log, tables=tables)
     except CannotStart as refusal:
@@ -134,7 +134,7 @@ def test_connection_limit_fits_open_file_limit_and_suggested_ulimit_suffices(lim
         said = str(refusal)
     else:
         assert found == wanting(min(wanted, room))
-        refused = refusals_within(found, limit, tables=tables)
+        refused = rejection_slots_within_file_limit(found, limit, tables=tables)
         assert 64 <= refused <= 1024
         assert found.http.connections_max + refused - 64 <= room
         if room >= wanted:
@@ -145,13 +145,16 @@ def test_connection_limit_fits_open_file_limit_and_suggested_ulimit_suffices(lim
     needed = int(said.rpartition("LimitNOFILE=")[2].split()[0])
     assert needed > limit
     assert fit_to_file_limit(wanting(wanted), needed, log, tables=tables) == wanting(wanted)
-    assert connections_within(needed - 3, len(PLAN.node), tables=tables) < wanted
+    assert connections_within_file_limit(needed - 3, len(PLAN.node), tables=tables) < wanted
 
 
 def test_default_settings_fit_the_default_file_limit():
     """1,024 clients, and as many to refuse, with the hard limit that Linux has by itself."""
-    assert connections_within(4096, len(PLAN.node), tables=True) > HttpSettings().connections_max
-    assert refusals_within(PLAN, 4096, tables=True) == 1024
+    assert (
+        connections_within_file_limit(4096, len(PLAN.node), tables=True)
+        > HttpSettings().connections_max
+    )
+    assert rejection_slots_within_file_limit(PLAN, 4096, tables=True) == 1024
 
 
 def test_soft_file_limit_is_raised_to_the_hard_limit():

@@ -196,7 +196,7 @@ def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_kno
     assert node.sent.pop(0)[1] == [OWN, ()]
     node.checkin._send_checkin(A2)
     vouched, owed = [], []
-    node.replica.incarnations.vouched_for = vouched.append
+    node.replica.incarnations.verify_disk_from_peer = vouched.append
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
     others = [["a3", [4, b"the 4th."]]]
     later = Incarnation(7, b"the 7th.")
@@ -211,7 +211,9 @@ def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_kno
     (peer, fields, _) = node.sent[0]
     assert (peer, fields[1]) == (A2, [OTHER, later])
     node.clock.run_all()
-    assert node.replica.incarnations.newest_known() == [(A3, Incarnation(4, b"the 4th."))]
+    assert node.replica.incarnations.newest_peer_incarnations() == [
+        (A3, Incarnation(4, b"the 4th."))
+    ]
     assert node.replica.fenced == ([False] * 4 if is_known else [True, True, True, False])
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
@@ -269,7 +271,7 @@ def test_only_some_peers_list_all_incarnations_in_a_large_cluster(monkeypatch):
         node.replica.incarnations.store_reported(one, OTHER)
     node.clock.run_all()
     for nodes_max in (0, 33):
-        monkeypatch.setattr(watching, "LINKED_NODES", nodes_max)
+        monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", nodes_max)
         for peer in (A2, A3):
             node.checkin.handlers()[Op.CHECKIN](connection, 1, 1.0, [peer, list(OTHER), []])
     node.clock.run_all()
@@ -281,7 +283,7 @@ def test_only_some_peers_list_all_incarnations_in_a_large_cluster(monkeypatch):
 def test_checkin_reply_lists_known_incarnations_and_purges():
     node, replies = Node(), []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
-    node.replica.learn_purge(0, 5, 100)
+    node.replica.merge_peer_purge_mark(0, 5, 100)
     for count, (incarnation, known) in enumerate([(OWN, []), (OTHER, []), (OTHER, [list(OWN)])]):
         meet = node.checkin.handlers()[Op.CHECKIN]
         meet(connection, 1, 1.0, ["a2", list(incarnation), known])

@@ -6,7 +6,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.topology.claim import _Assignment, _first_claim, claim
+from kvnode.topology.claim import _Assignment, _initial_assignment, claim
 from kvnode.topology.ids import NodeId
 from tests.support.rings import candidate
 
@@ -143,16 +143,16 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
     def counted(method):
         return lambda *given: calls.update([method.__name__]) or method(*given)
 
-    for method in (_Assignment._cheapest_paths, _Assignment._takers):
+    for method in (_Assignment._cheapest_paths, _Assignment._candidates_by_cost):
         monkeypatch.setattr(_Assignment, method.__name__, counted(method))
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}") for i in range(300)]
-    _first_claim.cache_clear()
+    _initial_assignment.cache_clear()
     before = claim(nodes, 1024, 3)
     assert set(loads_of(before).values()) == {10, 11}
     without = claim(nodes[1:], 1024, 3, before)
     assert moves(before, without) == loads_of(before)[nodes[0].node_id]
     assert calls["_cheapest_paths"] <= 30
-    assert calls["_takers"] < 27_000
+    assert calls["_candidates_by_cost"] < 27_000
 
 
 @settings(max_examples=20)

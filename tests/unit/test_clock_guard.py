@@ -4,7 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.clocks.guard import CONFIRMATION_S, READING_TTL_MS, SETTLE_MS, ClockGuard
+from kvnode.clocks.guard import (
+    JUMP_CONFIRMATION_MAX_S,
+    PEER_JUMP_WAIT_MS,
+    SKEW_MEASUREMENT_TTL_MS,
+    ClockGuard,
+)
 from kvnode.clocks.skew import ProbeReply
 from kvnode.topology.settings import LifecycleSettings
 
@@ -60,20 +65,20 @@ def test_temporary_clock_jump_is_never_confirmed_even_across_restarts(faults):
         if restarts:
             machine.restart()
         machine.run(1000 * lasts_s)
-        assert machine.guard.confirmed_ms() <= machine.true_ms <= machine.guard.latest_ms()
+        assert machine.guard.certainly_passed_ms() <= machine.true_ms <= machine.guard.latest_ms()
         machine.ahead_ms = 0
         machine.run(1000)
-        assert machine.guard.confirmed_ms() == machine.true_ms
+        assert machine.guard.certainly_passed_ms() == machine.true_ms
         assert not machine.guard.is_suspect
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-@pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, CONFIRMATION_S)])
+@pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_MAX_S)])
 def test_jump_is_confirmed_after_waiting_its_length_or_one_day(sign, size_ms, wait_s):
     machine = Machine()
     machine.ahead_ms = sign * size_ms
     machine.guard.check()
-    assert machine.guard.confirmed_in_s == wait_s
+    assert machine.guard.seconds_until_confirmed == wait_s
     machine.run(int(1000 * wait_s) - 2000, 2000)
     assert machine.guard.jump_ms == sign * size_ms
     machine.restart()
@@ -123,16 +128,16 @@ def test_a_clock_is_wrong_when_most_peers_disagree(peers_ahead_ms, is_wrong):
     machine = Machine()
     machine.hear(*peers_ahead_ms)
     assert (machine.guard.is_wrong, bool(machine.guard.trouble)) == (is_wrong, is_wrong)
-    assert machine.guard.confirmed_ms() == (0 if is_wrong else machine.true_ms)
+    assert machine.guard.certainly_passed_ms() == (0 if is_wrong else machine.true_ms)
 
 
 def test_jump_on_one_node_is_detected_at_once_and_never_confirmed():
     machine = Machine()
     machine.hear(0, 0)
     machine.ahead_ms = 20_000
-    assert machine.guard.confirmed_ms() == 0
+    assert machine.guard.certainly_passed_ms() == 0
     assert machine.guard.trouble == "its clock is 20 s ahead of those of most peers"
-    machine.run(READING_TTL_MS - 1000)
+    machine.run(SKEW_MEASUREMENT_TTL_MS - 1000)
     assert (machine.guard.is_wrong, machine.guard.jump_ms) == (True, 20_000)
     machine.run(1000)
     assert not machine.guard.is_wrong, "peers that are gone have no vote"
@@ -161,11 +166,11 @@ def test_clock_jump_is_reduced_to_that_of_a_peer_whose_time_agrees():
 def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)
-    machine.run(2 * SETTLE_MS)
-    assert (machine.guard.checkpoint(), machine.guard.vouched_jump_ms()) == (None, None)
+    machine.run(2 * PEER_JUMP_WAIT_MS)
+    assert (machine.guard.checkpoint(), machine.guard.jump_to_report_ms()) == (None, None)
     assert not machine.guard.is_future(machine.true_ms + HOUR_MS)
     machine.probe(None)
     assert machine.guard.is_future(machine.true_ms + HOUR_MS)
-    assert machine.guard.vouched_jump_ms() is None
-    machine.run(SETTLE_MS)
-    assert machine.guard.vouched_jump_ms() == 0
+    assert machine.guard.jump_to_report_ms() is None
+    machine.run(PEER_JUMP_WAIT_MS)
+    assert machine.guard.jump_to_report_ms() == 0

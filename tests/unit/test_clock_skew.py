@@ -25,7 +25,7 @@ def test_true_skew_is_within_the_bounds_for_any_delays(ahead_ms, exchanges):
         exchange(skews, at_ms, ahead_ms, there_ms, back_ms)
         skew = skews.get(PEER)
         assert abs(ahead_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
-        assert skew.least_s <= abs(ahead_ms) / 1000 + 1e-6
+        assert skew.min_offset_s <= abs(ahead_ms) / 1000 + 1e-6
 
 
 @given(_delays_ms, _delays_ms, st.floats(10_100, 1e6))
@@ -34,10 +34,10 @@ def test_clock_step_is_detected_at_the_next_exchange(there_ms, back_ms, set_by_m
     skews = ClockSkews()
     exchange(skews, 0.0, 0.0, 0.1, 0.1)
     before = skews.get(PEER)
-    assert before.least_s <= 0.01
+    assert before.min_offset_s <= 0.01
     exchange(skews, 1000.0, set_by_ms, there_ms, back_ms)
     skew = skews.get(PEER)
-    assert skew.least_s > 0.05
+    assert skew.min_offset_s > 0.05
     assert abs(set_by_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
 
 
@@ -63,6 +63,6 @@ def test_bounds_of_two_exchanges_are_intersected():
     skews.observe(PEER, 100, 100, 150)
     skews.observe(PEER, 200, 200, 252)
     assert (found := skews.get(PEER)) == (51, 51)
-    assert found.least_s == 0.051
+    assert found.min_offset_s == 0.051
     skews.observe(PEER, 300, 300, 353)
     assert skews.get(PEER) == (52, 54)

@@ -32,7 +32,7 @@ from kvnode.storage.keys import (
     hint_prefix,
     hint_target_of,
     partition_range,
-    prefix_stop,
+    prefix_end_key,
     record_key,
     vote_key,
 )
@@ -265,7 +265,7 @@ def test_key_prefixes_separate_row_kinds_and_hint_targets(document_id, target, o
     assert document_id_of(record) == document_id_of(hint) == document_id
     assert hint_target_of(hint) == target
     prefix = hint_prefix(other)
-    assert (prefix <= hint < prefix_stop(prefix)) == (other == target)
+    assert (prefix <= hint < prefix_end_key(prefix)) == (other == target)
 
 
 @given(document_ids, st.integers(0, 12), st.data())

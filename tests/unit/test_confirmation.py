@@ -8,7 +8,7 @@ import pytest
 from kvnode.codec import encode, header_of
 from kvnode.errors import Unavailable
 from kvnode.store import Fetched, ReadOptions
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.work import await_callback
 from tests.support.owners import Fate, virtually
 from tests.unit.test_coordinator import A1, A2, A3, DEADLINE_S, DELETED, FIRST, LIVE, Region
@@ -83,7 +83,7 @@ async def test_read_keeps_its_deadline_while_a_peer_confirmation_is_pending():
 @virtually
 async def test_a_node_without_peers_falls_back_to_an_ordinary_read():
     region = Region(A1)
-    region.placement.read_plan = lambda *_, **__: (Target(A1),)
+    region.placement.read_plan = lambda *_, **__: (ReplicaTarget(A1),)
     assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) == OPTIONS
 
 

@@ -614,15 +614,15 @@ async def test_node_with_the_smaller_id_dials():
     a2 = Peer("a2", {NodeId("a3"): a3_address, A1: ("127.0.0.1", 1)})
     a2.transport.dial_all()
     await a2.until(lambda: a2.transport.connected(a3.name))
-    assert list(a2.transport._dialled.values()) == [a3.name]
+    assert list(a2.transport._dialled_peers.values()) == [a3.name]
     await a2.transport.close()
     await a3.transport.close()
 
 
 async def test_idle_connection_sends_heartbeats_and_closes_if_none_arrive(listening, monkeypatch):
     """Empty frames. So a blackholed link is noticed without a request on it."""
-    monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.01)
-    monkeypatch.setattr(liveness, "SILENCE_S", 0.2)
+    monkeypatch.setattr(liveness, "HEARTBEAT_INTERVAL_S", 0.01)
+    monkeypatch.setattr(liveness, "HEARTBEAT_TIMEOUT_S", 0.2)
     peer = listening.peer
     friend = await listening.introduce("a1")
     assert await friend.rest() == []

@@ -345,7 +345,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
 def test_poller_follows_membership_and_address_changes():
     """A console that is open meanwhile knows it from no file."""
     rings, book = rings_of(SETTINGS).copy(), AccessRegistry()
-    watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.placed)
+    watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.with_current_address)
     before = dict(watch._poller.nodes)
     book.set_address("a2", Address("fd00::9", 1, 2, 3), 1)
     watch._update_overview()

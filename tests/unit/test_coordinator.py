@@ -35,7 +35,7 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.record import Create, Record, SeenCreate, Tombstone, merge
-from kvnode.rpc.liveness import PROBE_RESPONSE_S
+from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.store import (
@@ -45,13 +45,13 @@ from kvnode.store import (
     Stored,
     UniformResults,
     WriteOptions,
-    stored_in,
+    single_result_or_raise,
 )
 from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import Move, Ring
 from kvnode.topology.settings import HintSettings
-from kvnode.work import all_of, await_callback, start
+from kvnode.work import await_callback, run_concurrently, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
 
@@ -71,7 +71,7 @@ DEADLINE_S = 2.0
 #: Far less than the deadline: a request that takes longer has waited for a node that hangs.
 SOON_S = 0.3
 #: What a request takes at most that waits for nodes that hang, and could do without them.
-PATIENT_S = PROBE_RESPONSE_S + 0.06
+PATIENT_S = PROBE_TIMEOUT_S + 0.06
 CASES = 300
 
 
@@ -168,7 +168,7 @@ class Region:
     async def create(self, quorum, record=LIVE, **more):
         records, options = [(self.id, record)], WriteOptions(quorum, **more)
         results = self.coordinator.create(records, options, self._deadline_s)
-        return await self._timed(results, stored_in)
+        return await self._timed(results, single_result_or_raise)
 
     async def delete(self, quorum, **more):
         options = WriteOptions(quorum, **more)
@@ -340,12 +340,12 @@ async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
             return type(error)
 
     start(delete(2, ids[0]), lambda _: None).cancel()
-    assert await all_of([delete(2, one) for one in ids[1:]]) == [Stored] * 4
+    assert await run_concurrently([delete(2, one) for one in ids[1:]]) == [Stored] * 4
     assert sizes == [3, 1, 1]
     for region.id in ids:
         assert region.having(GONE) == {*OWNERS}
     region.begin(a2=Fate.DOWN, a3=Fate.DOWN)
-    assert await all_of([delete(3, one) for one in ids]) == [Unavailable] * 5
+    assert await run_concurrently([delete(3, one) for one in ids]) == [Unavailable] * 5
     assert len(region.coordinator._batcher._queues) <= 3, "clients may send any number of timeouts"
 
 
@@ -417,7 +417,7 @@ async def test_read_returns_a_record_only_once_a_quorum_has_it(region, random):
 async def test_read_finds_a_document_held_only_by_a_slow_replica(here):
     """A majority has nothing, and says so first, perhaps after a while."""
     region = Region(here)
-    first_s = [0.001] if here in OWNERS else [0.001, PROBE_RESPONSE_S + 0.1]
+    first_s = [0.001] if here in OWNERS else [0.001, PROBE_TIMEOUT_S + 0.1]
     for slow, others_s in product(OWNERS, first_s):
         for quorum in (1, 2, 3):
             region.begin()
@@ -535,21 +535,21 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
     region.begin(**dict.fromkeys([A2, A3][:gone], Fate.GONE))
     taken = region.coordinator.store_shipped(region.id, encode(region.id, LIVE), region._deadline_s)
     if gone < 2:
-        stored = stored_in(await taken)
+        stored = single_result_or_raise(await taken)
         assert (stored.acked, stored.required, stored.hints) == (2, 2, 0)
     else:
         with pytest.raises(WriteTimeout):
-            stored_in(await taken)
+            single_result_or_raise(await taken)
     assert region.nodes[here].replica.outbox.waiting("b") == 0
     damaged, until_s = encode(region.id, LIVE)[:-1] + b"?", region._deadline_s
     with pytest.raises(CorruptRecord):
-        stored_in(await region.coordinator.store_shipped(region.id, damaged, until_s))
+        single_result_or_raise(await region.coordinator.store_shipped(region.id, damaged, until_s))
     create, fields = handlers._OPERATIONS[Op.CREATE], [region.id, damaged, False, 1, True, False]
     with pytest.raises(CorruptRecord):
         await create(region.coordinator, fields, until_s)
     region.begin(a3=Fate.HANGS)
     async with asyncio.timeout(SOON_S):
-        stored_in(
+        single_result_or_raise(
             await region.coordinator.store_shipped(region.id, encode(region.id, GONE), until_s)
         )
 
@@ -562,7 +562,7 @@ async def test_majority_is_more_than_half_of_the_replication_factor(copies, majo
     region.context.copies = copies
     taking = Coordinator(region.context, SystemEntropy())
     results = await taking.store_shipped(region.id, encode(region.id, LIVE), region._deadline_s)
-    assert stored_in(results).required == majority
+    assert single_result_or_raise(results).required == majority
 
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])
@@ -1085,7 +1085,7 @@ async def test_items_are_batched_only_if_they_can_share_a_write(here, options, p
     begins = [
         partial(batch, write, *item, options, until_s) for item in zip("ab", ids, strict=True)
     ]
-    assert await all_of(map(await_callback, begins)) == ["a", "b"]
+    assert await run_concurrently(map(await_callback, begins)) == ["a", "b"]
     assert written == sizes
 
 
@@ -1100,4 +1100,4 @@ async def test_slow_replica_delays_only_its_own_documents_in_a_batch():
         await region.coordinator.delete(document_id, GONE, options, region._deadline_s)
         return region.clock.monotonic_s() - started_s < SOON_S
 
-    assert await all_of(map(delete, (0, 1))) == [True, False]
+    assert await run_concurrently(map(delete, (0, 1))) == [True, False]

@@ -37,7 +37,7 @@ class SmallDisk(DiskGuard):
     def ballast_held_bytes(self):
         return self._path.stat().st_size if self._path.exists() else 0
 
-    def _measure(self):
+    def _measure_free_bytes(self):
         return max(0, self._capacity_bytes - self.others_bytes - self.ballast_held_bytes)
 
 
@@ -54,7 +54,7 @@ def test_ballast_invariants_hold_as_the_disk_fills_and_empties(ballast, low, usa
             disk.check()
             held_bytes = disk.ballast_held_bytes
             assert held_bytes in (0, ballast)
-            assert disk.free_bytes == disk._measure()
+            assert disk.free_bytes == disk._measure_free_bytes()
             enough = 1.25 * low if was_low else low
             assert disk.low == (disk.free_bytes < enough), "rule 1"
             if held_bytes:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
-from kvnode.rpc.rejections import LOG_AGAIN_S, REJECTION_TTL_S, RecentRejections, Refusal
+from kvnode.rpc.rejections import REJECTION_TTL_S, REPEAT_LOG_INTERVAL_S, RecentRejections, Refusal
 from kvnode.services.membership.dismissal import EXIT_DELAY_S, ISOLATION_TIMEOUT_S, Dismissal
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
@@ -34,14 +34,14 @@ def test_rejection_is_logged_when_new_and_then_once_a_minute(tries):
     for after_s, reason in tries:
         now_s += after_s
         before_s, before = told[-1] if told else (-inf, "")
-        due = reason != before or now_s - before_s >= LOG_AGAIN_S
+        due = reason != before or now_s - before_s >= REPEAT_LOG_INTERVAL_S
         if refusals.note("a2", refusal(reason), now_s):
             told.append((now_s, reason))
         elif now_s - before_s > _LINES_S:
             assert not due
         assert refusals.current(now_s) == {"a2": refusal(reason)}
     for (before_s, before), (then_s, then) in pairwise(told):
-        assert then != before or then_s - before_s >= LOG_AGAIN_S
+        assert then != before or then_s - before_s >= REPEAT_LOG_INTERVAL_S
     assert refusals.current(now_s + REJECTION_TTL_S + 1) == {}
 
 

@@ -13,7 +13,7 @@ from kvnode.errors import Overloaded
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import State
-from kvnode.replica.residue import ROW_SLOTS
+from kvnode.replica.residue import NON_RECORD_SLOTS
 from kvnode.services.removal import receipts
 from kvnode.services.removal.erasure import (
     REWRITE_GAP_BYTES_MAX,
@@ -222,9 +222,9 @@ async def test_startup_after_a_downgrade_schedules_a_rewrite_of_all_content():
     assert node.replica.residue.slots() == []
     node.start(4)
     residue = node.replica.residue
-    slots = [slot for slot in residue.slots() if slot not in ROW_SLOTS]
-    assert len(slots) + len(ROW_SLOTS) == len(residue.slots())
-    assert [*map(residue.stop_of, slots)] == [*slots[1:], b"s"]
+    slots = [slot for slot in residue.slots() if slot not in NON_RECORD_SLOTS]
+    assert len(slots) + len(NON_RECORD_SLOTS) == len(residue.slots())
+    assert [*map(residue.slot_end_key, slots)] == [*slots[1:], b"s"]
     assert slots[0] <= record_key(bytes(16))
 
 
@@ -282,12 +282,12 @@ async def test_erase_reports_a_full_disk_and_limits_its_queue(monkeypatch):
 async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s, rest_s):
     node = Node(erasure_deadline_s=deadline_s)
     node.engine.size_bytes = lambda *_: REWRITE_STEP_BYTES_MAX
-    for slot in ROW_SLOTS[:2]:
+    for slot in NON_RECORD_SLOTS[:2]:
         node.replica.residue.mark(slot)
     node.passed_s = deadline_s / 2
     assert await node.erasure.run_once() is Work.IDLE
     assert node.erasure.interval_s == rest_s
-    assert node.replica.residue.slots() == [ROW_SLOTS[1]]
+    assert node.replica.residue.slots() == [NON_RECORD_SLOTS[1]]
 
 
 @given(

@@ -15,7 +15,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.repair import exchange, tree_reader
 from kvnode.services.repair.exchange import PeerLost, RepairSession
-from kvnode.storage.keys import Bucket, ending_key
+from kvnode.storage.keys import Bucket, expiry_index_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
 from tests.support.owners import LoopClock, Owner, Wire
@@ -163,7 +163,7 @@ async def test_replica_learns_of_a_missed_purge_from_the_first_response():
 
 async def test_former_replica_pushes_records_and_pulls_none():
     two = Two({ID: (ALONE, None), DocumentId(b"\x01" * 16): (None, ALONE)})
-    two.here.replica._owned = lambda _: False
+    two.here.replica._owns_partition = lambda _: False
     found = await two.compare()
     assert (found.outcomes.pushed, found.complete) == (1, [0, 1])
 
@@ -209,7 +209,7 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     two = Two({ID: (ending, None), bytes(15) + b"\x01": (deleted, deleted)})
     over = LATER_MS // two.here.replica.lifecycle.bucket_ms + 1
     # A row of the index may be all that is left of a record.
-    two.here.disk.apply({ending_key(Bucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
+    two.here.disk.apply({expiry_index_key(Bucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
     assert (await two.compare(first_expiring=over)).complete == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
     found = await two.compare(first_expiring=over - 1)

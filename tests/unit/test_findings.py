@@ -41,7 +41,9 @@ def node():
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
         replica=Fake(
-            clock_guard=Fake(far={}, skews=[1, 2], is_wrong=False, jump_ms=0, confirmed_in_s=0),
+            clock_guard=Fake(
+                far={}, skews=[1, 2], is_wrong=False, jump_ms=0, seconds_until_confirmed=0
+            ),
             disk_low=False,
             commit_s=0.1,
             conflicts=[],
@@ -93,17 +95,22 @@ def test_healthy_node_has_no_findings():
             *("orphans", "warning", {"count": 3}),
         ),
         (
-            {"replica.clock_guard.far": {"a2": Fake(least_s=3.0), "a3": Fake(least_s=3.1)}},
+            {
+                "replica.clock_guard.far": {
+                    "a2": Fake(min_offset_s=3.0),
+                    "a3": Fake(min_offset_s=3.1),
+                }
+            },
             *("clock", "warning", {"apart_s": 3.1, "others": ["a2", "a3"], "most_s": 5.0}),
         ),
         (
             {
-                "replica.clock_guard.far": {"a2": Fake(least_s=60.0)},
+                "replica.clock_guard.far": {"a2": Fake(min_offset_s=60.0)},
                 "replica.clock_guard.skews": [1],
             },
             *("clock", "critical", {"apart_s": 60.0, "others": ["a2"], "most_s": 5.0}),
         ),
-        ({"replica.clock_guard.far": {"a2": Fake(least_s=60.0)}}, None, None, None),
+        ({"replica.clock_guard.far": {"a2": Fake(min_offset_s=60.0)}}, None, None, None),
     ],
 )
 def test_each_fault_has_its_code(changes, code, severity, values):
@@ -241,12 +248,12 @@ def test_rewriting_commands_preserves_any_text(text):
         ("a3 answers where a2 is looked for", "its ports are correct"),
         ("cluster format is 5, and a3 supports 4", "docs/upgrade.md"),
         (listener.EXPIRED, "`stele renew`"),
-        (listener.NOT_YET, "correct its clock"),
-        (listener.FOREIGN, "its own node file"),
+        (listener.CERTIFICATE_NOT_YET_VALID, "correct its clock"),
+        (listener.FOREIGN_CERTIFICATE, "its own node file"),
         (listener.NO_CERTIFICATE, "its own node file"),
         ("a3 shows the certificate of node a2", "its own node file"),
         (listener.NOT_ACCEPTED, "check its log"),
-        (listener.MIXED, "node files of the same cluster"),
+        (listener.TLS_MISMATCH_REASON, "node files of the same cluster"),
         (listener.UNKNOWN_HOST, "DNS"),
     ],
 )

@@ -65,9 +65,9 @@ class Leaver:
 
     def put(self, partition, number):
         document_id = DocumentId(number.to_bytes(14, "big") + bytes([partition << 5, 0]))
-        self.replica._owned, owned = lambda _: True, self.replica._owned
+        self.replica._owns_partition, owned = lambda _: True, self.replica._owns_partition
         self.owner.join(document_id, Record(CREATE))
-        self.replica._owned = owned
+        self.replica._owns_partition = owned
         return document_id
 
     def left(self, ids):
@@ -75,7 +75,7 @@ class Leaver:
 
     def is_elsewhere(self, document_id):
         owners = NEW[partition_of(document_id, PARTITIONS)]
-        return any(one in owners for one in self.replica.hints.targets_with(document_id))
+        return any(one in owners for one in self.replica.hints.targets_with_hint(document_id))
 
 
 @pytest.mark.parametrize("unit", [1, 2, 500])

@@ -12,21 +12,21 @@ from msgspec.structs import replace
 from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.liveness import HEARTBEAT_S, PROBE_RESPONSE_S, PROBE_S
+from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import DEAD_INTERVALS, MemberChanged, Status, to_wire
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
-from kvnode.topology.watching import CIRCLES, neighbours
+from kvnode.topology.watching import NEIGHBOUR_CIRCLE_COUNT, neighbours
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import member, rings_with
 
 A1, A2, A3 = (NodeId(name) for name in ("a1", "a2", "a3"))
 _LATENCY_S = 0.001
-_DOUBTED_S = HEARTBEAT_S + PROBE_RESPONSE_S
+_DOUBTED_S = HEARTBEAT_INTERVAL_S + PROBE_TIMEOUT_S
 #: Enough for everybody to have compared with somebody.
 ROUNDS_S = 5
 
@@ -92,7 +92,7 @@ class World:
 
 class Node:
     #: All links stay.
-    resting = SimpleNamespace(keep=lambda nodes: None)
+    idle_peers = SimpleNamespace(keep=lambda nodes: None)
 
     def __init__(self, world, name, incarnation):
         self.world, self.name, self.ahead_ms = world, name, 0
@@ -161,7 +161,7 @@ class Node:
     def doubt(self, nodes):
         for node in set(nodes) - self.doubted:
             self.doubted.add(node)
-            self.world.clock.call_later(PROBE_S, self._end_doubt, node)
+            self.world.clock.call_later(SUSPECT_TIMEOUT_S, self._end_doubt, node)
 
     def _end_doubt(self, node):
         self.doubted.discard(node)
@@ -203,7 +203,7 @@ async def test_idle_node_compares_one_hash_with_one_peer_per_second(size):
     for node in world.nodes.values():
         assert {op for _, op, _ in node.sent} == {Op.SUMMARY}
         assert 19 <= len(node.sent) <= 21
-        assert len(node.watched) <= 2 * CIRCLES
+        assert len(node.watched) <= 2 * NEIGHBOUR_CIRCLE_COUNT
     known = {node.gossip.membership.members() for node in world.nodes.values()}
     assert len(known) == 1
     assert {(one.heartbeat, one.ring_epoch) for one in next(iter(known))} == {(1, 1)}
@@ -237,7 +237,7 @@ async def test_hung_node_is_declared_dead_by_all_at_about_the_same_time(size, ot
     world = World(size, other)
     await world.run(ROUNDS_S)
     world.hung.add(A1)
-    await world.run(_DOUBTED_S + 1.0 + PROBE_S + 1.0)
+    await world.run(_DOUBTED_S + 1.0 + SUSPECT_TIMEOUT_S + 1.0)
     left = [node for node in world.nodes.values() if node.name != A1]
     assert all(set(node.linked) == {one.name for one in left} - {node.name} for node in left)
     await world.run(DEAD_INTERVALS + 2)
@@ -277,7 +277,7 @@ async def test_refutation_is_sent_to_all_neighbours():
     await world.run(1.0)
     node = world.nodes[A1]
     node.sent.clear()
-    doubts = to_wire(node.gossip.membership.doubts_of([A1]))
+    doubts = to_wire(node.gossip.membership.liveness_queries_for([A1]))
     node.gossip.handlers()[Op.DOUBT](SimpleNamespace(reply=lambda *_: None), 1, 1.0, [doubts])
     assert [op for _, op, _ in node.sent] == [Op.NEWS] * 2
     node.gossip.peer_unresponsive(A2)

@@ -24,7 +24,7 @@ from kvnode.replica.hashtree import (
     tail_of,
 )
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import CHANGES_PREFIX, LEAVES, LEAVES_PREFIX, Bucket
+from kvnode.storage.keys import LEAF_CHANGES_PREFIX, LEAVES, LEAVES_PREFIX, Bucket
 from tests.support.records import creates, tombstones
 
 PARTITIONS = 4
@@ -69,7 +69,7 @@ QUESTIONS = [
     lambda forest: forest.pack_leaves(0, 2),
     lambda forest: forest.differing_leaves(0, array("Q", [0])),
     lambda forest: (forest.restore_leaf(0, 5), forest.pack_leaves(0, 1)),
-    lambda forest: forest.take_changed(),
+    lambda forest: forest.pop_changed_digests(),
 ]
 
 
@@ -120,10 +120,10 @@ def test_merkle_tree_digests_match_the_stored_records(told):
                 expected ^= reduce(xor, [of_family[one] for one in of_family if one >= first], 0)
             assert forest.root(partition, *firsts) == expected
 
-    found = forest.take_changed()
+    found = forest.pop_changed_digests()
     assert {place for places in found for place, _ in places} == changed
     assert all(digest == held.get(place, 0) for places in found for place, digest in places)
-    assert forest.take_changed() == ([], [])
+    assert forest.pop_changed_digests() == ([], [])
 
     packed = forest.pack_leaves(WIDTH - 1, 2)
     assert digests_from_bytes(packed) == leaves[WIDTH - 1 : WIDTH + 1]
@@ -144,12 +144,12 @@ test_forest_digests_match_without_the_native_core = patch.object(
 
 def test_large_batch_is_hashed_in_chunks(monkeypatch):
     """Its records would all wait in memory, and then hold everything up."""
-    monkeypatch.setattr(hashtree, "_UNSUMMED_MAX", 3)
+    monkeypatch.setattr(hashtree, "_PENDING_HEADERS_MAX", 3)
     forest = HashForest(PARTITIONS, BUCKET_MS)
     waiting = []
     for number in range(5):
         forest.toggle_lasting([bytes([number]) * 100])
-        waiting.append(len(forest._unsummed))
+        waiting.append(len(forest._pending_headers))
     assert waiting == [1, 2, 0, 1, 2]
 
 
@@ -182,9 +182,9 @@ class Rows(dict[bytes, bytes]):
         log.restore(
             forest,
             [value for key, value in ordered if key.startswith(LEAVES_PREFIX)],
-            [value for key, value in ordered if key.startswith(CHANGES_PREFIX)],
+            [value for key, value in ordered if key.startswith(LEAF_CHANGES_PREFIX)],
         )
-        assert forest.take_changed() == ([], []), "what was read is not stored again"
+        assert forest.pop_changed_digests() == ([], []), "what was read is not stored again"
         return forest, log
 
 
@@ -224,4 +224,4 @@ def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
         written += {key[:1] for key in rows if rows[key] != before.get(key)}
         if restarts:
             forest, log = rows.restored()
-    assert written == [CHANGES_PREFIX, CHANGES_PREFIX, LEAVES_PREFIX] * 2
+    assert written == [LEAF_CHANGES_PREFIX, LEAF_CHANGES_PREFIX, LEAVES_PREFIX] * 2

@@ -19,7 +19,7 @@ from kvnode.storage.keys import (
     hint_tails,
     parse_pending_repair_key,
     pending_repair_key,
-    prefix_stop,
+    prefix_end_key,
 )
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import HintSettings
@@ -201,8 +201,8 @@ def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
     merged = encode(document(0), reduce(merge, young)) if young else None
     assert disk.store.merged(document(0), after_ms) == merged
     assert disk.store.merged(document(1), after_ms) is None
-    assert {*disk.store.targets_with(document(0))} == {*kept}
-    assert disk.store.targets_with(document(1)) == []
+    assert {*disk.store.targets_with_hint(document(0))} == {*kept}
+    assert disk.store.targets_with_hint(document(1)) == []
 
 
 def test_write_to_an_unreadable_hint_schedules_a_repair():
@@ -210,7 +210,7 @@ def test_write_to_an_unreadable_hint_schedules_a_repair():
     disk = Disk()
     disk.hold(A2, document(0))
     disk.disk.damaged.add(hint_key(A2, document(0)))
-    assert disk.store.holds_in(0), "nothing may be purged that it is about"
+    assert disk.store.has_hints_in_partition(0), "nothing may be purged that it is about"
     assert disk.hold(A2, document(0), DELETED) == [False]
     assert disk.debts() == [(A2, 0)]
     assert disk.store.dropped["corrupt"] == 1
@@ -286,7 +286,7 @@ def test_age_check_is_due_when_the_oldest_hint_may_have_expired():
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
 def test_id_suffix_range_covers_every_hint_in_a_key_range(target, first, last, tail):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]
-    bounds += [hint_prefix(target), prefix_stop(hint_prefix(target)), b"h", b"i"]
+    bounds += [hint_prefix(target), prefix_end_key(hint_prefix(target)), b"h", b"i"]
     key = hint_key(target, document(tail, 5))
     for start in bounds:
         for stop in bounds:
@@ -295,7 +295,7 @@ def test_id_suffix_range_covers_every_hint_in_a_key_range(target, first, last, t
     inside = hint_tails(target, hint_key(target, document(first)), hint_key(target, document(last)))
     assert inside == range(first, last + 1)
     other = A3 if target is A2 else A2
-    assert not hint_tails(other, hint_prefix(target), prefix_stop(hint_prefix(target)))
+    assert not hint_tails(other, hint_prefix(target), prefix_end_key(hint_prefix(target)))
 
 
 def test_fallback_node_records_no_pending_repair_for_a_dropped_hint():

@@ -109,7 +109,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
     @rule(teller=peers)
     def tell_each_other(self, teller):
         listener = self.peers[PEERS[1 - PEERS.index(teller)]]
-        for node, remembered in Incarnations(self.peers[teller].engine).newest_known():
+        for node, remembered in Incarnations(self.peers[teller].engine).newest_peer_incarnations():
             assert node == NODE
             Incarnations(listener.engine).store_reported(node, remembered)
         listener.loop.run_all()
@@ -231,11 +231,11 @@ def test_second_hand_incarnation_does_not_replace_the_directly_seen_one():
     incarnations.store_reported(NODE, older)
     assert incarnations.check_in(NODE, heard, []) == [met]
     disk.loop.run_all()
-    assert incarnations.newest_known() == [(NODE, met)]
+    assert incarnations.newest_peer_incarnations() == [(NODE, met)]
     incarnations.store_reported(NODE, heard)
     incarnations.store_reported(NODE, Incarnation(8, b"a third."))
     disk.loop.run_all()
-    assert incarnations.newest_known() == [(NODE, heard)], "the newest"
+    assert incarnations.newest_peer_incarnations() == [(NODE, heard)], "the newest"
     assert incarnations.check_in(NODE, heard, []) == [met]
     assert incarnations.check_in(NODE, Incarnation(9, b"the 9th."), []) == [met, heard]
     incarnations.store_reported(NODE, later := Incarnation(10, b"the 10th"))
@@ -266,22 +266,25 @@ def test_copied_disk_is_suspect_until_a_peer_confirms_its_history():
     incarnations.store_reported(PEERS[0], known[1])
     incarnations.store_reported(PEERS[1], known[1])
     disk.loop.run_all()
-    assert incarnations.newest_known(PEERS[0]) == [(PEERS[1], known[1])], (
+    assert incarnations.newest_peer_incarnations(PEERS[0]) == [(PEERS[1], known[1])], (
         "it may have forgotten a later one"
     )
     for number in (3, 4, 5):
-        incarnations.vouched_for([known[number]])
+        incarnations.verify_disk_from_peer([known[number]])
         assert incarnations.copied_ms == 30, "that is an incarnation of the copy"
-    incarnations.vouched_for([])
+    incarnations.verify_disk_from_peer([])
     incarnations = started(6, b"elsewhere", 40)
     assert incarnations.copied_ms == 30
 
-    incarnations.vouched_for([known[5], known[2]])
+    incarnations.verify_disk_from_peer([known[5], known[2]])
     assert incarnations.copied_ms == 0
-    assert [node for node, _ in incarnations.newest_known(PEERS[0])] == [*PEERS]
-    assert incarnations.newest_known(PEERS[0], PEERS[:1]) == incarnations.newest_known()[:1]
+    assert [node for node, _ in incarnations.newest_peer_incarnations(PEERS[0])] == [*PEERS]
+    assert (
+        incarnations.newest_peer_incarnations(PEERS[0], PEERS[:1])
+        == incarnations.newest_peer_incarnations()[:1]
+    )
     incarnations = started(6, b"elsewhere", 50)
     assert incarnations.copied_ms == 0
     incarnations = started(6, b"again", 60)
-    incarnations.vouched_for([Incarnation(9, b"unknown.")])
+    incarnations.verify_disk_from_peer([Incarnation(9, b"unknown.")])
     assert incarnations.copied_ms == 0, "it is untrusted for that"

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from kvnode.codec import encode
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
-from kvnode.replica.handlers import Held, Inspection, from_wire, inspect, to_wire
+from kvnode.replica.handlers import Inspection, RecordMetadata, from_wire, inspect, to_wire
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import NodeId
 from tests.support.http import NOW_MS, StoppedWallClock
@@ -33,10 +33,13 @@ async def replica_with(record, *, owner=True):
 async def test_a_record_is_shown_without_its_content():
     """Times, size and checksum are enough to see which replica differs."""
     for record, held in (
-        (LIVE, Held(NOW_MS, NOW_MS + 9, CHECKSUM, 6, None, NOW_MS + 9)),
-        (LASTING, Held(NOW_MS, None, CHECKSUM, 6, None, None)),
-        (DELETED, Held(NOW_MS, NOW_MS + 9, CHECKSUM, 6, NOW_MS + 1, NOW_MS + 2)),
-        (Record(None, DELETED.tombstone), Held(None, None, None, None, NOW_MS + 1, NOW_MS + 2)),
+        (LIVE, RecordMetadata(NOW_MS, NOW_MS + 9, CHECKSUM, 6, None, NOW_MS + 9)),
+        (LASTING, RecordMetadata(NOW_MS, None, CHECKSUM, 6, None, None)),
+        (DELETED, RecordMetadata(NOW_MS, NOW_MS + 9, CHECKSUM, 6, NOW_MS + 1, NOW_MS + 2)),
+        (
+            Record(None, DELETED.tombstone),
+            RecordMetadata(None, None, None, None, NOW_MS + 1, NOW_MS + 2),
+        ),
     ):
         inspection = inspect((await replica_with(record))[0], ID, 0)
         assert inspection.record == held
@@ -74,7 +77,7 @@ async def test_shows_why_a_record_is_untrusted():
 
 
 _times = st.none() | st.integers(0, 1 << 47)
-_held = st.builds(Held, _times, _times, st.none() | st.binary(), _times, _times, _times)
+_held = st.builds(RecordMetadata, _times, _times, st.none() | st.binary(), _times, _times, _times)
 _inspections = st.builds(
     Inspection,
     owner=st.booleans(),

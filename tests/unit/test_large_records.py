@@ -11,7 +11,7 @@ from kvnode.ports import PAGE_BYTES
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.replica.replica import MERGE_STEP_BYTES
 from kvnode.rpc import connection, dispatch
-from kvnode.rpc.batches import RECORDS_MAX, pairs_of, unpack
+from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack
 from kvnode.rpc.dispatch import OpenRequests
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
@@ -105,10 +105,10 @@ async def test_open_requests_are_limited_in_bytes():
 
     requests, answers = OpenRequests(), Answers()
     for request_id in (1, 2):
-        requests.start(answers, request_id, operation(), dispatch.OPEN_BYTES_MAX)
+        requests.start(answers, request_id, operation(), dispatch.IN_FLIGHT_BYTES_MAX)
     for _ in range(3):
         await asyncio.sleep(0)
-    requests.start(answers, 3, operation(), dispatch.OPEN_BYTES_MAX)
+    requests.start(answers, 3, operation(), dispatch.IN_FLIGHT_BYTES_MAX)
     await asyncio.sleep(0)
     assert answers == ["overloaded", 1, 3]
 
@@ -183,7 +183,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
     for batch in regions.shipping._batches():
         codec, packed = regions.shipping._packer.pack(batch.records)
         assert encode_frame([[Op.SHIP, 1, 5000, codec, packed]])
-        shipped += [one for one, _ in pairs_of(unpack(codec, packed), RECORDS_MAX)]
+        shipped += [one for one, _ in parse_record_pairs(unpack(codec, packed), RECORDS_MAX)]
     assert shipped == ids(8)
     assert max(scans) <= PAGE_BYTES_MAX
 

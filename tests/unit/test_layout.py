@@ -135,7 +135,7 @@ def test_rejects_a_replica_that_is_not_a_member():
     assert (first.epoch, first.is_stable) == (1, True)
     plain = msgspec.msgpack.decode(first.encoded)
     plain["new"][5][1] = 3
-    with pytest.raises(ValueError, match="an owner is not a member"):
+    with pytest.raises(ValueError, match="a node that is not a member"):
         decode_layout(msgspec.msgpack.encode(plain))
 
 

@@ -81,7 +81,7 @@ def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
     assert [debt.target for debt in replica.hints.pending_repairs()] == [A2], (
         "it would be owed for ever"
     )
-    replica._owned = lambda _: False
+    replica._owns_partition = lambda _: False
     assert ledger.requested(A2) == [], "nor if it is this node that has nothing to do with it now"
     ledger.layout_changed()
     assert not ledger.has_priority_work

@@ -82,7 +82,7 @@ def test_purge_state_only_advances_and_a_missed_purge_fences_the_replica(
         state.fenced,
     )
     assert state.advance(bucket, newest_deleted_ms) == agreed
-    met = state.merge_mark(bucket, newest_deleted_ms)
+    met = state.merge_peer_purge(bucket, newest_deleted_ms)
     if bucket <= state.purged_up_to:
         assert met is state
     else:
@@ -114,14 +114,14 @@ def test_new_record_is_stored_unless_expired_or_older_than_the_last_purge(
     late = family is not Family.DELETED and after_ms <= 0 and not vouched
     expected = Admission.OVER if over else Admission.LATE if late else Admission.STORE
     assert lifecycle.admit(0, lifetime, vouched=vouched) is expected
-    assert lifecycle.outlives_purges(0, created_at_ms) == (after_ms > 0)
-    assert lifecycle.outlives_purges(2, 0), "nothing was purged there"
+    assert lifecycle.cannot_have_been_purged(0, created_at_ms) == (after_ms > 0)
+    assert lifecycle.cannot_have_been_purged(2, 0), "nothing was purged there"
     assert lifecycle.purged_partitions() == [*enumerate(purges)]
 
 
 def test_no_record_counts_as_possibly_purged_before_the_first_purge():
     """Not even one that says that it was created in 1970."""
-    assert _lifecycle().late_before_ms < 0
+    assert _lifecycle().maybe_purged_before_ms < 0
 
 
 def test_a_bucket_is_never_shorter_than_a_millisecond():

@@ -92,7 +92,7 @@ class Owner:
 
     def learn_purge_of(self, other):
         state = other.replica.lifecycle.purge_state(0)
-        self.replica.learn_purge(0, state.purged_up_to, state.newest_deleted_ms)
+        self.replica.merge_peer_purge_mark(0, state.purged_up_to, state.newest_deleted_ms)
 
     def quarantined(self):
         return [one.document_id for one in self.replica.quarantine.copies(b"", len(IDS))]
@@ -296,7 +296,7 @@ class Lives(RuleBasedStateMachine):
     def sweep(self, owner):
         replica = self.owners[owner].replica
         expiring, deleted = (
-            replica.lifecycle.first_kept(),
+            replica.lifecycle.first_retained_bucket(),
             replica.lifecycle.purge_state(0).purged_up_to,
         )
         for family, first in ((Family.EXPIRING, expiring), (Family.DELETED, deleted)):
@@ -382,7 +382,7 @@ def _exchange(here, there):
     if not (push or pull):
         return
     ours, theirs = TreeReader(here), TreeReader(there)
-    first_expiring = here.lifecycle.first_compared_expiring()
+    first_expiring = here.lifecycle.first_bucket_to_compare()
     leaves = [Span(tail_of(document_id), 1) for document_id in IDS]
     buckets = ours.buckets(0, first_expiring) | theirs.buckets(0, first_expiring)
     found = Difference()
@@ -395,7 +395,7 @@ def _exchange(here, there):
         if held is not None and pull:
             here.merge_verified(document_id, held, vouched=True)
     for document_id in found.to_quarantine:
-        here.quarantine_if_late(document_id)
+        here.quarantine_if_maybe_purged(document_id)
     for document_id in found.pull:
         result, known = there.fetch(document_id, None)
         if result is FetchResult.FOUND and known is not None:
@@ -427,11 +427,13 @@ _ADD, _ADMIT, _ADVANCE = Difference.add, Lifecycle.admit, PurgeState.advance
 #: What is left out of the production code, without which the model finds a failure.
 ABLATIONS = {
     "leaves not logged": {(LeafLog, "put"): lambda *_: None},
-    "who was away for too long is believed": {(PurgeState, "merge_mark"): _forgetful},
+    "who was away for too long is believed": {(PurgeState, "merge_peer_purge"): _forgetful},
     "untrusted owners push": {
         (Difference, "add"): lambda *pages, push, pull: _ADD(*pages, push=True, pull=pull)
     },
-    "what only an untrusted owner has stays": {(Replica, "quarantine_if_late"): lambda *_: False},
+    "what only an untrusted owner has stays": {
+        (Replica, "quarantine_if_maybe_purged"): lambda *_: False
+    },
     "stale copies merged": {(Lifecycle, "admit"): lambda *one, vouched: _ADMIT(*one, vouched=True)},
     "promised whatever is held": {(Agreement, "_tombstones_digest"): lambda *_: 0},
     "purged without promises": {
@@ -439,7 +441,7 @@ ABLATIONS = {
         (Agreement, "promise"): lambda *_: None,
     },
     "promises forgotten": {(PurgeState, "promise"): lambda self, _: self},
-    "purges undone": {(PurgeState, "merge_mark"): _undone},
+    "purges undone": {(PurgeState, "merge_peer_purge"): _undone},
     "newest deletion not told": {
         (PurgeState, "advance"): lambda self, bucket, _: _ADVANCE(self, bucket, 0)
     },

@@ -48,8 +48,8 @@ def member(node, names="abcd", *, now_s=0.0, incarnation=1):
 
 def exchange(a, b, now_s):
     """One complete exchange, begun by ``a``; what it changed on both sides."""
-    changes = a.receive(b.news_for(a.digest()), now_s)
-    return changes + b.receive(a.news_for(b.digest()), now_s)
+    changes = a.receive(b.updates_for_digest(a.digest()), now_s)
+    return changes + b.receive(a.updates_for_digest(b.digest()), now_s)
 
 
 @settings(max_examples=30)
@@ -79,7 +79,7 @@ def test_one_exchange_synchronises_both_views(left, right):
     exchange(a, b, 2.0)
 
     assert a.members() == b.members()
-    assert a.news_for(b.digest()) == ()
+    assert a.updates_for_digest(b.digest()) == ()
 
 
 @settings(max_examples=30)
@@ -94,7 +94,7 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
         now_s += random.choice([0.1, 1.0, 1.0, 30.0])
         a.beat(1)
         if step < 6:
-            b.receive(a.news_for(b.digest()), now_s)  # the other leg is lost
+            b.receive(a.updates_for_digest(b.digest()), now_s)  # the other leg is lost
         elif step < 9:
             for second in range(random.choice([1, 10, 60])):
                 a.check_timeouts(now_s + second)
@@ -321,7 +321,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         assert membership.up == {one.node for one in known if one.status is ALIVE}
         for node in NODES:
             assert membership.silent_s(node, now_s + 1) == model.silence_s(node, now_s + 1)
-        doubtful = membership.due_doubts(now_s)
+        doubtful = membership.due_liveness_queries(now_s)
         assert {doubt.node for doubt in doubtful} == model.asked_about(now_s)
         assert all(membership.newer_than([doubt]) == () for doubt in doubtful)
         assert membership.digest() == tuple(Version(*astuple(one)[:4]) for one in known)
@@ -332,7 +332,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         ]
         older = {one.node: one.order() for one in theirs}
         newer = [one for one in known if one.order() > older.get(one.node, (-1, 0, 0))]
-        assert membership.news_for(theirs) == tuple(newer)
+        assert membership.updates_for_digest(theirs) == tuple(newer)
     assert len({*summaries.values()}) == len(summaries), "who knows the same tells no more"
 
 

@@ -14,7 +14,7 @@ from kvnode.replica import hashtree, presence
 from kvnode.replica import records as stored
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult
-from kvnode.storage.keys import CHANGES_PREFIX, ENDING_PREFIX, document_id_of, record_key
+from kvnode.storage.keys import EXPIRY_INDEX_PREFIX, LEAF_CHANGES_PREFIX, document_id_of, record_key
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 from tests.support.handcranked import HandCrankedLoop
@@ -69,7 +69,7 @@ class Merged:
 
     def rows(self):
         """All but the log of leaves, which also tells of those that changed there and back."""
-        rows = {key: one for key, one in self.disk.values.items() if key[:1] != CHANGES_PREFIX}
+        rows = {key: one for key, one in self.disk.values.items() if key[:1] != LEAF_CHANGES_PREFIX}
         return rows, self.replica.records.forest.total
 
     def merge_all(self, pairs, sender_purged):
@@ -198,7 +198,7 @@ class Life:
         self.disk.apply({record_key(document_id): b"damaged"})
 
     def indexed(self):
-        rows = [key for key in self.disk.values if key.startswith(ENDING_PREFIX)]
+        rows = [key for key in self.disk.values if key.startswith(EXPIRY_INDEX_PREFIX)]
         return sorted(map(document_id_of, rows))
 
     def fetch(self, document_id):
@@ -214,7 +214,7 @@ def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged)
         life.join(document_id, LIVE)
     life.restart()
     life.disk.damaged = {record_key(document_id) for document_id in damaged & stored}
-    while life.replica.records.index_next_page(2):
+    while life.replica.records.scan_next_id_page(2):
         pass
     for document_id in IDS:
         if document_id in damaged & stored:

@@ -4,14 +4,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.merges import BATCH_BYTES_MAX, DEFERRED_PAUSE_S, PAUSE_S, Merges
+from kvnode.rpc.merges import BATCH_BYTES_MAX, BATCH_DELAY_S, DEFERRED_BATCH_DELAY_S, MergeBatcher
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.topology.ids import NodeId
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from tests.support.handcranked import HandCrankedLoop
 
 A2, A3, A4 = NodeId("a2"), NodeId("a3"), NodeId("a4")
-TARGETS = [Target(A2), Target(A3), Target(A3, hint_for=A2), Target(A3, hint_for=A4)]
+TARGETS = [
+    ReplicaTarget(A2),
+    ReplicaTarget(A3),
+    ReplicaTarget(A3, hint_for=A2),
+    ReplicaTarget(A3, hint_for=A4),
+]
 
 
 class Wire:
@@ -41,7 +46,7 @@ class Sending:
     def __init__(self):
         self.loop = HandCrankedLoop()
         self.wire = Wire()
-        self.merges = Merges(self.loop.as_loop, self.wire)
+        self.merges = MergeBatcher(self.loop.as_loop, self.wire)
 
     def send(self, target, record=b"r", deadline_s=1.0, *, deferrable=True):
         """Send one record, whose bytes are also its id."""
@@ -106,12 +111,12 @@ def test_each_sender_in_a_shared_batch_gets_only_its_own_results(groups, others)
     sending, told, count = Sending(), [], 0
     for size, is_alone in groups:
         if is_alone:
-            told.append((count, 1, sending.send(Target(A2))))
+            told.append((count, 1, sending.send(ReplicaTarget(A2))))
             count += 1
         else:
             group = Told()
             flat = [b"r", b"r"] * size
-            sending.merges.send([Target(A2), Target(A3)], flat, 1.0, group)
+            sending.merges.send([ReplicaTarget(A2), ReplicaTarget(A3)], flat, 1.0, group)
             told.append((count, size, group))
             count += size
     sending.loop.run_all()
@@ -122,7 +127,7 @@ def test_each_sender_in_a_shared_batch_gets_only_its_own_results(groups, others)
             on_outcome([rows or None])
     for first, size, one in told:
         own = {at - first: b"%d" % at for at in range(first, first + size) if at in others}
-        assert one.outcomes == [(Target(A2), own)]
+        assert one.outcomes == [(ReplicaTarget(A2), own)]
 
 
 _anything = st.recursive(
@@ -165,12 +170,12 @@ def test_first_record_is_sent_at_once_and_later_ones_are_batched():
 
     for number in (b"1", b"2", b"3"):
         sending.send(TARGETS[0], number)
-        sending.loop.run_until(sending.loop.now_s + DEFERRED_PAUSE_S / 4)
+        sending.loop.run_until(sending.loop.now_s + DEFERRED_BATCH_DELAY_S / 4)
     assert len(sending.wire.requests) == 1
     sending.loop.run_all()
     assert [len(pairs) for _, _, pairs, *_ in sending.wire.requests] == [1, 3]
 
-    sending.loop.run_until(sending.loop.now_s + 2 * DEFERRED_PAUSE_S)
+    sending.loop.run_until(sending.loop.now_s + 2 * DEFERRED_BATCH_DELAY_S)
     sending.send(TARGETS[0], b"4")
     sending.loop.run_until(sending.loop.now_s)
     assert len(sending.wire.requests) == 3
@@ -193,7 +198,7 @@ def test_urgent_record_flushes_deferred_records():
     sending.loop.run_until(sending.loop.now_s)
     sending.send(TARGETS[0], b"deferrable")
     sending.send(TARGETS[1], b"urgent", deferrable=False)
-    sending.loop.run_until(sending.loop.now_s + PAUSE_S)
+    sending.loop.run_until(sending.loop.now_s + BATCH_DELAY_S)
     assert len(sending.wire.requests) == 3
 
 

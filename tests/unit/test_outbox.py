@@ -77,11 +77,11 @@ class OutboxModel(RuleBasedStateMachine):
     @rule(region=regions, by=st.integers(1, 2))
     def speak(self, region, by):
         """An operator says that a region is gone, or back, or both one after the other."""
-        self.region_states.take({region: self.region_states.declared_of(region) + by})
+        self.region_states.take({region: self.region_states.state_counter_of(region) + by})
         if self.region_states.is_gone(region):
             self.outbox.remove_region(region)
         else:
-            self.outbox.readd_region(region)
+            self.outbox.resume_region(region)
             assert len(self.outbox.pending_repairs(region)) == PARTITIONS
 
     @rule(region=regions, most=st.integers(1, 5))
@@ -208,8 +208,8 @@ def test_nothing_is_written_without_other_regions():
 
 
 def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
-    monkeypatch.setattr(module, "_READ_MAX", 4)
-    monkeypatch.setattr(module, "_TRIM_MAX", 3)
+    monkeypatch.setattr(module, "_READ_ROWS_MAX", 4)
+    monkeypatch.setattr(module, "_TRIM_ROWS_MAX", 3)
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)

@@ -281,19 +281,19 @@ async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, 
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
     net.nodes[A1].rings.adopt(changed(first.own, weights={A1: 0.5}))
     versions = net.nodes[A1].rings.versions
-    assert third.may_talk(A1)
+    assert third.may_communicate(A1)
     third.peer_linked(A1, versions)
     first.peer_linked(A3, third.versions)
     net.nodes[B1].layouts.peer_linked(A1, versions)
-    assert (third.may_talk(A1), first.may_talk(A3)) == (False, True)
-    assert net.nodes[B1].layouts.may_talk(A1)
+    assert (third.may_communicate(A1), first.may_communicate(A3)) == (False, True)
+    assert net.nodes[B1].layouts.may_communicate(A1)
     net.nodes[A3].cut.clear()
     third.peer_linked(B1, versions)
-    assert third.may_talk(B1), "it is of another region"
+    assert third.may_communicate(B1), "it is of another region"
     net.nodes[teller].layouts.peer_connected(listener)
     await net.run(2 * INTERVAL_S)
     assert third.own == first.own
-    assert third.may_talk(A1)
+    assert third.may_communicate(A1)
 
 
 @virtually
@@ -410,7 +410,7 @@ async def test_rejects_a_layout_from_another_cluster():
     answers = []
     answer = SimpleNamespace(fail=lambda *said: answers.append(said[:2]), reply=lambda *_: None)
     hear = partial(node.handlers[Op.LAYOUT], answer, 7, 1.0)
-    with pytest.raises(ValueError, match="a layout of another cluster"):
+    with pytest.raises(ValueError, match="the layout belongs to another cluster"):
         hear([A2, *fields])
     # This region was given up, and taken out of this node's file.
     lost = msgspec.structs.replace(first_layout("c", [member("c1", "c")], 4, 1), epoch=9)

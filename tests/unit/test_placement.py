@@ -16,7 +16,7 @@ from kvnode.coordinator.placement import (
 )
 from kvnode.topology.claim import claim
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import Move, Ring, Target
+from kvnode.topology.ring import Move, ReplicaTarget, Ring
 from tests.support.rings import candidate
 
 PARTITIONS = 16
@@ -173,7 +173,7 @@ def test_read_plan_prefers_the_local_zone_then_low_latency():
 
 def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
     a1, a2, a3, a4 = [NodeId(f"a{number}") for number in range(1, 5)]
-    targets = (Target(a1), Target(a2), Target(a4, hint_for=a3))
+    targets = (ReplicaTarget(a1), ReplicaTarget(a2), ReplicaTarget(a4, hint_for=a3))
     for filling, quorum_target_count in (
         ((), 3),
         ((a2,), 2),

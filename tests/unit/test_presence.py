@@ -114,7 +114,9 @@ def test_at_most_two_generations_of_ids_are_kept(make):
     ids = [uuid7(number, bytes(10)) for number in range(1, 200)]
     for one in ids:
         presence.add(one)
-    assert make is not _Presence or len(presence._young) + len(presence._old) <= 16
+    assert (
+        make is not _Presence or len(presence._new_generation) + len(presence._old_generation) <= 16
+    )
     assert not any(presence.surely_absent(one) for one in ids)
     # The last sixteen are known one by one, and the others by their time.
     assert presence.surely_absent(uuid7(190, b"a" * 10))

@@ -11,7 +11,7 @@ from kvnode.errors import CorruptBlock
 from kvnode.record import Create
 from kvnode.replica import quarantine as module
 from kvnode.replica.conflicts import Conflicts
-from kvnode.replica.quarantine import HeldCopy, Quarantine, State
+from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, State
 from kvnode.storage.keys import CONFLICT_PREFIX, quarantine_key, scan_prefix
 from kvnode.topology.ids import DocumentId, uuid7
 from tests.support.handcranked import HandCrankedLoop
@@ -26,7 +26,7 @@ STEPS = 150
 
 @pytest.mark.parametrize("seed", range(3))
 def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
-    monkeypatch.setattr(module, "_SCAN", 2)
+    monkeypatch.setattr(module, "_COPIES_PER_RESTORE_PAGE", 2)
     random, disk, held, seen = Random(seed), MemoryDisk(), {}, []
     loop = HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -45,7 +45,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
             held.pop(copy.document_id, None)
         elif deed > 1:
             at_ms = loop.wall_ms()
-            held.setdefault(document_id, HeldCopy(document_id, at_ms, State.ASKED, encoded))
+            held.setdefault(document_id, QuarantinedCopy(document_id, at_ms, State.ASKED, encoded))
             quarantine.hold(document_id, encoded)
             quarantine.hold(document_id, b"another")
         loop.run_all()

@@ -17,7 +17,7 @@ from kvnode.errors import CorruptRecord
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import Span, digest_of, tail_of
 from kvnode.replica.records import RecordStore
-from kvnode.storage.keys import RECORD_PREFIX, Bucket, change_key, document_id_of, record_key
+from kvnode.storage.keys import RECORD_PREFIX, Bucket, document_id_of, leaf_change_key, record_key
 from kvnode.topology.ids import DocumentId, partition_of, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
@@ -231,10 +231,10 @@ def test_new_document_needs_no_disk_lookup(stored):
             with pytest.raises(CorruptRecord):
                 look(unsure)
     pages = 1
-    while store.records.index_next_page(2):
+    while store.records.scan_next_id_page(2):
         pages += 1
     assert pages == stored // 2 + 1
-    assert not store.records.index_next_page(2)
+    assert not store.records.scan_next_id_page(2)
     for look in looks:
         assert look(keyed) is None
 
@@ -250,14 +250,14 @@ def test_tree_rebuild_skips_corrupt_records():
     for document_id in store.ids[:3]:
         damaged = store.held.pop(document_id)[:-1] + b"?"
         store.disk.apply({record_key(document_id): damaged})
-    store.disk.apply({change_key(0): b"\xff" * 18})
+    store.disk.apply({leaf_change_key(0): b"\xff" * 18})
     assert not store.records.restore(), "no batch has such a number"
     for _ in store.records.rebuild():
         assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
         interrupted = RecordStore(store.engine, residue_of(store.engine), PARTITIONS, BUCKET_MS)
         assert not interrupted.restore(), "the next start begins again"
-        store.engine.before_commit(store.records._close_batch)
+        store.engine.before_commit(store.records._write_batch_metadata)
     assert store.records.count == len(store.ids)
     leaves, buckets = store.digests()
     assert store.records.forest.total == reduce(xor, [*leaves.values(), *buckets.values()])

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.errors import Refused
-from kvnode.replica.cluster_state import REVISION_MAX, RegionStates
+from kvnode.replica.cluster_state import REGION_STATE_MAX, RegionStates
 from kvnode.rpc.operations import Op
 from kvnode.services.regions.links import RegionLinks
 from kvnode.topology.ids import NodeId
@@ -27,12 +27,12 @@ class Links:
         self.done = []
         outbox = SimpleNamespace(
             remove_region=lambda region: self.done.append(("gone", region)),
-            readd_region=lambda region: self.done.append(("back", region)),
+            resume_region=lambda region: self.done.append(("back", region)),
         )
         transport = SimpleNamespace(
             review=lambda: self.done.append(("review",)),
             broadcast=lambda op, fields, _, only: self.done.append((op, fields, only)),
-            resting=SimpleNamespace(link_all=lambda: self.done.append(("link all",))),
+            idle_peers=SimpleNamespace(reconnect_all=lambda: self.done.append(("link all",))),
         )
         self.links = RegionLinks(
             context_of(
@@ -102,8 +102,8 @@ def test_region_states_determine_which_peers_may_communicate(seed):
         for one in (A2, B1, B2, C1):
             regions = {"a", REGION_OF[one]}
             same = all(told.get(one, {}).get(it, 0) == words.get(it, 0) for it in regions)
-            may_talk = same and not any(words.get(it, 0) % 2 for it in regions)
-            assert at.links.may_talk(one) == at.links.accepts_from(one) == may_talk
+            may_communicate = same and not any(words.get(it, 0) % 2 for it in regions)
+            assert at.links.may_communicate(one) == at.links.accepts_from(one) == may_communicate
             assert at.links.knows_region_states(one) == (told.get(one, {}) == words)
         taking_part = [one for one in (A2, B1, B2, C1) if not words.get(REGION_OF[one], 0) % 2]
         if words.get("a", 0) % 2:
@@ -130,15 +130,15 @@ def hear(at, peer, *rows):
 
 @pytest.mark.parametrize(
     "row",
-    [["", 1], [5, 1], ["x" * 33, 1], ["b", 0], ["b", -1], ["b", REVISION_MAX + 1], ["b", "1"]],
+    [["", 1], [5, 1], ["x" * 33, 1], ["b", 0], ["b", -1], ["b", REGION_STATE_MAX + 1], ["b", "1"]],
 )
 def test_rejects_invalid_region_state(row):
     at = Links()
     with pytest.raises(ValueError, match="region"):
         hear(at, B1, ["c", 1], row)
     assert at.states.declared == {}
-    hear(at, B1, ["c", REVISION_MAX])
-    assert at.states.declared == {"c": REVISION_MAX}
+    hear(at, B1, ["c", REGION_STATE_MAX])
+    assert at.states.declared == {"c": REGION_STATE_MAX}
 
 
 def test_state_of_an_unknown_region_is_stored_for_other_nodes():
@@ -148,6 +148,6 @@ def test_state_of_an_unknown_region_is_stored_for_other_nodes():
     hear(at, A2, [lost, 1], ["c", 1])
     assert at.states.declared == {lost: 1, "c": 1}
     assert at.links.knows_region_states(A2)
-    assert at.links.may_talk(A2)
+    assert at.links.may_communicate(A2)
     assert at.states.gone == ["c"]
     assert [one for one in at.what_was_done() if one[0] == "gone"] == [("gone", "c")]

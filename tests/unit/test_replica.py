@@ -20,23 +20,23 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineSweep
-from kvnode.storage.commit import DEFERRED_PAUSE_S, PAUSE_S, PENDING_BYTES_MAX
+from kvnode.storage.commit import COMMIT_INTERVAL_S, DEFERRED_COMMIT_INTERVAL_S, PENDING_BYTES_MAX
 from kvnode.storage.keys import (
     HINT_PREFIX,
     RECORD_PREFIX,
-    RECORDS_KEY,
+    RECORD_TOTALS_KEY,
     Bucket,
     document_id_of,
-    ending_key,
+    expiry_index_key,
     hint_key,
     pending_repair_key,
-    prefix_stop,
+    prefix_end_key,
     record_key,
     vote_key,
 )
-from kvnode.store import EncodedRecords, WriteOptions, stored_in
+from kvnode.store import EncodedRecords, WriteOptions, single_result_or_raise
 from kvnode.topology.ids import NodeId, partition_of, uuid7
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.topology.settings import HintSettings, LifecycleSettings
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
@@ -239,8 +239,8 @@ class ReplicaLife(RuleBasedStateMachine):
     def the_count_is_that_of_the_records(self):
         """In the same batch as each first copy, so a crash can't part them."""
         values = self.life.disk.values
-        count = int.from_bytes(values.get(RECORDS_KEY, b"")[:8], "big")
-        deleted = int.from_bytes(values.get(RECORDS_KEY, b"")[8:16], "big")
+        count = int.from_bytes(values.get(RECORD_TOTALS_KEY, b"")[:8], "big")
+        deleted = int.from_bytes(values.get(RECORD_TOTALS_KEY, b"")[8:16], "big")
         records = [
             decode(document_id_of(key), value)
             for key, value in values.items()
@@ -297,7 +297,7 @@ def test_deferrable_write_waits_longer_for_a_batch(monkeypatch, deferrable, in_b
         life.replica.merge_verified(*pair)
         life.replica.when_durable(lambda: called_s.append(life.loop.now_s), deferrable=deferrable)
     life.loop.run_all()
-    pause_s = DEFERRED_PAUSE_S if deferrable else PAUSE_S
+    pause_s = DEFERRED_COMMIT_INTERVAL_S if deferrable else COMMIT_INTERVAL_S
     assert called_s == [pytest.approx(ended_s + pause_s)]
 
 
@@ -436,7 +436,7 @@ def test_untrusted_replica_neither_serves_reads_nor_votes(life, doubt):
     elif doubt == "without a lease":
         life.replica.leased_until_s[0] = life.loop.now_s
     elif doubt == "no owner":
-        life.replica._owned = lambda _: False
+        life.replica._owns_partition = lambda _: False
     sure = doubt == "none"
     assert life.replica.serves(0) == sure
     assert life.replica.is_readable(0) == (doubt in {"none", "no owner"})
@@ -473,7 +473,7 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
     engine = memory_engine(loop, disk)
     replica = new_replica(engine, loop, lifecycle=LifecycleSettings(purge_bucket_s=0.001))
     bucket = Bucket(listed, 0, 9)
-    engine.put(ending_key(bucket, ID), bytes(8))
+    engine.put(expiry_index_key(bucket, ID), bytes(8))
     lifetime = stored = None
     for record in written:
         loop.run_all()
@@ -487,7 +487,7 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
     )
     assert replica.remove_obsolete(ID, bucket, expiring=expiring, deleted=deleted) == over
     loop.run_all()
-    assert ending_key(bucket, ID) not in disk.values
+    assert expiry_index_key(bucket, ID) not in disk.values
     assert (record_key(ID) in disk.values) == (lifetime is not None and not over)
 
 
@@ -522,7 +522,7 @@ def test_all_hints_are_recovered_after_a_restart():
     before = dict(life.replica.hints.targets())
     life.restart()
     assert dict(life.replica.hints.targets()) == before
-    found = life.engine.scan(HINT_PREFIX, prefix_stop(HINT_PREFIX), 10_000)
+    found = life.engine.scan(HINT_PREFIX, prefix_end_key(HINT_PREFIX), 10_000)
     assert life.replica.hints.held == len(found) == 2100
 
 
@@ -599,13 +599,15 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     write = Write(
         context,
         EncodedRecords.of([(ID, LIVE)]),
-        WritePlan(targets=(Target(NodeId("a1")),), down_without_fallback=(A2,), fallbacks=()),
+        WritePlan(
+            targets=(ReplicaTarget(NodeId("a1")),), down_without_fallback=(A2,), fallbacks=()
+        ),
         WriteOptions(1, sloppy=True),
         60.0,
     )
     write.start()
     async with asyncio.timeout(60):
-        stored = stored_in(await write.results)
+        stored = single_result_or_raise(await write.results)
     assert (stored.acked, stored.hints) == (1, 0)
 
 

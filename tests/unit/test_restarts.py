@@ -136,7 +136,9 @@ class Deeds:
         self.replica.set_fenced(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
 
     def purge(self):
-        self.replica.learn_purge(self.random.randrange(PARTITIONS), self.random.randrange(9), 1)
+        self.replica.merge_peer_purge_mark(
+            self.random.randrange(PARTITIONS), self.random.randrange(9), 1
+        )
 
     def log(self):
         document_id, encoded = self.drawn()
@@ -162,11 +164,11 @@ class Deeds:
 
     def say(self):
         states, region = self.replica.region_states, self.random.choice(REGIONS)
-        states.take({region: states.declared_of(region) + 1})
+        states.take({region: states.state_counter_of(region) + 1})
         if states.is_gone(region):
             self.replica.outbox.remove_region(region)
         else:
-            self.replica.outbox.readd_region(region)
+            self.replica.outbox.resume_region(region)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -194,7 +196,7 @@ async def test_restart_restores_the_same_in_memory_state(seed):
                 for document_id, _ in replica.hints.page_after(target, b"", 1000)
                 if partition_of(document_id, PARTITIONS) == partition
             ]
-            assert replica.hints.holds_in(partition) == bool(hinted)
+            assert replica.hints.has_hints_in_partition(partition) == bool(hinted)
     rebuilt = started(deepcopy(disk), clock)
     await rebuilt.rebuild_trees()
     assert (records_of(rebuilt), rebuilt._engine.settled()) == (records_of(replica), True)

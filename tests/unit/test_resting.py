@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.rpc import links
 from kvnode.rpc.connection import Lost, settle
-from kvnode.rpc.links import WAKE_S, IdlePeers
+from kvnode.rpc.links import RECONNECT_TIMEOUT_S, IdlePeers
 from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
@@ -17,9 +17,9 @@ from tests.simulation.loop import SimLoop
 from tests.support.peers import CLUSTER, LAYOUTS, SECRET, echo
 
 A1, B1, B2 = NODES = [NodeId(name) for name in ("a1", "b1", "b2")]
-REST_S, LOOK_S = 2.0, 0.5
+IDLE_CLOSE_AFTER_S, LOOK_S = 2.0, 0.5
 #: An unused link is closed by then.
-RESTED_S = REST_S + 2 * LOOK_S
+RESTED_S = IDLE_CLOSE_AFTER_S + 2 * LOOK_S
 
 
 class Peer:
@@ -61,7 +61,7 @@ class Peer:
         self.do(self.transport.set_reported_up, nodes)
 
     def keep(self, *nodes):
-        self.do(self.transport.resting.keep, nodes)
+        self.do(self.transport.idle_peers.keep, nodes)
 
     def rests(self, node):
         return self.transport.connected(node) and not self.transport.linked(node)
@@ -89,7 +89,7 @@ def play(scenario, seed=1):
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch):
-    monkeypatch.setattr(links, "REST_S", REST_S)
+    monkeypatch.setattr(links, "IDLE_CLOSE_AFTER_S", IDLE_CLOSE_AFTER_S)
     monkeypatch.setattr(links, "IDLE_CHECK_S", LOOK_S)
 
 
@@ -111,7 +111,7 @@ def test_idle_connection_is_closed_and_reopened_on_demand(asker):
 
 def ask_all_the_time(seed, monkeypatch):
     """Both sides ask while the link is closed, is about to be, or is made by the other one."""
-    monkeypatch.setattr(links, "REST_S", 0.05)
+    monkeypatch.setattr(links, "IDLE_CLOSE_AFTER_S", 0.05)
     monkeypatch.setattr(links, "IDLE_CHECK_S", 0.03)
     random = Random(seed)
 
@@ -172,7 +172,7 @@ def test_link_all_method_reopens_connections_closed_for_idleness():
         await asyncio.sleep(RESTED_S)
         for peer in (one, other):
             assert peer.rests(A1 if peer is other else B1)
-            peer.do(peer.transport.resting.link_all)
+            peer.do(peer.transport.idle_peers.reconnect_all)
             await asyncio.sleep(0.5)
             assert peer.transport.linked(A1 if peer is other else B1)
             await asyncio.sleep(2 * RESTED_S)
@@ -191,7 +191,7 @@ def test_idle_peer_counts_as_down_when_reconnecting_fails():
         assert one.loop.time() - began_s < 0.5
         assert one.transport.connected(B1)
         assert isinstance(await patient, Lost)
-        assert one.loop.time() - began_s == pytest.approx(WAKE_S)
+        assert one.loop.time() - began_s == pytest.approx(RECONNECT_TIMEOUT_S)
         assert one.changes[-1] == (B1, False)
         assert isinstance(await one.ask(B1), Lost)
         one.loop.network.heal_all()
@@ -203,7 +203,7 @@ def test_idle_peer_counts_as_down_when_reconnecting_fails():
 
 
 def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
-    monkeypatch.setattr(links, "WAITING_MAX", 3)
+    monkeypatch.setattr(links, "QUEUED_REQUESTS_MAX", 3)
 
     async def scenario(one, _):
         await asyncio.sleep(RESTED_S)

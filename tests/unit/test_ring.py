@@ -9,17 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.planner import plan_cluster, plan_new_node
-from kvnode.topology.claim import _first_claim, claim
+from kvnode.topology.claim import _initial_assignment, claim
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.layout import changed, first_layout
 from kvnode.topology.ring import (
     FALLBACKS_MAX,
+    ReplicaTarget,
     Ring,
-    Target,
     fallback_nodes,
     preference_list,
     read_order,
-    scatter,
+    stable_hash,
 )
 from kvnode.topology.rings import rings_of
 from tests.support.layouts import steps
@@ -37,7 +37,7 @@ def test_next_fallback_is_in_the_zone_with_the_fewest_copies(zone_of, data):
     left = zones.keys() - primaries
     expected = []
     while left:
-        following = min(left, key=lambda node: (serving[zones[node]], scatter(0, node)))
+        following = min(left, key=lambda node: (serving[zones[node]], stable_hash(0, node)))
         serving[zones[following]] += 1
         left -= {following}
         expected.append(following)
@@ -131,7 +131,7 @@ def test_partition_assignment_is_stable_across_processes_and_releases():
     """Two nodes that compute different owners lose each other's documents: a golden value."""
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}", 1.0 + (i == 4)) for i in range(9)]
     # It must be computed here, whatever other tests have done.
-    _first_claim.cache_clear()
+    _initial_assignment.cache_clear()
     owners = claim(nodes, 256, 3)
     assert digest_of(owners) == "d63b780be78acd89"
     random, told, previous = Random(1), b"", None
@@ -170,11 +170,11 @@ def test_preference_list_replaces_a_down_primary_with_the_next_fallback(situatio
     left, expected = [node for node in fallbacks if node in up], []
     for primary in primaries:
         if primary in up:
-            expected.append(Target(primary))
+            expected.append(ReplicaTarget(primary))
         elif left:
-            expected.append(Target(left.pop(0), hint_for=primary))
+            expected.append(ReplicaTarget(left.pop(0), hint_for=primary))
     assert preference_list(primaries, fallbacks, up) == tuple(expected)
-    strict = tuple(Target(primary) for primary in primaries if primary in up)
+    strict = tuple(ReplicaTarget(primary) for primary in primaries if primary in up)
     assert preference_list(primaries, fallbacks, up, sloppy=False) == strict
 
 

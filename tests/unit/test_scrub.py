@@ -9,7 +9,7 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import Work
-from kvnode.storage.keys import LEAVES, Bucket, ending_key, record_key
+from kvnode.storage.keys import LEAVES, Bucket, expiry_index_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire
@@ -90,7 +90,7 @@ async def test_stale_index_entry_does_not_affect_merkle_digests(disks):
     buckets = disks.here.replica.records.forest.all_buckets()
     deleted = next(one for one in buckets if one.family is Family.DELETED and one.partition == 0)
     for one in (disks.ids[Family.LASTING][0], disks.ids[Family.EXPIRING][0], DocumentId(bytes(16))):
-        disks.here.disk.apply({ending_key(deleted, one): bytes(8)})
+        disks.here.disk.apply({expiry_index_key(deleted, one): bytes(8)})
     await disks.one_pass()
     assert disks.logged == []
     assert disks.roots(disks.here) == disks.roots(disks.there)
@@ -222,7 +222,7 @@ async def test_response_from_before_a_region_state_change_is_ignored(disks):
     states, serve = disks.here.replica.region_states, disks.there.serve
 
     def overtaken(*request):
-        states.take({"b": states.declared_of("b") + 1})
+        states.take({"b": states.state_counter_of("b") + 1})
         serve(*request)
 
     disks.there.serve = overtaken

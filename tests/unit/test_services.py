@@ -507,7 +507,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
 
 async def test_ids_are_indexed_after_a_start():
     left = [False, True, True]
-    records = SimpleNamespace(index_next_page=lambda _: left.pop())
+    records = SimpleNamespace(scan_next_id_page=lambda _: left.pop())
     guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)
     indexing = Indexing(context_of(replica=SimpleNamespace(records=records, clock_guard=guard)))
     assert [await indexing.run_once() for _ in range(3)] == [Work.BUSY, Work.BUSY, Work.IDLE]

@@ -19,7 +19,7 @@ from kvnode.rpc.batches import (
     UNPACKED_BYTES_MAX,
     ZLIB,
     Packer,
-    pairs_of,
+    parse_record_pairs,
     unpack,
 )
 from kvnode.rpc.connection import Lost
@@ -43,7 +43,7 @@ pairs = st.lists(st.tuples(st.binary(min_size=16, max_size=16), st.binary(max_si
 def test_batches_round_trip_through_packing(batches):
     packer = Packer()
     for batch in batches:
-        assert pairs_of(unpack(*packer.pack(batch)), 1024) == batch
+        assert parse_record_pairs(unpack(*packer.pack(batch)), 1024) == batch
 
 
 def test_only_compressible_batches_are_compressed():
@@ -60,7 +60,7 @@ def test_only_compressible_batches_are_compressed():
 @given(codec=st.integers(-1, 3) | st.none(), batch=st.binary(max_size=60) | st.none())
 def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
     try:
-        pairs_of(unpack(codec, batch), 1024)
+        parse_record_pairs(unpack(codec, batch), 1024)
     except (ValueError, TypeError):
         return
 
@@ -84,7 +84,7 @@ def test_rejects_oversized_or_truncated_compressed_batches(batch):
 def test_rejects_a_batch_with_too_many_records():
     """Each costs an operation, of which a node has a bounded number."""
     with pytest.raises(TypeError, match="too many"):
-        pairs_of([bytes(16), b""] * 3, 2)
+        parse_record_pairs([bytes(16), b""] * 3, 2)
 
 
 PARTITIONS = 4
@@ -160,7 +160,7 @@ class Regions:
             self.losing -= 1
             self._loop.call_later(0.01, answer.set_result, Lost("timeout", "", sent=True))
         else:
-            pairs = pairs_of(unpack(*fields), RECORDS_MAX)
+            pairs = parse_record_pairs(unpack(*fields), RECORDS_MAX)
             self.sizes.append(len(pairs))
             self.arrived += pairs
             self._loop.call_later(0.01, answer.set_result, [])

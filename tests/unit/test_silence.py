@@ -9,7 +9,13 @@ from hypothesis import strategies as st
 from kvnode.rpc.connection import Connection, Lost
 from kvnode.rpc.frames import FrameDecoder, encode_frame
 from kvnode.rpc.handshake import FEATURES
-from kvnode.rpc.liveness import FRAME_S, HEARTBEAT_S, PROBE_RESPONSE_S, PROBE_S, SILENCE_S
+from kvnode.rpc.liveness import (
+    FRAME_TIMEOUT_S,
+    HEARTBEAT_INTERVAL_S,
+    HEARTBEAT_TIMEOUT_S,
+    PROBE_TIMEOUT_S,
+    SUSPECT_TIMEOUT_S,
+)
 from kvnode.rpc.operations import Op
 from kvnode.rpc.timers import COALESCING_S, Coalescing, DeadlineSweep
 from tests.support.handcranked import HandCrankedLoop
@@ -282,9 +288,13 @@ def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
     other.hangs = True
     loop.run_until(10.0)
     (silent_at_s,) = one.silent_at_s
-    assert PROBE_RESPONSE_S - 0.1 <= silent_at_s - hangs_s <= HEARTBEAT_S + PROBE_RESPONSE_S + 0.1
-    assert one.closed_at_s - silent_at_s == pytest.approx(PROBE_S, abs=0.02)
-    assert one.closed_for == f"no response to a probe for {PROBE_S:g} s"
+    assert (
+        PROBE_TIMEOUT_S - 0.1
+        <= silent_at_s - hangs_s
+        <= HEARTBEAT_INTERVAL_S + PROBE_TIMEOUT_S + 0.1
+    )
+    assert one.closed_at_s - silent_at_s == pytest.approx(SUSPECT_TIMEOUT_S, abs=0.02)
+    assert one.closed_for == f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s"
 
 
 def test_pending_request_does_not_delay_reporting_a_hung_peer():
@@ -298,7 +308,7 @@ def test_pending_request_does_not_delay_reporting_a_hung_peer():
         one.connection.request(Op.MERGE, loop.now_s + 5.0, [], 0, lambda _: None)
     loop.run_until(20.0)
     (silent_at_s,) = one.silent_at_s
-    assert silent_at_s <= 10.0 + HEARTBEAT_S + PROBE_RESPONSE_S + 0.1
+    assert silent_at_s <= 10.0 + HEARTBEAT_INTERVAL_S + PROBE_TIMEOUT_S + 0.1
     assert one.closed_at_s <= 10.0 + 3.7
 
 
@@ -312,8 +322,8 @@ def test_probe_closes_only_a_dead_link():
     one.is_cut = True
     one.connection.doubt()
     one.connection.doubt()
-    loop.run_until(40.0 + PROBE_S)
-    assert (one.sent, one.closed_for) == (4, f"no response to a probe for {PROBE_S:g} s")
+    loop.run_until(40.0 + SUSPECT_TIMEOUT_S)
+    assert (one.sent, one.closed_for) == (4, f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
 
 
 def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
@@ -338,7 +348,7 @@ def test_peer_can_be_probed_again_right_after_a_successful_probe():
     other.hangs = True
     one.connection.doubt()
     loop.run_until(10.0)
-    assert one.closed_at_s == pytest.approx(1.5 + PROBE_S, abs=0.2)
+    assert one.closed_at_s == pytest.approx(1.5 + SUSPECT_TIMEOUT_S, abs=0.2)
 
 
 @pytest.mark.parametrize(("deadline_s", "given_up_s"), [(0.5, 2.5), (5.0, 2.9), (60.0, 2.9)])
@@ -400,8 +410,8 @@ def test_frame_with_a_corrupt_length_times_out_once_more_data_follows(later):
         assert other.closed_for == ""
         return
     one.connection.request(Op.MERGE, 3.0, [], 0, lambda _: None)
-    loop.run_until(3.0 + FRAME_S)
-    assert other.closed_for == f"a frame is still incomplete after {FRAME_S:g} s"
+    loop.run_until(3.0 + FRAME_TIMEOUT_S)
+    assert other.closed_for == f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s"
 
 
 @pytest.mark.parametrize(("one_speaks", "other_speaks"), [((), ()), (FEATURES, ()), ((), FEATURES)])
@@ -424,8 +434,8 @@ def test_peers_of_earlier_releases_get_and_send_heartbeats(one_speaks, other_spe
     assert 19 <= len(seen) <= 21
     assert not any(seen)
     other.is_cut = True
-    loop.run_until(21.0 + SILENCE_S)
-    assert one.closed_for == f"nothing received for {SILENCE_S:g} s"
+    loop.run_until(21.0 + HEARTBEAT_TIMEOUT_S)
+    assert one.closed_for == f"nothing received for {HEARTBEAT_TIMEOUT_S:g} s"
 
 
 def test_heartbeats_are_skipped_only_if_both_sides_support_quiet_links():
@@ -434,4 +444,4 @@ def test_heartbeats_are_skipped_only_if_both_sides_support_quiet_links():
     for speaks in product(kinds, repeat=2):
         _, one, other = link(*speaks)
         expected = all("quiet" in features for features in speaks)
-        assert one.connection.is_quiet == other.connection.is_quiet == expected
+        assert one.connection.uses_probes == other.connection.uses_probes == expected

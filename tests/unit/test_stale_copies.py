@@ -24,7 +24,7 @@ from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import Work
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -154,7 +154,7 @@ async def test_response_from_before_a_region_state_change_is_ignored():
     await replica.durable()
 
     def speak():
-        replica.region_states.take({"b": replica.region_states.declared_of("b") + 1})
+        replica.region_states.take({"b": replica.region_states.state_counter_of("b") + 1})
 
     for owners in (Owners({ID: ("absent", "absent")}, speak), Owners({ID: ()})):
         await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
@@ -238,7 +238,7 @@ def test_record_is_not_quarantined_if_it_was_deleted_after_being_listed(told_fir
     """A co-owner may have told its end since it was listed: it is not stale, and must stay."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
-    assert not replica.quarantine_if_late(_ID), "it was removed since it was listed"
+    assert not replica.quarantine_if_maybe_purged(_ID), "it was removed since it was listed"
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
     replica.merge_verified(_ID, live, vouched=True)
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
@@ -249,7 +249,7 @@ def test_record_is_not_quarantined_if_it_was_deleted_after_being_listed(told_fir
         delete_at_ms = (bucket + 1) * replica.lifecycle.bucket_ms
         end = encode(_ID, Record(tombstone=Tombstone(_DELETED_MS, delete_at_ms)))
         replica.merge_verified(_ID, end, vouched=True)
-    assert replica.quarantine_if_late(_ID) is not told_first
+    assert replica.quarantine_if_maybe_purged(_ID) is not told_first
     assert (replica.records.latest(_ID) is not None) is told_first
 
 
@@ -272,7 +272,7 @@ def test_quarantine_check_raises_on_a_corrupt_record():
     replica = new_replica(memory_engine(clock), clock, partitions=1)
     replica._engine.put(record_key(_ID), encode(_ID, Record(tombstone=Tombstone(1, 2)))[:-1] + b"x")
     with pytest.raises(CorruptRecord):
-        replica.quarantine_if_late(_ID)
+        replica.quarantine_if_maybe_purged(_ID)
 
 
 LATE = Lost(StaleCopy.code, "was quarantined", sent=False)
@@ -308,7 +308,7 @@ async def test_quarantined_copy_counts_as_delivered_unless_a_merge_was_required(
     ]
     outcomes = await deliver(owners, records, 1.0, sender_purged=sender_purged)
     assert outcomes == [None, late, UNTRUSTED, b"more"]
-    assert owners.asked == [(Target(owner), one) for owner, one, _ in records]
+    assert owners.asked == [(ReplicaTarget(owner), one) for owner, one, _ in records]
 
 
 @pytest.mark.parametrize(

@@ -367,6 +367,6 @@ async def test_former_replica_relies_on_the_others_to_verify_removals():
     """It can't vouch itself, and would ask them for ever."""
     node = Removed()
     node.remove(Family.DELETED, IDS[:9])
-    node.replica._owned = lambda _: False
+    node.replica._owns_partition = lambda _: False
     await node.verify.run_once()
     assert node.counts() == (9, 0)

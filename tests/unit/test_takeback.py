@@ -21,9 +21,9 @@ from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
     IDENTITY_KEY,
     REPLACED_KEY,
-    change_key,
     hint_key,
     layout_key,
+    leaf_change_key,
     record_key,
     vote_key,
 )
@@ -57,7 +57,7 @@ async def taken_back(before, since, check):
         engine.put(IDENTITY_KEY, Identity("0" * 32, "a1", 1, 9 - number).encode())
         one.replica.incarnations.learn(Incarnation(9 - number, bytes(8)))
         one.replica.outbox.restore(is_new=True)
-        engine.put(change_key(0), b"damaged")  # so the hash trees must be rebuilt
+        engine.put(leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
         if not number:
             engine.put(record_key(b"\xff" * 16), b"damaged")  # which says nothing
         change(one.replica)

@@ -14,7 +14,13 @@ from kvnode.rpc.operations import Op
 from kvnode.services.membership.neighbours import LazyDialPolicy, Neighbours
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
-from kvnode.topology.watching import CIRCLES, LOOKOUTS, counterparts, lookouts, neighbours
+from kvnode.topology.watching import (
+    NEIGHBOUR_CIRCLE_COUNT,
+    REGION_MONITOR_COUNT,
+    counterparts,
+    lookouts,
+    neighbours,
+)
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.owners import virtually
@@ -45,7 +51,7 @@ def test_a_node_has_few_neighbours_however_many_nodes_there_are(size):
     """They watch each other, so one frame a second serves both."""
     watched = graph(names(size))
     for node, chosen in watched.items():
-        assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * CIRCLES)
+        assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * NEIGHBOUR_CIRCLE_COUNT)
         assert all(node in watched[other] for other in chosen)
         assert node not in chosen
 
@@ -85,7 +91,7 @@ def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     """Each node does so for few regions, and all agree who does."""
     nodes, regions = names(100), "bcdefgh"
     chosen = {region: lookouts(region, nodes) for region in regions}
-    assert all(len(set(found)) == LOOKOUTS for found in chosen.values())
+    assert all(len(set(found)) == REGION_MONITOR_COUNT for found in chosen.values())
     assert max(Counter(one for found in chosen.values() for one in found).values()) <= 3
     for region, (first, *others) in chosen.items():
         left = [one for one in reversed(nodes) if one != first]
@@ -106,13 +112,13 @@ RINGS = rings_with({"a": [tuple(HERE)], "b": [tuple(THERE)]})
 @pytest.fixture(autouse=True)
 def _large(monkeypatch):
     """So few nodes are many."""
-    monkeypatch.setattr(watching, "LINKED_NODES", len(HERE))
+    monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", len(HERE))
 
 
 class Node:
     def __init__(self, name):
         self.name, self.gone = name, set()
-        self.resting = self
+        self.idle_peers = self
         self.watched = set()
         self.doubted = set()
         self.seen = set()
@@ -165,7 +171,7 @@ def test_only_a_few_nodes_watch_another_region():
     for node in nodes:
         node.neighbours.refresh()
     looking = [node for node in nodes if node.watched & {*THERE}]
-    assert len(looking) == watching.LOOKOUTS
+    assert len(looking) == watching.REGION_MONITOR_COUNT
     nodes[0].watched.clear()
     nodes[0].neighbours.refresh()
     assert not nodes[0].watched, "no connection has changed"
@@ -217,17 +223,17 @@ def test_only_connections_to_unneeded_peers_may_be_closed_when_idle(monkeypatch)
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
-    may_rest = LazyDialPolicy(rings, HERE[0])
-    assert [one for one in HERE + THERE if may_rest(one)] == THERE[3:]
-    needed = may_rest._peers_needed_at_start
-    assert may_rest(THERE[3])
-    assert may_rest._peers_needed_at_start is needed, "it is computed once"
+    may_go_idle = LazyDialPolicy(rings, HERE[0])
+    assert [one for one in HERE + THERE if may_go_idle(one)] == THERE[3:]
+    needed = may_go_idle._peers_needed_at_start
+    assert may_go_idle(THERE[3])
+    assert may_go_idle._peers_needed_at_start is needed, "it is computed once"
     layout, owners = rings.layouts["b"], owners["b"][::-1]
     rings.adopt(replace(layout, epoch=2, old=owners, new=owners, target=owners))
-    assert [one for one in THERE if may_rest(one)] == THERE[3:7]
-    assert [watching.may_rest(len(HERE) + more) for more in (0, 1)] == [False, True]
-    monkeypatch.setattr(watching, "LINKED_NODES", len(HERE + THERE))
-    assert not any(map(may_rest, THERE)), "there are few"
+    assert [one for one in THERE if may_go_idle(one)] == THERE[3:7]
+    assert [watching.may_go_idle(len(HERE) + more) for more in (0, 1)] == [False, True]
+    monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", len(HERE + THERE))
+    assert not any(map(may_go_idle, THERE)), "there are few"
 
 
 def test_failed_subscription_to_remote_liveness_is_retried():

@@ -23,7 +23,7 @@ from kvnode.services.regions.watermark_tree import (
 )
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import RegionSettings
-from kvnode.topology.watching import SMALL_NODES
+from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.support.context import context_of
 from tests.support.rings import rings_with
 
@@ -178,12 +178,12 @@ async def test_all_nodes_learn_the_minimum_watermark_with_bounded_work(size):
 
 
 async def test_nodes_of_a_small_cluster_send_watermarks_directly():
-    cluster = Cluster(a=SMALL_NODES - 3, b=3)
+    cluster = Cluster(a=SMALL_CLUSTER_NODES_MAX - 3, b=3)
     cluster.until_ms.update({node: 500 + number for number, node in enumerate(cluster.nodes)})
     await cluster.run(1)
     assert cluster.seen("a", "b") == {500}
     assert cluster.watermark_tree[cluster.nodes[0]].interval_s == INTERVAL_S / 2
-    assert {cluster.sent[node] for node in named(SMALL_NODES - 3)} == {3}
+    assert {cluster.sent[node] for node in named(SMALL_CLUSTER_NODES_MAX - 3)} == {3}
     first, *others = cluster.nodes
     assert Counter(peer for peer, _, _ in cluster.clocks)[first] == 3
     assert {one[1:] for one in cluster.clocks} == {(2000, 7), (2050, 7)}
@@ -198,7 +198,7 @@ async def test_nodes_of_a_small_cluster_send_watermarks_directly():
 
 async def test_report_from_another_region_is_not_counted_as_a_local_member():
     """Its bits number the members of another layout."""
-    cluster = Cluster(a=SMALL_NODES, b=3)
+    cluster = Cluster(a=SMALL_CLUSTER_NODES_MAX, b=3)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 500)
     cluster.down = {cluster.nodes[5]}
     await cluster.run(4)
@@ -210,7 +210,7 @@ async def test_report_from_another_region_is_not_counted_as_a_local_member():
 
 async def test_single_region_cluster_sends_no_reports():
     """However large the only one is: nobody would use what is said."""
-    cluster = Cluster(a=2 * SMALL_NODES)
+    cluster = Cluster(a=2 * SMALL_CLUSTER_NODES_MAX)
     await cluster.run(2)
     assert not cluster.sent
 

@@ -44,7 +44,7 @@ from docservice.http.server.messages import (
 )
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parsed, Parser
 from kvnode.capacity.capacity import MemoryReservation
-from kvnode.capacity.listener import IDLE_S, Admission
+from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, Admission
 from kvnode.work import Work, start
 
 PIPELINED_MAX: Final = 32
@@ -204,7 +204,7 @@ class Connection(Flow):
         if self._phase is _IDLE:
             if waited_s > http.idle_timeout_s:
                 self._close_idle()
-            elif listener.closes_after_response and waited_s > IDLE_S:
+            elif listener.closes_after_response and waited_s > EVICT_AFTER_IDLE_S:
                 self.evict()
         elif self._phase is _HEADER:
             if waited_s > http.header_timeout_s:

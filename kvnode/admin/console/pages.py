@@ -154,7 +154,7 @@ class Console:
         self._history = NodeHistory()
         contexts = node.certificates.contexts if node.certificates else None
         self._monitor = ClusterMonitor(
-            node.settings, node.rings, node.clock, contexts, node.access.placed
+            node.settings, node.rings, node.clock, contexts, node.access.with_current_address
         )
         #: The latest overview, and its rendered sections. All open pages share them.
         self._rendered_cache: tuple[Overview | None, dict[str, str]] = None, {}

@@ -107,11 +107,14 @@ class BackupReader(Component):
     def _partition_tree(self, partition: int, *, leaves: bool) -> Tree:
         check_partition(partition, self._reader.partitions)
         replica, forest = self._replica, self._replica.records.forest
-        trusted, hinted = replica.is_readable(partition), replica.hints.holds_in(partition)
+        trusted, hinted = (
+            replica.is_readable(partition),
+            replica.hints.has_hints_in_partition(partition),
+        )
         if not replica.serves(partition):
             fenced = not trusted and (hinted or replica.owns(partition))
             return Tree(partition, serves=False, doubted=fenced, hinted=trusted and hinted)
-        first_expiring = replica.lifecycle.first_compared_expiring()
+        first_expiring = replica.lifecycle.first_bucket_to_compare()
         span = forest.span_of(partition)
         buckets = self._reader.buckets(partition, first_expiring)
         return Tree(
@@ -200,7 +203,9 @@ class BackupReader(Component):
             if replica.serves(partition) and (found := replica.get(document_id)) is not None:
                 held.append(found[1])
         with contextlib.suppress(CorruptRecord):
-            if replica.is_readable(partition) and (hint := replica.hinted(partition, document_id)):
+            if replica.is_readable(partition) and (
+                hint := replica.record_from_hints(partition, document_id)
+            ):
                 held.append(hint)
         return held
 
@@ -256,7 +261,9 @@ class BackupReader(Component):
         timeout earlier, so the check allows for that.
         """
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
-        return alive_ms > 0 and self._replica.lifecycle.outlives_purges(partition, alive_since_ms)
+        return alive_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(
+            partition, alive_since_ms
+        )
 
     def _is_absent_on_majority(self, partition: int, responses: Mapping[NodeId, Outcome]) -> bool:
         """Return whether a majority of replicas in each region report a document as absent.

@@ -157,7 +157,7 @@ class Restorer(Component):
                 verify(document_id, stored)
             before = stored
         lifetime = lifetime_of(encoded)
-        if before is None and not lifecycle.outlives_purges(partition, alive_ms):
+        if before is None and not lifecycle.cannot_have_been_purged(partition, alive_ms):
             admission = lifecycle.admit(partition, lifetime, vouched=False)
             if admission is Admission.LATE:
                 return "held_back"

@@ -44,7 +44,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase, advanced
 from kvnode.topology.rings import Version
-from kvnode.topology.watching import may_rest
+from kvnode.topology.watching import may_go_idle
 
 #: How often the progress of a change is checked and announced.
 INTERVAL_S: Final = 0.25
@@ -241,7 +241,7 @@ class LayoutProtocol(Component):
         first = self._announce_offset % max(1, len(candidates))
         # In a large cluster, each node still receives frequent announcements if everyone sends just
         # one.
-        one_is_enough = not outdated and may_rest(len(self._rings.region_of))
+        one_is_enough = not outdated and may_go_idle(len(self._rings.region_of))
         recipients = (candidates[first:] + candidates[:first])[
             : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
         ]
@@ -274,7 +274,7 @@ class LayoutProtocol(Component):
         self._handshake_epochs[peer] = {region: epoch for region, epoch, _ in versions}
         self._note_newer_layout(peer, self._handshake_epochs[peer])
 
-    def may_talk(self, peer: NodeId) -> bool:
+    def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
 
         It must be at least as new as the layout that the peer had when it connected. This applies

@@ -30,7 +30,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.ports import PAGE_BYTES
-from kvnode.replica.quarantine import HeldCopy, State
+from kvnode.replica.quarantine import QuarantinedCopy, State
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.integrity import is_unsupported
 from kvnode.services.repair.ledger import RepairLedger
@@ -152,13 +152,13 @@ class Transfer(Component):
             }
         return [f"{count} {label}" for label, count in waiting.items() if count]
 
-    def _stale_copies_of_lost_partitions(self) -> list[HeldCopy]:
+    def _stale_copies_of_lost_partitions(self) -> list[QuarantinedCopy]:
         """Return a batch of quarantined copies from partitions that this node no longer owns.
 
         Copies that have already been marked as orphans are excluded.
         """
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
-        found: list[HeldCopy] = []
+        found: list[QuarantinedCopy] = []
         after, size_bytes = b"", 0
         while (
             quarantine.counts[State.ASKED]

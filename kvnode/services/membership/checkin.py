@@ -62,7 +62,7 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.watching import may_rest
+from kvnode.topology.watching import may_go_idle
 
 #: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
 #: larger than any difference in clock rates.
@@ -180,11 +180,11 @@ class CheckIn(Component):
         6).
         """
         incarnations, rings = self._replica.incarnations, self._rings
-        if not may_rest(len(rings.region_of)) or peer in self._lease_grantors:
-            return incarnations.newest_known(peer)
+        if not may_go_idle(len(rings.region_of)) or peer in self._lease_grantors:
+            return incarnations.newest_peer_incarnations(peer)
         shared = rings.partitions_of(peer)
         owners = (owner for partition in shared for owner in rings.owners(partition))
-        return incarnations.newest_known(peer, {peer, *owners})
+        return incarnations.newest_peer_incarnations(peer, {peer, *owners})
 
     def checked_in_peers(self, peers: Sequence[NodeId]) -> list[NodeId]:
         """Return those of ``peers`` that have accepted this node's check-in.
@@ -247,7 +247,7 @@ class CheckIn(Component):
             return
         if remembered:
             if any(node == self._node for node, _ in other_incarnations):
-                self._replica.incarnations.vouched_for(remembered)
+                self._replica.incarnations.verify_disk_from_peer(remembered)
             unknown = [
                 incarnation
                 for incarnation in remembered
@@ -289,7 +289,7 @@ class CheckIn(Component):
         fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
             if self._replica.owns(partition):
-                self._replica.learn_purge(partition, bucket, newest_deleted_ms)
+                self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
         if fenced := sum(self._replica.fenced) - fenced_before:
             self._log.warning(
                 "node.fenced",

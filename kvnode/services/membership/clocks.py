@@ -62,14 +62,14 @@ class ClockWatch(Component):
     async def run_once(self) -> Work:
         guard = self._clock_guard
         if len(self._rings.region_of) == 1:
-            guard.stand_alone()
+            guard.mark_without_peers()
         guard.check()
         if guard.is_wrong:
             self._probe(
                 islice(self._filter_connected(guard.disagreeing_peers), _PROBES_PER_RUN_MAX)
             )
         elif guard.needs_confirmation:
-            self._probe(islice(self._filter_connected(guard.by_age()), 1))
+            self._probe(islice(self._filter_connected(guard.peers_by_measurement_age()), 1))
         self._log_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
             self._store_checkpoint()
@@ -88,7 +88,7 @@ class ClockWatch(Component):
     def view(self) -> ClockView:
         guard = self._clock_guard
         guard.check()
-        wait_s = guard.confirmed_in_s if guard.jump_ms else 0.0
+        wait_s = guard.seconds_until_confirmed if guard.jump_ms else 0.0
         return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.trouble)
 
     async def confirm(self) -> ClockView:
@@ -144,17 +144,20 @@ class ClockWatch(Component):
             if not self._skewed_peers:
                 # Probe more peers now: gossip would take many rounds to show which clock is wrong.
                 self._probe(
-                    islice(self._filter_connected(self._clock_guard.by_age()), _PROBES_PER_RUN_MAX)
+                    islice(
+                        self._filter_connected(self._clock_guard.peers_by_measurement_age()),
+                        _PROBES_PER_RUN_MAX,
+                    )
                 )
             self._skewed_peers[peer] = None
 
     def _log_jump(self) -> None:
         guard = self._clock_guard
-        if guard.has_stepped and not self._has_logged_jump:
+        if guard.has_jumped_while_running and not self._has_logged_jump:
             self._log.warning("clock.jumped", jump_s=guard.jump_ms / 1000)
-        elif self._has_logged_jump and not guard.has_stepped:
+        elif self._has_logged_jump and not guard.has_jumped_while_running:
             self._log.info("clock.settled")
-        self._has_logged_jump = guard.has_stepped
+        self._has_logged_jump = guard.has_jumped_while_running
 
     def _store_checkpoint(self) -> None:
         if self._replica.store_clock_checkpoint():

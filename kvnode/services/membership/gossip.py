@@ -81,7 +81,7 @@ class Gossip(Component):
         if membership.own().ring_epoch != epoch:
             membership.beat(epoch)
         self._log_changes(membership.check_timeouts(now_s))
-        self._spread_suspicions(membership.due_doubts(now_s))
+        self._spread_suspicions(membership.due_liveness_queries(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
         for node in choose_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
             self._request(
@@ -110,7 +110,7 @@ class Gossip(Component):
         """Report to other nodes that a neighbour has stopped responding (rules 3 and 4)."""
         region = self._rings.region_of[peer]
         if region == self._region:
-            self._spread_suspicions(self.membership.doubts_of([peer]))
+            self._spread_suspicions(self.membership.liveness_queries_for([peer]))
         self.neighbours.suspect_region(region)
 
     def _spread_suspicions(self, doubts: Iterable[Doubt]) -> None:
@@ -158,7 +158,7 @@ class Gossip(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (digest,) = fields
-        news = self.membership.news_for(msgspec.convert(digest, Digest))
+        news = self.membership.updates_for_digest(msgspec.convert(digest, Digest))
         own = self.membership.digest()
         response = [to_wire(news), to_wire(own), self._clock.wall_ms()]
         connection.reply(request_id, response, 64 * (len(news) + len(own)))
@@ -193,7 +193,7 @@ class Gossip(Component):
             raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.summary(), self._clock.wall_ms()]
         if summary == PROBE:
-            response.append(self._replica.clock_guard.vouched_jump_ms())
+            response.append(self._replica.clock_guard.jump_to_report_ms())
         connection.reply(request_id, response, 16)
 
     def _request(
@@ -231,7 +231,7 @@ class Gossip(Component):
         self.receive(news)
         theirs = msgspec.convert(digest, Digest)
         self._observe_clock(node, sent_ms, wall_ms)
-        if missing := self.membership.news_for(theirs):
+        if missing := self.membership.updates_for_digest(theirs):
             self._send_updates(node, missing)
 
     def _log_changes(self, changes: Sequence[MemberChanged]) -> None:

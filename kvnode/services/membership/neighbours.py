@@ -31,7 +31,7 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings, Version
-from kvnode.topology.watching import counterparts, lookouts, may_rest, neighbours
+from kvnode.topology.watching import counterparts, lookouts, may_go_idle, neighbours
 
 #: Connection changes within this time are reported to followers in one message.
 _NOTIFY_DELAY_S: Final = 0.05
@@ -52,7 +52,7 @@ class LazyDialPolicy:
 
     def __call__(self, peer: NodeId) -> bool:
         rings, node = self._rings, self._node
-        if not may_rest(len(rings.region_of)) or rings.region_of[peer] == rings.region_of[node]:
+        if not may_go_idle(len(rings.region_of)) or rings.region_of[peer] == rings.region_of[node]:
             return False
         if self._layout_versions != rings.versions:
             self._layout_versions = rings.versions
@@ -93,7 +93,7 @@ class Neighbours(Component):
 
     @property
     def _connects_on_demand(self) -> bool:
-        return may_rest(len(self._rings.region_of))
+        return may_go_idle(len(self._rings.region_of))
 
     def refresh(self) -> None:
         """Select the neighbours again if connections or layouts have changed."""
@@ -119,7 +119,7 @@ class Neighbours(Component):
             kept = [*self.remote]
             for nodes in candidates:
                 kept += islice(filter(transport.connected, nodes), _CONNECTIONS_PER_REGION)
-            transport.resting.keep(kept)
+            transport.idle_peers.keep(kept)
             for node in self.remote:
                 self._subscribe_to_liveness(node)
         transport.watch((*self.local, *monitored))

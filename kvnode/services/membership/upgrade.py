@@ -110,9 +110,9 @@ class Upgrade(Component):
 
     async def _reopen_idle_connections(self, members: list[NodeId]) -> None:
         """Reopen all idle connections, because only a handshake reveals a peer's release."""
-        resting = self._transport.resting
-        resting.link_all()
+        idle_peers = self._transport.idle_peers
+        idle_peers.reconnect_all()
         for _ in range(round(RECONNECT_TIMEOUT_S / _POLL_INTERVAL_S)):
-            if not any(node in resting for node in members):
+            if not any(node in idle_peers for node in members):
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)

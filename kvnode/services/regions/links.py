@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvnode.errors import Refused
-from kvnode.replica.cluster_state import REVISION_MAX, is_gone
+from kvnode.replica.cluster_state import REGION_STATE_MAX, is_gone
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
@@ -71,9 +71,9 @@ class RegionLinks(Component):
                 raise ValueError(
                     f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters"
                 )
-            if not (isinstance(declared, int) and 0 < declared <= REVISION_MAX):
+            if not (isinstance(declared, int) and 0 < declared <= REGION_STATE_MAX):
                 raise ValueError(
-                    f"the revision number of a region's state must be from 1 to {REVISION_MAX}"
+                    f"the revision number of a region's state must be from 1 to {REGION_STATE_MAX}"
                 )
             states[region] = declared
         self._region_states_by_peer[NodeId(peer)] = states
@@ -81,12 +81,12 @@ class RegionLinks(Component):
         self._transport.review()
         connection.reply(request_id, [], 0)
 
-    def may_talk(self, peer: NodeId) -> bool:
+    def may_communicate(self, peer: NodeId) -> bool:
         """Return whether the region states allow this node and a peer to communicate (rule 1)."""
         states = self._region_states_by_peer.get(peer, {})
         regions = (self._region_states.own, self._rings.region_of[peer])
         return all(
-            states.get(region, 0) == self._region_states.declared_of(region)
+            states.get(region, 0) == self._region_states.state_counter_of(region)
             and not self._region_states.is_gone(region)
             for region in regions
         )
@@ -97,7 +97,7 @@ class RegionLinks(Component):
         Senders that are not nodes, such as document services, are always served.
         """
         peer = NodeId(sender)
-        return peer not in self._rings.region_of or self.may_talk(peer)
+        return peer not in self._rings.region_of or self.may_communicate(peer)
 
     def knows_region_states(self, peer: NodeId) -> bool:
         """Return whether a peer has reported the same state of every region as this node has."""
@@ -123,13 +123,13 @@ class RegionLinks(Component):
             raise Refused(
                 f"{self._node} is in region {region} itself; use a node of another region"
             )
-        if gone and region_states.is_own_gone:
+        if gone and region_states.is_own_region_gone:
             raise Refused(
                 f"{self._node} is in region {region_states.own}, which is gone itself; "
                 "use a node of an active region"
             )
         if region_states.is_gone(region) != gone:
-            self._merge_states({region: region_states.declared_of(region) + 1}, source=None)
+            self._merge_states({region: region_states.state_counter_of(region) + 1}, source=None)
             self._transport.review()
 
     def _merge_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
@@ -142,13 +142,13 @@ class RegionLinks(Component):
             elif self._region_states.is_gone(region):
                 self._outbox.remove_region(region)
             else:
-                self._outbox.readd_region(region)
-            state = self._region_states.declared_of(region)
+                self._outbox.resume_region(region)
+            state = self._region_states.state_counter_of(region)
             event = "region.gone" if is_gone(state) else "region.back"
             self._log.warning(event, region=region, word=state, source=source or "an operator")
         if changed:
             self._send_states()
-            self._transport.resting.link_all()
+            self._transport.idle_peers.reconnect_all()
 
     def _send_states(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.declared.items())]

@@ -102,7 +102,7 @@ class Shipping(OutboxReader):
         ):
             return work
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._outbox.at_next_entry(partial(wake, written))
+        self._outbox.call_on_next_append(partial(wake, written))
         return written
 
     async def _ship(self) -> Work:

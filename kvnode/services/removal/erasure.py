@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
-from kvnode.replica.residue import ROW_SLOTS
+from kvnode.replica.residue import NON_RECORD_SLOTS
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.storage.commit import NotExpunged
@@ -135,7 +135,9 @@ class Erasure(Component):
 
         Returns the number of bytes written. Raises NotExpunged.
         """
-        ranges = self._key_ranges_of([slot for slot in ROW_SLOTS if self._residue.is_marked(slot)])
+        ranges = self._key_ranges_of(
+            [slot for slot in NON_RECORD_SLOTS if self._residue.is_marked(slot)]
+        )
         ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
         ranges.sort()
         size_bytes = 0
@@ -154,7 +156,7 @@ class Erasure(Component):
         return self.pending_s >= share * self._erasure_deadline_s
 
     def _key_ranges_of(self, slots: Sequence[bytes]) -> list[Range]:
-        return [(slot, self._residue.stop_of(slot)) for slot in slots]
+        return [(slot, self._residue.slot_end_key(slot)) for slot in slots]
 
     async def _rewrite_next_ranges(self, ranges: list[Range]) -> int:
         """Rewrite the files of the first few key ranges, and remove those ranges from the list.

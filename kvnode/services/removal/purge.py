@@ -96,7 +96,7 @@ class Agreement:
 
     def propose(self, partition: int) -> Proposal | None:
         """Return a proposal for a partition, or None if no purge is due."""
-        due = self._lifecycle.first_kept()
+        due = self._lifecycle.first_retained_bucket()
         oldest = self._replica.records.forest.oldest(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
         if oldest is None or not state.purged_up_to <= oldest < due:
@@ -133,7 +133,7 @@ class Agreement:
         Such writes are hints for the partition, or outbox entries that are no newer than the
         tombstones. Returns None if there are none.
         """
-        if self._replica.hints.holds_in(proposal.partition):
+        if self._replica.hints.has_hints_in_partition(proposal.partition):
             return "hints"
         outbox = self._replica.outbox
         newest_ms = proposal.newest_deleted_ms + self._lifecycle.skew_ms
@@ -145,7 +145,7 @@ class Agreement:
 
         The caller must wait until the vote is durable before it responds to the proposer.
         """
-        if proposal.bucket > self._lifecycle.first_compared_expiring():
+        if proposal.bucket > self._lifecycle.first_bucket_to_compare():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
         veto = self.replica_veto(proposal)
@@ -344,5 +344,5 @@ class Purge(Component):
         partition, bucket, newest_deleted_ms = fields
         check_partition(partition, self._rings.partitions)
         if self._replica.owns(partition):
-            self._replica.learn_purge(partition, bucket, newest_deleted_ms)
+            self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
         connection.reply(request_id, [], 0)

@@ -69,7 +69,7 @@ class CopyReview(Component):
 
     def _start_round(self) -> None:
         self._round_started_at_s = self._clock.monotonic_s()
-        self._round_cutoff_ms = self._lifecycle.safe_past_ms()
+        self._round_cutoff_ms = self._lifecycle.passed_on_all_clocks_ms()
         self._is_round_complete = self._round_cutoff_ms > 0
         # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
         met_before_ms = (
@@ -108,10 +108,10 @@ class CopyReview(Component):
     def _drop_if_retention_ended(self, copy: Copy, record: Record) -> bool:
         """Remove a copy's content if its TTL or recovery window is over. Return whether it did."""
         lifecycle, tombstone = self._lifecycle, record.tombstone
-        ends_ms = lifecycle.content_ends_ms(record)
-        if ends_ms is None or ends_ms > lifecycle.safe_past_ms():
+        ends_ms = lifecycle.content_expiry_ms(record)
+        if ends_ms is None or ends_ms > lifecycle.passed_on_all_clocks_ms():
             return False
-        if tombstone is None and ends_ms // lifecycle.bucket_ms < lifecycle.first_kept():
+        if tombstone is None and ends_ms // lifecycle.bucket_ms < lifecycle.first_retained_bucket():
             self._drop(copy, None, ends_ms)
         elif tombstone is not None and self._replica.format.allows_v2:
             erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)

@@ -23,7 +23,7 @@ from typing import Final
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge
-from kvnode.replica.quarantine import HeldCopy, State
+from kvnode.replica.quarantine import QuarantinedCopy, State
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
@@ -61,7 +61,7 @@ class StaleCopyResolver(Component):
             self._log.warning("orphan.quarantined", orphans=orphans)
         return Work.BUSY if self._resume_after_id else Work.IDLE
 
-    def _merge_or_mark_orphan(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
+    def _merge_or_mark_orphan(self, copy: QuarantinedCopy, outcomes: Sequence[Outcome]) -> None:
         known = [record for record in map(record_in, outcomes) if record is not None]
         try:
             if known:

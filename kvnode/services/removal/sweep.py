@@ -56,9 +56,11 @@ class Sweep(Component):
 
     async def run_once(self) -> Work:
         left = _RECORDS_PER_RUN
-        first_kept = self._replica.lifecycle.first_kept()
+        first_retained_bucket = self._replica.lifecycle.first_retained_bucket()
         for _ in range(self._rings.partitions):
-            first_kept_buckets = self._first_kept_buckets(self._next_partition, first_kept)
+            first_kept_buckets = self._first_kept_buckets(
+                self._next_partition, first_retained_bucket
+            )
             for bucket in self._removable_buckets(self._next_partition, first_kept_buckets):
                 if left <= 0:
                     await self._replica.durable()
@@ -84,26 +86,30 @@ class Sweep(Component):
         lifecycle = self._replica.lifecycle
         return bool(
             self._removable_buckets(
-                partition, self._first_kept_buckets(partition, lifecycle.first_kept())
+                partition, self._first_kept_buckets(partition, lifecycle.first_retained_bucket())
             )
         )
 
-    def _first_kept_buckets(self, partition: int, first_kept: int) -> dict[Family, int]:
+    def _first_kept_buckets(self, partition: int, first_retained_bucket: int) -> dict[Family, int]:
         """Return the oldest bucket that must be kept, for expiring records and for tombstones."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
-        first_deleted = min(state.purged_up_to, lifecycle.first_compared_expiring())
-        return {EXPIRING: first_kept, DELETED: 0 if state.fenced else first_deleted}
+        first_deleted = min(state.purged_up_to, lifecycle.first_bucket_to_compare())
+        return {EXPIRING: first_retained_bucket, DELETED: 0 if state.fenced else first_deleted}
 
-    def _removable_buckets(self, partition: int, first_kept: dict[Family, int]) -> list[Bucket]:
+    def _removable_buckets(
+        self, partition: int, first_retained_bucket: dict[Family, int]
+    ) -> list[Bucket]:
         forest = self._replica.records.forest
         return [
             Bucket(family, partition, number)
-            for family, first in first_kept.items()
+            for family, first in first_retained_bucket.items()
             for number in forest.before(family, partition, first)
         ]
 
-    def _remove_from_bucket(self, bucket: Bucket, first_kept: dict[Family, int], limit: int) -> int:
+    def _remove_from_bucket(
+        self, bucket: Bucket, first_retained_bucket: dict[Family, int], limit: int
+    ) -> int:
         """Remove up to ``limit`` records of a bucket, or reset its digest if it is empty.
 
         Returns the amount of work done, counted in records.
@@ -115,11 +121,11 @@ class Sweep(Component):
             removed += self._replica.remove_obsolete(
                 document_id,
                 bucket,
-                expiring=first_kept[EXPIRING],
-                deleted=first_kept[DELETED],
+                expiring=first_retained_bucket[EXPIRING],
+                deleted=first_retained_bucket[DELETED],
             )
             self.sample_removed_id(
-                bucket.family, document_id, self._replica.lifecycle.safe_past_ms()
+                bucket.family, document_id, self._replica.lifecycle.passed_on_all_clocks_ms()
             )
         corrected = not found and records.correct_bucket(bucket, 0)
         # The digest of the empty bucket still included corrupt or missing records.

@@ -76,5 +76,5 @@ class RemovalVerifier(Component):
         lifetime = lifetime_of(encoded)
         if lifetime.family is DELETED or lifetime.created_at_ms > before_ms:
             return False
-        past_ms = max(before_ms, self._replica.lifecycle.safe_past_ms())
+        past_ms = max(before_ms, self._replica.lifecycle.passed_on_all_clocks_ms())
         return lifetime.family is LASTING or lifetime.ends_at_ms > past_ms

@@ -74,7 +74,7 @@ class RecoveryWindow(Component):
 
     def _run_round(self) -> Iterator[None]:
         """Scan all partitions once for content to erase, and yield after each small batch."""
-        started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.safe_past_ms()
+        started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.passed_on_all_clocks_ms()
         erased_before, seen = self.erased_count, 0
         for partition in range(self._rings.partitions):
             digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
@@ -117,7 +117,7 @@ class RecoveryWindow(Component):
         """
         records, after = self._replica.records, b""
         while page := records.in_bucket(bucket, after, _RECORDS_PER_RUN):
-            past_ms, earliest_ms, size_bytes = self._lifecycle.safe_past_ms(), inf, 0
+            past_ms, earliest_ms, size_bytes = self._lifecycle.passed_on_all_clocks_ms(), inf, 0
             for after, _ in page:
                 try:
                     stored = records.latest(after)
@@ -138,7 +138,7 @@ class RecoveryWindow(Component):
         Returns the time at which the content must be erased later, or inf if nothing is left to
         erase.
         """
-        tombstone, ends_ms = record.tombstone, self._lifecycle.content_ends_ms(record)
+        tombstone, ends_ms = record.tombstone, self._lifecycle.content_expiry_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:
             return inf
         if ends_ms > past_ms:

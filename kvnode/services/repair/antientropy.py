@@ -208,7 +208,7 @@ class AntiEntropy(Component):
         session = RepairSession(self._context, peer, self.name)
         attempt = self._ledger.start_attempt(peer)
         try:
-            first_expiring = self._replica.lifecycle.first_compared_expiring()
+            first_expiring = self._replica.lifecycle.first_bucket_to_compare()
             await session.run(partitions, first_expiring)
             round_.backoff.reset()
         except PeerLost as lost:

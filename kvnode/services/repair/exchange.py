@@ -193,7 +193,7 @@ class RepairSession(Component):
         check_partition(partition, self._reader.partitions)
         if peer_fenced:
             self.fenced_on_peer.append(partition)
-        self._replica.learn_purge(partition, bucket, newest_deleted_ms)
+        self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
         same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to
         return partition, same_purge and root == self._reader.root(partition, first_expiring)
 
@@ -304,7 +304,7 @@ class RepairSession(Component):
                 raise PeerLost("this replica was fenced during the repair")
             succeeded &= await self._push(batch, pull=pull)
         for document_id in difference.to_quarantine:
-            self.outcomes.quarantined += self._replica.quarantine_if_late(document_id)
+            self.outcomes.quarantined += self._replica.quarantine_if_maybe_purged(document_id)
         # Reads see only durable state, and the partition may be unfenced right after this.
         if difference.to_quarantine:
             await self._replica.durable()

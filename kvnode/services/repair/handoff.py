@@ -32,7 +32,7 @@ from kvnode.codec import decode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.ports import is_last_page
 from kvnode.record import merge
-from kvnode.replica.hints import Fate, decode_hint
+from kvnode.replica.hints import HintRemovalReason, decode_hint
 from kvnode.rpc.connection import Lost
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import Component, ServiceContext
@@ -52,7 +52,7 @@ class _Delivery(NamedTuple):
     document_id: DocumentId
     value: bytes
     #: The outcome to count if the receiver accepts the hint.
-    fate: Fate
+    fate: HintRemovalReason
 
 
 class _TargetState(msgspec.Struct):
@@ -171,9 +171,11 @@ class Handoff(Component):
             return False
         # A round that has started is finished even if its target goes down, so that the age of the
         # oldest hint is known.
-        confirmed_ms = self._replica.clock_guard.confirmed_ms()
+        certainly_passed_ms = self._replica.clock_guard.certainly_passed_ms()
         is_due = (
-            state.needs_scan or state.after or self._hints.is_age_check_due(target, confirmed_ms)
+            state.needs_scan
+            or state.after
+            or self._hints.is_age_check_due(target, certainly_passed_ms)
         )
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
@@ -184,12 +186,12 @@ class Handoff(Component):
         Hints that are corrupt or no longer needed are dropped along the way.
         """
         state, hints, now_ms = self._target_states[target], self._hints, self._clock.wall_ms()
-        confirmed_ms = self._replica.clock_guard.confirmed_ms()
+        certainly_passed_ms = self._replica.clock_guard.certainly_passed_ms()
         if not state.after:
             state.needs_scan = False
             hints.start_age_check(target, now_ms)
         batch: list[_Delivery] = []
-        dropped: Counter[Fate] = Counter()
+        dropped: Counter[HintRemovalReason] = Counter()
         kept = 0
         found = hints.page_after(target, state.after, HINTS_PER_BATCH)
         for document_id, value in found:
@@ -198,9 +200,9 @@ class Handoff(Component):
             state.after = document_id
             held_at_ms, record = decode_hint(value)
             partition = partition_of(document_id, self._rings.partitions)
-            is_expired = hints.expired(held_at_ms, confirmed_ms)
+            is_expired = hints.expired(held_at_ms, certainly_passed_ms)
             is_moved = target not in self._rings.owners_in(self._region, partition)
-            fate: Fate = "expired" if is_expired and not is_moved else "delivered"
+            fate: HintRemovalReason = "expired" if is_expired and not is_moved else "delivered"
             if is_corrupt(document_id, record):
                 # Check locally, because a target's "corrupt record" error may refer to its own
                 # copy.
@@ -211,7 +213,7 @@ class Handoff(Component):
                 dropped[fate] += hints.release(target, document_id, value, fate)
                 continue
             if is_expired:
-                hints.postpone(target, confirmed_ms)
+                hints.postpone(target, certainly_passed_ms)
             else:
                 hints.seen(target, held_at_ms)
             receiver = self._choose_receiver(None if is_expired or is_moved else target, partition)
@@ -256,7 +258,7 @@ class Handoff(Component):
         outcomes = await deliver(self._merges, records, deadline_s)
         state, arrived, lost = (
             self._target_states[target],
-            Counter[Fate](),
+            Counter[HintRemovalReason](),
             list[tuple[_Delivery, Lost]](),
         )
         for delivery, held in zip(batch, outcomes, strict=True):
@@ -281,7 +283,7 @@ class Handoff(Component):
             self._log.info("handoff.postponed", target=target, reason=reason, wait_s=wait_s)
 
     def _log_results(
-        self, target: NodeId, ended: Counter[Fate], kept: int, *, moved: bool = False
+        self, target: NodeId, ended: Counter[HintRemovalReason], kept: int, *, moved: bool = False
     ) -> None:
         for fate, count in (+ended).items():
             if fate == "delivered":

@@ -247,7 +247,7 @@ class RepairLedger(Component):
         This is the way out when all replicas are fenced (rule 6). Raises Refused if this node's
         region is declared gone.
         """
-        if self._replica.region_states.is_own_gone:
+        if self._replica.region_states.is_own_region_gone:
             raise Refused(
                 f"region {self._replica.region_states.own} is declared gone; "
                 "run `stele region back` first"

@@ -10,21 +10,21 @@ Rules
    completed take. In each active region, this node and the replicas that it has not been repaired
    against must together be a minority. With three copies, that means repairing against both other
    replicas in this region.
-2. Only repairs that start at least TAKE_MAX_S after the start of the probation count. Until then, a
-   take that this replica voted for before it lost its disk may still be in flight to the other
-   replicas.
+2. Only repairs that start at least TAKE_TIMEOUT_MAX_S after the start of the probation count. Until
+   then, a take that this replica voted for before it lost its disk may still be in flight to the
+   other replicas.
 """
 
 from typing import Final
 
-from kvnode.replica.reservations import TAKE_MAX_S
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
 #: The margin allows for clocks that run at slightly different rates.
-IN_FLIGHT_TAKES_WAIT_S: Final = 1.1 * TAKE_MAX_S
+IN_FLIGHT_TAKES_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
 
 
 class ProbationReview(Component):

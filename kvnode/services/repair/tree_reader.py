@@ -84,7 +84,7 @@ class TreeReader:
         differing = []
         for partition, bucket, newest_deleted_ms, root in rows:
             check_partition(partition, self.partitions)
-            self._replica.learn_purge(partition, bucket, newest_deleted_ms)
+            self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
             ours = self.root(partition, first_expiring)
             is_suspect = not self._replica.is_readable(partition)

@@ -40,22 +40,31 @@ _PAGE_BYTES: Final = 4096
 _SECTOR_BYTES: Final = 512
 #: This many zeros at the end of a page mean that the page was not fully written. Real records have
 #: no such run of zeros at exactly that position.
-_ZEROS: Final = bytes(64)
+_UNWRITTEN_PAGE_END: Final = bytes(64)
 _HEADER: Final = struct.Struct("<IHB")
 #: The polynomial of CRC-32C, reflected.
 _POLYNOMIAL: Final = 0x82F63B78
 _FULL, _FIRST, _LAST = 1, 2, 4
 #: A batch in the write-ahead log starts with its first sequence number and its count of changes.
-_BATCH: Final = struct.Struct("<QI")
+_BATCH_HEADER: Final = struct.Struct("<QI")
 #: Matches the type byte of a record that may start a batch. The sequence number follows the type,
 #: and its last byte is 0 because it has only 56 bits.
-_BATCHES: Final = re.compile(rb"[\x01\x02](?=.{7}\x00)", re.DOTALL)
+_BATCH_START_PATTERN: Final = re.compile(rb"[\x01\x02](?=.{7}\x00)", re.DOTALL)
 #: The fields of a manifest entry (version edit), by tag: "v" is a varint, and "s" a string.
-_FIELDS: Final = {1: "s", 2: "v", 3: "v", 4: "v", 5: "vs", 6: "vv", 7: "vvvss", 9: "v"}
+_MANIFEST_FIELDS_BY_TAG: Final = {
+    1: "s",
+    2: "v",
+    3: "v",
+    4: "v",
+    5: "vs",
+    6: "vv",
+    7: "vvvss",
+    9: "v",
+}
 _LOG_NUMBER_TAG, _REMOVED_TAG, _ADDED_TAG = 2, 6, 7
 
 
-class Break(NamedTuple):
+class InvalidBatch(NamedTuple):
     """The position and kind of the first invalid batch in a LevelDB log file."""
 
     #: The offset at which the invalid batch starts.
@@ -66,7 +75,7 @@ class Break(NamedTuple):
     has_missing_sector: bool
 
 
-def find_broken_batch(log: BinaryIO) -> Break | None:
+def find_broken_batch(log: BinaryIO) -> InvalidBatch | None:
     """Return the first invalid batch of a log; None if it is intact. Reads a block at a time."""
     offset, batch_start = 0, None
     earlier = latest = b""
@@ -85,14 +94,14 @@ def find_broken_batch(log: BinaryIO) -> Break | None:
                 if batch_start is None and _is_preallocated(block[position:], log):
                     return None
                 at = offset + position if batch_start is None else batch_start
-                if _has_other_length(block, position) or _has_flipped_bit(block, position):
-                    return Break(at, is_corruption=True, has_missing_sector=False)
+                if _has_corrupt_length(block, position) or _has_flipped_bit(block, position):
+                    return InvalidBatch(at, is_corruption=True, has_missing_sector=False)
                 is_followed = _has_later_batch(
-                    block, position, log, _next_number(earlier, latest), at
+                    block, position, log, _next_sequence_number(earlier, latest), at
                 )
-                return Break(at, is_followed, _lacks_sector(block, position))
+                return InvalidBatch(at, is_followed, _lacks_sector(block, position))
             if batch_start is None:
-                earlier, latest = latest, block[start : start + min(length, _BATCH.size)]
+                earlier, latest = latest, block[start : start + min(length, _BATCH_HEADER.size)]
                 batch_start = offset + position
             if kind in (_FULL, _LAST):
                 batch_start = None
@@ -101,7 +110,7 @@ def find_broken_batch(log: BinaryIO) -> Break | None:
             batch_start = offset + position
         offset += size_bytes
     return (
-        Break(batch_start, is_corruption=False, has_missing_sector=False)
+        InvalidBatch(batch_start, is_corruption=False, has_missing_sector=False)
         if batch_start is not None
         else None
     )
@@ -116,15 +125,15 @@ def _is_preallocated(rest: bytes, log: BinaryIO) -> bool:
     return not rest
 
 
-def _next_number(earlier: bytes, latest: bytes) -> int | None:
+def _next_sequence_number(earlier: bytes, latest: bytes) -> int | None:
     """Return the sequence number expected after the batch ``latest``; None if unknown.
 
     ``earlier`` and ``latest`` are the headers of the last two valid batches.
     """
-    if len(earlier) < _BATCH.size or len(latest) < _BATCH.size:
+    if len(earlier) < _BATCH_HEADER.size or len(latest) < _BATCH_HEADER.size:
         return None
-    number, count = _BATCH.unpack(latest)
-    return number + count if sum(_BATCH.unpack(earlier)) == number else None
+    number, count = _BATCH_HEADER.unpack(latest)
+    return number + count if sum(_BATCH_HEADER.unpack(earlier)) == number else None
 
 
 def _has_later_batch(
@@ -146,7 +155,8 @@ def _has_later_batch(
         start = position + _HEADER.size
         candidates = [position, start + length]
         candidates += (
-            match.start() - _HEADER.size + 1 for match in _BATCHES.finditer(block, start)
+            match.start() - _HEADER.size + 1
+            for match in _BATCH_START_PATTERN.finditer(block, start)
         )
         for candidate in candidates:
             start = candidate + _HEADER.size
@@ -166,7 +176,7 @@ def _starts_batch(block: bytes, position: int) -> bool:
     end = position + _HEADER.size + length
     if kind not in (_FULL, _FIRST) or end > len(block):
         return False
-    return _masked(crc32c(memoryview(block)[position + _HEADER.size - 1 : end])) == int(crc)
+    return _masked_crc(crc32c(memoryview(block)[position + _HEADER.size - 1 : end])) == int(crc)
 
 
 def _has_flipped_bit(block: bytes, position: int) -> bool:
@@ -183,7 +193,7 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
     if end > len(block):
         return False
     computed = crc32c(memoryview(block)[position + _HEADER.size - 1 : end])
-    if (difference := _masked(computed) ^ crc).bit_count() == 1:
+    if (difference := _masked_crc(computed) ^ crc).bit_count() == 1:
         return _is_written(block, position, position + (difference.bit_length() - 1) // 8)
     rotated = crc - 0xA282EAD8 & 0xFFFFFFFF
     changed = computed ^ (rotated >> 17 | rotated << 15) & 0xFFFFFFFF
@@ -202,7 +212,7 @@ def _is_written(block: bytes, position: int, offset: int) -> bool:
     return any(block[max(sector, position) : sector + _SECTOR_BYTES])
 
 
-def _has_other_length(block: bytes, position: int) -> bool:
+def _has_corrupt_length(block: bytes, position: int) -> bool:
     """Return whether a record would be valid with a different length field."""
     crc, length, kind = _HEADER.unpack_from(block, position)
     if not _FULL <= kind <= _LAST:
@@ -210,7 +220,7 @@ def _has_other_length(block: bytes, position: int) -> bool:
     start = position + _HEADER.size
     computed = crc32c(bytes((kind,)))
     for end in range(start, len(block) + 1):
-        if _masked(computed) == crc:
+        if _masked_crc(computed) == crc:
             return bool(end != start + length)
         computed = crc32c(block[end : end + 1], computed)
     return False
@@ -226,7 +236,7 @@ def _lacks_sector(block: bytes, position: int) -> bool:
     sectors = range(position - position % _SECTOR_BYTES, end, _SECTOR_BYTES)
     pages = range(position - position % _PAGE_BYTES, end, _PAGE_BYTES)
     return not all(_is_written(block, position, sector) for sector in sectors) or any(
-        block[: page + _PAGE_BYTES].endswith(_ZEROS) for page in pages
+        block[: page + _PAGE_BYTES].endswith(_UNWRITTEN_PAGE_END) for page in pages
     )
 
 
@@ -243,12 +253,12 @@ def read_tables(manifest: bytes) -> Tables | None:
     """Parse the intact part of a manifest. Returns None if the file is not a manifest."""
     log_number, live = None, set()
     try:
-        for change in _payloads(manifest):
+        for change in _valid_batches(manifest):
             position = 0
             while position < len(change):
                 tag, position = _varint(change, position)
                 values = []
-                for field in _FIELDS[tag]:
+                for field in _MANIFEST_FIELDS_BY_TAG[tag]:
                     value, position = _varint(change, position)
                     if field == "s":
                         position += value
@@ -272,13 +282,17 @@ class Changes(NamedTuple):
     stop: int
 
 
-def changes_in(log: bytes) -> Changes | None:
+def sequence_range_of(log: bytes) -> Changes | None:
     """Return the sequence numbers in the intact part of a log; None if it has no batch."""
-    numbered = [_BATCH.unpack_from(batch) for batch in _payloads(log) if len(batch) >= _BATCH.size]
+    numbered = [
+        _BATCH_HEADER.unpack_from(batch)
+        for batch in _valid_batches(log)
+        if len(batch) >= _BATCH_HEADER.size
+    ]
     return Changes(numbered[0][0], sum(numbered[-1])) if numbered else None
 
 
-def _payloads(log: bytes) -> Iterator[bytes]:
+def _valid_batches(log: bytes) -> Iterator[bytes]:
     """Yield a log's batches, reassembled from their records, up to the first invalid one."""
     found = find_broken_batch(io.BytesIO(log))
     end = found.at if found is not None else len(log)
@@ -295,7 +309,7 @@ def _payloads(log: bytes) -> Iterator[bytes]:
                 yield batch
 
 
-def _masked(crc: int) -> int:
+def _masked_crc(crc: int) -> int:
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 

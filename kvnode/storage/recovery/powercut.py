@@ -32,15 +32,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvnode.storage.recovery.logcheck import (
-    Break,
+    InvalidBatch,
     Tables,
-    changes_in,
     find_broken_batch,
     read_tables,
+    sequence_range_of,
 )
 
 
-class Cut(NamedTuple):
+class Truncation(NamedTuple):
     """A torn write to remove: ``file``, of ``size_bytes``, is truncated at offset ``at``."""
 
     file: Path
@@ -57,7 +57,7 @@ class Inspection(NamedTuple):
     #: A description of the corruption; None if there is none.
     damage: str | None
     #: The torn writes, in the order in which they must be truncated. Empty if there is corruption.
-    cuts: Sequence[Cut] = ()
+    cuts: Sequence[Truncation] = ()
 
 
 def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
@@ -72,32 +72,32 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
     content = manifest.read_bytes()
     cuts = []
     if broken := find_broken_batch(BytesIO(content)):
-        cuts.append(Cut(manifest, broken.at, len(content)))
+        cuts.append(Truncation(manifest, broken.at, len(content)))
     tables = read_tables(content[: broken.at] if broken else content)
     damaged = f"{manifest.name} is damaged at byte {broken.at if broken else 0}"
     if tables is None or tables.log_number is None or (broken and broken.is_corruption):
         return Inspection(damaged)
-    missing = _missing(directory, tables)
+    missing = _missing_file(directory, tables)
     if missing is not None:
         return Inspection(damaged if broken else f"{missing} is missing")
-    logs = _logs(directory, tables.log_number)
+    logs = _unflushed_logs(directory, tables.log_number)
     for index, log in enumerate(logs):
         with log.open("rb") as opened:
             broken = find_broken_batch(opened)
-        if broken is None and (synced or _is_followed(log, logs[index + 1 :])):
+        if broken is None and (synced or _continues_in_next_log(log, logs[index + 1 :])):
             continue
-        if broken and not _is_unfinished(broken, is_last=log == logs[-1], synced=synced):
+        if broken and not _is_torn_write(broken, is_last=log == logs[-1], synced=synced):
             return Inspection(f"{log.name} is damaged at byte {broken.at}")
         # Truncate the newest log first, so that the next start can finish after an interruption.
         sizes = [(later, later.stat().st_size) for later in reversed(logs[index + 1 :])]
-        cuts += [Cut(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes]
+        cuts += [Truncation(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes]
         if broken:
-            cuts.append(Cut(log, broken.at, log.stat().st_size))
+            cuts.append(Truncation(log, broken.at, log.stat().st_size))
         break
     return Inspection(None, cuts)
 
 
-def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Cut]:
+def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Truncation]:
     """Truncate a database's torn writes, and return the truncations. Raises OSError."""
     cuts = inspect_files(directory, synced=synced).cuts
     for cut in cuts:
@@ -122,17 +122,17 @@ def manifest_tables(directory: Path) -> Sequence[Path]:
     ]
 
 
-def _is_unfinished(broken: Break, *, is_last: bool, synced: bool) -> bool:
+def _is_torn_write(broken: InvalidBatch, *, is_last: bool, synced: bool) -> bool:
     if synced:
         return is_last and not broken.is_corruption
     return broken.has_missing_sector or not broken.is_corruption
 
 
-def _is_followed(log: Path, later: Sequence[Path]) -> bool:
+def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
     """Return whether the first of the ``later`` logs continues ``log``'s sequence numbers."""
     if not later:
         return True
-    before, after = changes_in(log.read_bytes()), changes_in(later[0].read_bytes())
+    before, after = sequence_range_of(log.read_bytes()), sequence_range_of(later[0].read_bytes())
     return before is not None and (after is None or after.first == before.stop)
 
 
@@ -144,7 +144,7 @@ def _manifest(directory: Path) -> Path | None:
     return manifest if known and "/" not in name and manifest.is_file() else None
 
 
-def _missing(directory: Path, tables: Tables) -> str | None:
+def _missing_file(directory: Path, tables: Tables) -> str | None:
     """Return the name of a file that the manifest lists but that is missing, or None."""
     log = f"{tables.log_number:06d}.log"
     if tables.log_number and not (directory / log).exists():
@@ -155,7 +155,7 @@ def _missing(directory: Path, tables: Tables) -> str | None:
     return None
 
 
-def _logs(directory: Path, first: int) -> Sequence[Path]:
+def _unflushed_logs(directory: Path, first: int) -> Sequence[Path]:
     """Return the unflushed logs, oldest first, omitting empty ones at the end."""
     numbered = {int(log.stem): log for log in directory.glob("*.log") if log.stem.isdecimal()}
     later = [numbered[number] for number in sorted(numbered) if number >= first]

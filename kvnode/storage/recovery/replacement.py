@@ -26,18 +26,18 @@ from kvnode.storage.disk import BALLAST_NAME, FILESYSTEM_ENTRIES, sync_directory
 from kvnode.storage.identity import Identity, Replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.recovery.mapped import FAULT_NAME
-from kvnode.storage.recovery.powercut import Cut, truncate_torn
+from kvnode.storage.recovery.powercut import Truncation, truncate_torn
 
 #: The marker file, which contains the reason why the database must not be opened again.
-MARK_NAME: Final = "DAMAGED"
+CORRUPTION_MARKER_NAME: Final = "DAMAGED"
 ASIDE_PREFIX: Final = "damaged-"
 #: A marker file in a set-aside directory whose content has been merged into the live database.
-TAKEN_NAME: Final = "TAKEN-BACK"
+RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: The directory for the working copy that ``kvnode.replica.takeback`` reads. An earlier release
 #: used names with this prefix for a copy that then replaced the database.
-TAKING_NAME: Final = "taking-back"
+RECOVERY_COPY_NAME: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
-_NOT_MOVED: Final = ("LOCK", MARK_NAME, BALLAST_NAME, FAULT_NAME)
+_NOT_MOVED: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_NAME, FAULT_NAME)
 
 
 def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Replaced | None:
@@ -46,7 +46,10 @@ def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Repl
     Returns the new database's marker, or None if the old database is intact. Raises CannotStart if
     the old one cannot be opened for another reason (rule 1), or there is no space for a new one.
     """
-    if any((directory / f"{TAKING_NAME}.{state}").exists() for state in ("complete", "moving-in")):
+    if any(
+        (directory / f"{RECOVERY_COPY_NAME}.{state}").exists()
+        for state in ("complete", "moving-in")
+    ):
         raise CannotStart(
             f"an earlier release was interrupted while it took back the database in {directory}: "
             "start the node with that release once, which finishes it"
@@ -59,9 +62,9 @@ def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Repl
         raise CannotStart(msg) from error
 
 
-def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Cut]:
+def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Truncation]:
     """Truncate writes that a crash left incomplete, and list them. Raises CannotStart."""
-    if not (directory / "CURRENT").exists() or (directory / MARK_NAME).exists():
+    if not (directory / "CURRENT").exists() or (directory / CORRUPTION_MARKER_NAME).exists():
         return ()
     try:
         with locked(directory):
@@ -73,17 +76,19 @@ def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Cut]:
 
 def mark_corrupt(directory: Path, reason: str) -> None:
     """Mark the database as corrupt, so that the next start sets it aside. Raises OSError."""
-    write_synced(directory / MARK_NAME, reason)
+    write_synced(directory / CORRUPTION_MARKER_NAME, reason)
     sync_directory(directory)
 
 
 def has_set_aside(directory: Path) -> bool:
     """Return whether the directory has a set-aside database that has not been merged back."""
-    return any(not (aside / TAKEN_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*"))
+    return any(
+        not (aside / RECOVERED_MARKER_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*")
+    )
 
 
 def _find_corruption(directory: Path) -> str | None:
-    mark = directory / MARK_NAME
+    mark = directory / CORRUPTION_MARKER_NAME
     if mark.exists():
         return mark.read_text(encoding="utf-8", errors="replace")
     try:
@@ -96,7 +101,7 @@ def _find_corruption(directory: Path) -> str | None:
 def _replace(directory: Path, identity: Identity, now_ms: int, reason: str) -> Replaced:
     with locked(directory):
         mark_corrupt(directory, reason)
-        aside = new_aside(directory, now_ms)
+        aside = new_set_aside_path(directory, now_ms)
         aside.mkdir()
         for path in database_files(directory):
             path.rename(aside / path.name)
@@ -105,12 +110,12 @@ def _replace(directory: Path, identity: Identity, now_ms: int, reason: str) -> R
         replaced = Replaced(now_ms, reason, aside.name)
         rows = {IDENTITY_KEY: identity.encode(), REPLACED_KEY: replaced.encode()}
         create_database(directory, dict(rows))
-        (directory / MARK_NAME).unlink()
+        (directory / CORRUPTION_MARKER_NAME).unlink()
         sync_directory(directory)
     return replaced
 
 
-def new_aside(directory: Path, now_ms: int) -> Path:
+def new_set_aside_path(directory: Path, now_ms: int) -> Path:
     name = f"{ASIDE_PREFIX}{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
     names = chain([name], (f"{name}-{number}" for number in count(2)))
     return next(
@@ -121,5 +126,5 @@ def new_aside(directory: Path, now_ms: int) -> Path:
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
         stays = path.name in _NOT_MOVED or path.name in FILESYSTEM_ENTRIES
-        if not stays and not path.name.startswith((ASIDE_PREFIX, TAKING_NAME)):
+        if not stays and not path.name.startswith((ASIDE_PREFIX, RECOVERY_COPY_NAME)):
             yield path

@@ -91,10 +91,10 @@ def future_purge_marks_kept(_):
 
 
 @instead(Sweep, "_first_kept_buckets", r"\[\] == ", _DEADLINE)
-def tombstones_swept_before_their_deadline(self, partition, first_kept):
+def tombstones_swept_before_their_deadline(self, partition, first_retained_bucket):
     """The sweep removes every tombstone below the purge mark, even before its deadline."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {EXPIRING: first_kept, DELETED: 0 if state.fenced else state.purged_up_to}
+    return {EXPIRING: first_retained_bucket, DELETED: 0 if state.fenced else state.purged_up_to}
 
 
 @instead(Lifecycle, "admit", r"== \[\]", _DEADLINE)

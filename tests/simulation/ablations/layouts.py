@@ -71,7 +71,7 @@ def non_replica_accepts_writes(self, original, *args, **named):
         self._owned = owned
 
 
-@instead(LayoutProtocol, "may_talk", "I1: absent", first_failing(_OLD))
+@instead(LayoutProtocol, "may_communicate", "I1: absent", first_failing(_OLD))
 def stale_layout_used_after_restart(self, peer):
     """A node on an old copy of its disk uses the layout that it finds there."""
     return True

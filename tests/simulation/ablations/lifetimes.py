@@ -72,17 +72,17 @@ def stale_copies_merged(self, partition, ending, vouched):
     return Admission.STORE
 
 
-@instead(PurgeState, "merge_mark", "which is gone", first_failing(_AWAY))
+@instead(PurgeState, "merge_peer_purge", "which is gone", first_failing(_AWAY))
 def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
     """A node adopts a purge to which it has never agreed."""
     return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
 
 
 @instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
-def fenced_tombstones_swept(self, partition, first_kept):
+def fenced_tombstones_swept(self, partition, first_retained_bucket):
     """A fenced replica sweeps tombstones before the other replicas have received them."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {Family.EXPIRING: first_kept, Family.DELETED: state.purged_up_to}
+    return {Family.EXPIRING: first_retained_bucket, Family.DELETED: state.purged_up_to}
 
 
 @instead(
@@ -120,7 +120,12 @@ def check_in_trusts_first_response(self, peer, now_s):
     return False
 
 
-@instead(Incarnations, "newest_known", "a1 has not heard", first_failing(_MISSED_AN_INCARNATION))
+@instead(
+    Incarnations,
+    "newest_peer_incarnations",
+    "a1 has not heard",
+    first_failing(_MISSED_AN_INCARNATION),
+)
 def incarnations_not_gossiped(*_):
     """Each node knows only the incarnations that it has seen directly."""
     return []

@@ -70,7 +70,7 @@ def outbox_overflow_schedules_no_repair(self, region, partition, since_ms):
 @ablation("I20", first_failing(_OVERFLOWS))
 def watermark_ignores_pending_repairs(patch):
     """The watermark advances although cross-region repairs are still pending."""
-    patch.setattr(Outbox, "watermark_ms", Outbox._oldest_ms)
+    patch.setattr(Outbox, "watermark_ms", Outbox._oldest_unsent_ms)
 
 
 @instead(Outbox, "watermark_ms", "I20", first_failing(_HOLE))
@@ -186,7 +186,7 @@ def purged_before_all_know_region_is_gone(patch):
     patch.setattr(RegionLinks, "knows_region_states", lambda self, peer: True)
 
 
-@instead(RegionLinks, "may_talk", "nobody takes it|I4|assert", first_failing(_WRONG))
+@instead(RegionLinks, "may_communicate", "nobody takes it|I4|assert", first_failing(_WRONG))
 def writes_from_gone_region_accepted(self, peer):
     """Writes from a region that was declared gone are stored."""
     return True
@@ -203,7 +203,7 @@ def returning_region_not_repaired(self, region, since_ms):
     """No repair is scheduled for the writes that a region missed while it was declared gone."""
 
 
-@instead(Replica, "hinted", "I4: back after it was purged", lambda: _WHATEVER(51))
+@instead(Replica, "record_from_hints", "I4: back after it was purged", lambda: _WHATEVER(51))
 def hints_of_purged_documents_served(self, _, document_id):
     """A node serves a document from a hint, although it may have been purged since."""
     return self.hints.merged(document_id, 0)

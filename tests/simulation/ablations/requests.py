@@ -39,7 +39,7 @@ from kvnode.storage.identity import begin_incarnation
 from kvnode.storage.keys import hint_key
 from kvnode.storage.recovery import replacement
 from kvnode.topology.membership import Membership
-from kvnode.topology.ring import Target
+from kvnode.topology.ring import ReplicaTarget
 from tests.simulation import (
     test_antientropy,
     test_handoff,
@@ -194,7 +194,9 @@ def keys_assumed_unused(patch):
 _RACE = partial(test_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2)
 
 
-@instead(Replica, "vote_for_new", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE))
+@instead(
+    Replica, "vote_for_new_records", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE)
+)
 def fast_election_ignores_other_votes(self, original, pairs):
     """A peer stores the record of a fast election although it voted for different content."""
     original(self, pairs)
@@ -241,7 +243,7 @@ def stale_replicas_not_repaired(self, merged, *_, **__):
     stale = [node for node, record in self._owner_records if record != merged]
     self._owner_records, self._repairs_in_flight = [], len(stale)
     for node in stale:
-        self._context.loop.call_soon(self.on_sent, Target(node), {})
+        self._context.loop.call_soon(self.on_sent, ReplicaTarget(node), {})
 
 
 @ablation("I12: ", played(random_history, 1))

@@ -25,7 +25,7 @@ def _played(test):
 @ablation("I34: ", played(random_history, 0))
 def reservations_not_exclusive(patch):
     """An owner reserves for, and votes for, every take that arrives before the tombstone."""
-    patch.setattr(Reservations, "_holder", lambda *_: None)
+    patch.setattr(Reservations, "_reservation_token", lambda *_: None)
     patch.setattr(Reservations, "_vote", lambda self, document_id, token, done, _: done(True))
 
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from kvnode.replica.cluster_state import Incarnations
-from kvnode.services.removal.purge import Proposal, Purge
+from kvnode.services.removal.purge import Purge
 from tests.simulation.ablations import ablation, instead
 from tests.simulation.ablations.requests import hint_dropped_without_acknowledgement
 from tests.simulation.crash_points import (
@@ -83,17 +83,10 @@ async def purged_before_promises(self, original, proposal):
     await original(self, proposal)
 
 
-@instead(Purge, "_handle_purge_proposal", "I22: ", cut_at("purge", "power", "a3", stride=2))
-def promise_before_it_is_durable(self, connection, request_id, _, fields):
-    """A replica sends its promise before it is durable, so a power loss can erase it."""
-    veto = self._agreement.promise(Proposal(*fields[:-1]))
-    connection.reply(request_id, [veto, self.absent()], 0)
-
-
 @instead(
     Incarnations, "check_in", "I22: ", cut_at("rebuild of an empty disk", "power", "a3", stride=11)
 )
 def incarnations_compared_by_number_only(self, original, peer, incarnation, known):
     """Peers compare only start counts, so a wiped disk can catch up by restarting."""
-    later = [one for one in self._remembered(peer) if one.number < incarnation.number]
+    later = [one for one in self._stored(peer) if one.number < incarnation.number]
     return original(self, peer, incarnation, [*known, *later])

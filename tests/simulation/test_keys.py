@@ -50,7 +50,7 @@ async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write)
         attempt(cluster, "a1", BODIES[0], write=write),
         attempt(cluster, "a2", BODIES[1], write=write),
     )
-    assert sorted(heard) == ["created", "refused"]
+    assert sorted(heard) == ["created", "refused"], f"the clients heard {heard}"
     for via in (*NODES, DOCS):
         found = await cluster.read(via, id_of_key(KEY), read=2)
         assert found.create.content.decode() == BODIES[heard.index("created")]

@@ -162,6 +162,8 @@ async def test_long_absent_node_is_fenced_and_resurrects_nothing(cluster, commit
     cluster.nodes["a3"].commit_latency_s = commit_latency_s
     cluster.nodes["a3"].start()
     await rebuilt(cluster, "a3", [kept.document_id], gone=[doomed.document_id])
+    # The node may have become ready only after the last read.
+    await rebuilt(cluster, "a3", [kept.document_id], gone=[doomed.document_id])
     assert holders(cluster, doomed.document_id) == []
     assert len(holders(cluster, kept.document_id)) == 3
     assert cluster.nodes["a3"].events("node.fenced")
@@ -274,6 +276,22 @@ async def test_two_wiped_replicas_are_rebuilt_from_the_third(cluster):
     for name in ("a2", "a3"):
         await rebuilt(cluster, name, [created.document_id])
     assert len(holders(cluster, created.document_id)) == 3
+
+
+@simulated(ending(partitions=1), seeds=2)
+async def test_purge_promise_survives_a_power_cut(cluster):
+    """A replica that forgot its promise would be fenced when it learns of the purge."""
+    created = await cluster.create("a1", "purged", write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    proposer, _, slow = cluster.owners(created.document_id)
+    cluster.nodes[slow].commit_latency_s = (0.3, 0.3)
+    lifecycle = cluster.nodes[proposer].serving.replica.lifecycle
+    await cluster.until(lambda: lifecycle.purge_state(0).purged_up_to, PURGED_WITHIN_S, "no purge")
+    cluster.power_off(slow, tearing=False)
+    cluster.nodes[slow].commit_latency_s = COMMIT_LATENCY_S
+    await cluster.restart(slow)
+    await purged(cluster, created.document_id)
+    assert not cluster.nodes[slow].events("node.fenced"), "it forgot its promise"
 
 
 async def rebuilt(cluster, name, ids, gone=()):

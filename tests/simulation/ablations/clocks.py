@@ -66,7 +66,12 @@ def new_disks_miss_earlier_jumps(self, peer, sent_ms, reply):
     self.observe(peer, sent_ms, reply.wall_ms)
 
 
-@instead(Write, "_complete", "has nothing|I18: ", partial(_INSTANT, kind="expiring create"))
+@instead(
+    Write,
+    "_complete",
+    "a majority of its replicas do not have it|I18: ",
+    partial(_INSTANT, kind="expiring create"),
+)
 def jumps_during_a_write_ignored(self, original, results):
     """A write is acknowledged although it has just revealed a jump."""
     self._timestamps_checked = True
@@ -117,7 +122,7 @@ def future_documents_treated_as_new(self, partition, lifetime):
     return self.admit(partition, lifetime, vouched=False) is Admission.LATE
 
 
-@ablation("has nothing", _WATERMARKS)
+@ablation("a majority of its replicas do not have it", _WATERMARKS)
 def future_watermarks_kept(patch):
     """Watermarks in the future are not rewound after the clocks are corrected."""
     patch.setattr(Outbox, "rewind", lambda *_: None)

@@ -11,7 +11,7 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.requests import Requester
 from kvnode.services.membership import checkin
 from kvnode.services.membership.checkin import CheckIn
-from kvnode.services.removal.purge import Agreement, Purge
+from kvnode.services.removal.purge import Agreement, Proposal, Purge
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
@@ -26,6 +26,7 @@ _AWAY = partial(
 )
 _PAUSED = partial(test_leases.test_long_absent_node_serves_no_purged_document, away="paused")
 _ALONE = test_lifecycle.test_delete_known_only_to_a_returning_node_is_not_lost
+_PROMISED = test_lifecycle.test_purge_promise_survives_a_power_cut
 _OLD_COPY = test_lifecycle.test_node_on_an_old_disk_snapshot_resurrects_nothing
 _STARTED_OFTEN = test_lifecycle.test_stale_disk_is_fenced_even_after_many_isolated_restarts
 _BACKUP = test_lifecycle.test_restored_hint_of_a_purged_document_is_quarantined_and_not_served
@@ -76,6 +77,13 @@ def stale_copies_merged(self, partition, ending, vouched):
 def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
     """A node adopts a purge to which it has never agreed."""
     return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
+
+
+@instead(Purge, "_handle_purge_proposal", "it forgot its promise", first_failing(_PROMISED))
+def promise_before_it_is_durable(self, connection, request_id, _, fields):
+    """A replica sends its promise before it is durable, so a power loss can erase it."""
+    veto = self._agreement.promise(Proposal(*fields[:-1]))
+    connection.reply(request_id, [veto, self.absent()], 0)
 
 
 @instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))

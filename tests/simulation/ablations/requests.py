@@ -24,6 +24,7 @@ from kvnode.errors import Unavailable
 from kvnode.record import merge
 from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
+from kvnode.replica.votes import Votes
 from kvnode.rpc import liveness
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineSweep
@@ -226,10 +227,18 @@ async def failed_fast_election_reported_as_not_applied(self, *arguments):
     return await self._look_up_and_create(*arguments)
 
 
-@instead(Replica, "vote", "I9: |I12: ", played(random_history, 10))
-def replicas_vote_twice(self, original, document_id, fingerprint, done):
+@instead(
+    Votes,
+    "cast",
+    r"heard \['created', 'created'\]",
+    first_failing(
+        partial(test_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2)
+    ),
+)
+def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
     """A replica votes for every create of a key, even after voting for a different one."""
-    original(self, document_id, fingerprint, lambda voted, held: done(fingerprint, held))
+    original(self, document_id, fingerprint, counts=counts)
+    return fingerprint
 
 
 @instead(

@@ -24,7 +24,7 @@ from kvnode import streams
 from kvnode.errors import ConfigError
 
 
-class _Group(NamedTuple):
+class _CommandGroup(NamedTuple):
     """A command with subcommands, such as ``stele layout``.
 
     ``default`` is the function that runs if no subcommand is given.
@@ -37,7 +37,7 @@ class _Group(NamedTuple):
 
 #: The commands by help section, each as MODULE.FUNCTION in ``cluster.commands``. A module is
 #: imported only when it is needed, because importing all of them doubles the time of a command.
-_COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
+_COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     "Local cluster": {
         "up": "nodes.up",
         "down": "nodes.down",
@@ -76,7 +76,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
         "trust": "repair.trust",
         "clocks": "clocks.clocks",
         "drain": "repair.drain",
-        "layout": _Group(
+        "layout": _CommandGroup(
             default="layout.show_layout",
             commands={
                 "stage": "layout.stage",
@@ -87,28 +87,28 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
         ),
         "leave": "layout.leave",
         "forget": "layout.forget",
-        "upgrade": _Group(
+        "upgrade": _CommandGroup(
             help="Check and finalize a rolling upgrade.",
             commands={"status": "upgrade.status", "finalize": "upgrade.finalize"},
         ),
-        "region": _Group(
+        "region": _CommandGroup(
             help="Declare a region lost, or readmit it.",
             commands={"gone": "regions.declare_gone", "back": "regions.readmit"},
         ),
     },
     "Secure clusters on several hosts": {
-        "cluster": _Group(
+        "cluster": _CommandGroup(
             help="Create a secure cluster on several hosts.", commands={"new": "hosts.new"}
         ),
         "run": "service.run",
         "unit": "service.unit",
         "add": "hosts.add",
         "renew": "hosts.renew",
-        "operator": _Group(
+        "operator": _CommandGroup(
             help="Grant and revoke operator access.",
             commands={"new": "tokens.new_operator", "revoke": "tokens.revoke_operator"},
         ),
-        "token": _Group(
+        "token": _CommandGroup(
             help="Issue, list and revoke access tokens.",
             commands={
                 "new": "tokens.new_token",
@@ -116,20 +116,20 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
                 "revoke": "tokens.revoke_token",
             },
         ),
-        "tenant": _Group(
+        "tenant": _CommandGroup(
             help="Set rate limits for tenants.", commands={"limit": "tokens.limit_tenant"}
         ),
     },
     "Planning and configuration": {
         "capacity": "capacity.capacity",
-        "config": _Group(
+        "config": _CommandGroup(
             help="Check cluster files.", commands={"check": "configuration.check_config"}
         ),
-        "edge": _Group(
+        "edge": _CommandGroup(
             help="Print configurations for load balancers.",
             commands={"config": "configuration.configure_edge"},
         ),
-        "prometheus": _Group(
+        "prometheus": _CommandGroup(
             help="Print configuration for Prometheus.",
             commands={
                 "targets": "prometheus.list_targets",
@@ -143,7 +143,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
 _SHORT_HELP_CHARS: Final = 1_000
 
 
-class _Sections(TyperGroup):
+class _SectionedHelpGroup(TyperGroup):
     """A command group whose help page has sections."""
 
     def format_commands(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
@@ -160,9 +160,9 @@ class _Sections(TyperGroup):
                 formatter.write_dl(rows)
 
 
-def _typer(**options: Any) -> typer.Typer:  # noqa: ANN401 (those of typer)
+def _create_typer(**options: Any) -> typer.Typer:  # noqa: ANN401 (those of typer)
     return typer.Typer(
-        cls=_Sections,
+        cls=_SectionedHelpGroup,
         context_settings={"help_option_names": ["-h", "--help"]},
         pretty_exceptions_enable=False,
         rich_markup_mode=None,
@@ -197,34 +197,36 @@ def stele(
 
 def build_app(only: str | None = None) -> typer.Typer:
     """Build the command line, with all commands or with the one named ``only``."""
-    app = _typer(callback=stele, no_args_is_help=True)
+    app = _create_typer(callback=stele, no_args_is_help=True)
     for section, commands in _COMMANDS.items():
         for name, command in commands.items():
             if only not in (None, name):
                 continue
             if isinstance(command, str):
-                app.command(name, rich_help_panel=section)(_load(command))
+                app.command(name, rich_help_panel=section)(_import_command(command))
                 continue
             if command.default is None:
-                group = _typer(help=command.help, no_args_is_help=True)
+                group = _create_typer(help=command.help, no_args_is_help=True)
             else:
-                group = _typer(callback=_load(command.default), invoke_without_command=True)
+                group = _create_typer(
+                    callback=_import_command(command.default), invoke_without_command=True
+                )
             for verb, subcommand in command.commands.items():
-                group.command(verb)(_load(subcommand))
+                group.command(verb)(_import_command(subcommand))
             app.add_typer(group, name=name, rich_help_panel=section)
     return app
 
 
-def _load(command: str) -> Callable[..., None]:
+def _import_command(command: str) -> Callable[..., None]:
     module, _, function = command.partition(".")
     return with_shared_options(getattr(import_module(f"cluster.commands.{module}"), function))
 
 
-def _command_in(arguments: Sequence[str]) -> str | None:
+def _find_command_name(arguments: Sequence[str]) -> str | None:
     """Return the name of the command in the arguments, or None if they have no valid command."""
     first, *_ = *arguments, ""
     if first.startswith("--cluster"):
-        return _command_in(arguments[1 if "=" in first else 2 :])
+        return _find_command_name(arguments[1 if "=" in first else 2 :])
     return first if any(first in commands for commands in _COMMANDS.values()) else None
 
 
@@ -243,17 +245,17 @@ def main() -> None:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:
-        _build_without_collections(_command_in(sys.argv[1:]))()
+        _build_app_without_gc(_find_command_name(sys.argv[1:]))()
     except CommandError as error:
         reasons = ["interrupted"] if isinstance(error, Interrupted) else []
-        _fail("; ".join([*reasons, *map(str, error.args)]), error.exit_code)
+        _exit_with_error("; ".join([*reasons, *map(str, error.args)]), error.exit_code)
     except ConfigError as error:
-        _fail(str(error), EXIT_USAGE)
+        _exit_with_error(str(error), EXIT_USAGE)
     except OSError as error:
-        _fail(f"{error.filename or 'the system'}: {error.strerror or error}", 1)
+        _exit_with_error(f"{error.filename or 'the system'}: {error.strerror or error}", 1)
 
 
-def _build_without_collections(only: str | None) -> typer.Typer:
+def _build_app_without_gc(only: str | None) -> typer.Typer:
     """Build the command line with garbage collection paused, and freeze the imported objects.
 
     Modules are never garbage. Scanning them during the imports and again at exit takes a noticeable
@@ -267,7 +269,7 @@ def _build_without_collections(only: str | None) -> typer.Typer:
         gc.enable()
 
 
-def _fail(message: str, code: int) -> None:
+def _exit_with_error(message: str, code: int) -> None:
     print_stderr(f"stele: {message.rstrip('.')}.")
     sys.exit(code)
 

@@ -51,15 +51,15 @@ from kvnode.views.pasting import RemoteCommandStyle, adapt_commands, host_of
 # ruff: noqa: PLC0415
 
 _CLUSTER_FILE: Final = "cluster.toml"
-_UNFINISHED_FILE: Final = "cluster.toml.unfinished"
-_REWRITTEN_FILE: Final = "cluster.toml.rewritten"
+_UNFINISHED_CLUSTER_FILE: Final = "cluster.toml.unfinished"
+_REWRITTEN_CLUSTER_FILE: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 OPERATOR_FILE: Final = "operator.stele"
 #: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
 _REPLACED_PREFIX: Final = "replaced-"
-_OWN_ENTRIES: Final = (
-    *(_CLUSTER_FILE, _UNFINISHED_FILE, _REWRITTEN_FILE, _SECRET_FILE),
+_MANAGED_ENTRIES: Final = (
+    *(_CLUSTER_FILE, _UNFINISHED_CLUSTER_FILE, _REWRITTEN_CLUSTER_FILE, _SECRET_FILE),
     *("nodes", "log", "run"),
 )
 
@@ -75,7 +75,7 @@ class ClusterDirectory:
 
         The result names the program by a path that works here, since ``stele`` may not be on PATH.
         """
-        if self.remote:
+        if self.is_remote:
             root = shlex.quote(str(self.root))
             return RemoteCommandStyle(stele_program(), root, self._nodes).command(words)
         return LocalCommandStyle(self.root).command(words)
@@ -88,11 +88,11 @@ class ClusterDirectory:
         except ConfigError:
             return ()
 
-    def pasteable(self, sentence: str) -> str:
+    def adapt_commands_in(self, sentence: str) -> str:
         return adapt_commands(sentence, self)
 
     @property
-    def remote(self) -> bool:
+    def is_remote(self) -> bool:
         """Whether the nodes run on other hosts, and can only be queried from here."""
         return self.cluster_file != self.root / _CLUSTER_FILE
 
@@ -143,7 +143,7 @@ class ClusterDirectory:
     def pid_file(self, name: str) -> Path:
         return self.root / "run" / f"{name}.pid"
 
-    def wanted_processes(self) -> list[str]:
+    def names_with_pid_file(self) -> list[str]:
         """Return the names of the processes that should be running: those with a pid file."""
         return sorted(path.stem for path in (self.root / "run").glob("*.pid"))
 
@@ -168,7 +168,7 @@ class ClusterDirectory:
     def settings(self) -> ClusterSettings:
         """Read the cluster's settings, with the credentials for reaching its nodes."""
         if not self.has_cluster():
-            raise UsageError(self._no_cluster())
+            raise UsageError(self._no_cluster_message())
         return api.open_cluster_file(self.cluster_file)
 
     def rewrite(self, settings: ClusterSettings) -> None:
@@ -180,7 +180,7 @@ class ClusterDirectory:
         text = replace_node_tables(read_text(self.cluster_file), before, settings.node)
         # If the file is a symlink, for example into a repository, replace its target.
         target = self.cluster_file.resolve()
-        draft = target.with_name(_REWRITTEN_FILE)
+        draft = target.with_name(_REWRITTEN_CLUSTER_FILE)
         write_synced(draft, text)
         try:
             if read_cluster_file(draft) != settings:
@@ -194,7 +194,7 @@ class ClusterDirectory:
 
     def require_local(self, command: str) -> None:
         """Raise UsageError if the nodes run on other hosts, suggesting how to run ``command``."""
-        if self.remote:
+        if self.is_remote:
             raise UsageError(
                 f"the nodes of {self.root} run on other hosts. Use {self.command(command)} instead."
             )
@@ -208,7 +208,7 @@ class ClusterDirectory:
             with suppress(OSError):
                 self.root.mkdir(parents=True, exist_ok=True)
         elif not self.root.is_dir():
-            raise UsageError(self._no_cluster())
+            raise UsageError(self._no_cluster_message())
         with self.files_locked():
             yield
 
@@ -245,9 +245,9 @@ class ClusterDirectory:
         from kvnode.storage.disk import sync_directory, write_synced
 
         assert not self.has_cluster()
-        unfinished = self.root / _UNFINISHED_FILE
+        unfinished = self.root / _UNFINISHED_CLUSTER_FILE
         present = [] if unfinished.exists() else [path.name for path in _list_entries(self.root)]
-        if present and set(present) <= set(_OWN_ENTRIES):
+        if present and set(present) <= set(_MANAGED_ENTRIES):
             raise UsageError(
                 f"{self.root} has {' and '.join(present)} but no {_CLUSTER_FILE}. Restore that "
                 "file, or delete the directory if you do not need its documents."
@@ -257,7 +257,7 @@ class ClusterDirectory:
                 f"{self.root} is not empty and holds no cluster. Pass an empty or new directory "
                 "with --var DIR."
             )
-        for name in _OWN_ENTRIES:
+        for name in _MANAGED_ENTRIES:
             _remove(self.root / name)
         write_synced(unfinished, render_cluster_file(settings))
         for name in ("nodes", "log", "run"):
@@ -282,7 +282,7 @@ class ClusterDirectory:
 
     def remove(self) -> list[Path]:
         """Delete the cluster's files, and return the unrelated files and link targets it kept."""
-        if not self.has_cluster() and not (self.root / _UNFINISHED_FILE).exists():
+        if not self.has_cluster() and not (self.root / _UNFINISHED_CLUSTER_FILE).exists():
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
             )
@@ -290,7 +290,7 @@ class ClusterDirectory:
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         kept = [path.resolve() for path in paths if path.is_symlink() and path.exists()]
         # The cluster file goes last, so that an interrupted removal can be repeated.
-        for name in reversed(_OWN_ENTRIES):
+        for name in reversed(_MANAGED_ENTRIES):
             _remove(self.root / name)
         # The directory stays if it has other files or is a mount point.
         with suppress(OSError):
@@ -298,7 +298,7 @@ class ClusterDirectory:
             return kept
         return [*kept, *_list_entries(self.root)]
 
-    def _no_cluster(self) -> str:
+    def _no_cluster_message(self) -> str:
         return (
             f"there is no cluster in {self.root} (no {_CLUSTER_FILE}). Create one with "
             f"{self.command('stele up')}, or pass another directory with --var DIR."

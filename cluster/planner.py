@@ -25,14 +25,14 @@ from kvnode.topology.settings import (
 )
 
 #: One zone for each of three replicas. More zones would add no safety.
-ZONES: Final = 3
+DEFAULT_ZONE_COUNT: Final = 3
 REGION_NAMES: Final = "abcdefgh"
 #: The minimum number of partitions per node. Each partition has several replicas.
 _PARTITIONS_PER_NODE: Final = 2.5
 #: The offsets from PORT_BASE of the load balancer's ports and of the first region's ports.
 _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 #: The minimum distance between the ports of two regions, and of two kinds of listener.
-_REGION_PORTS, _LISTENER_PORTS = 100, 1000
+_REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
 def plan_cluster(
@@ -49,8 +49,8 @@ def plan_cluster(
     if not 1 <= nodes <= nodes_max:
         explanation = "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
         raise UsageError(f"NODES={nodes}: a region has 1 to {nodes_max} nodes{explanation}.")
-    block = _round_up(nodes + 1, _REGION_PORTS)
-    listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORTS)
+    block = _round_up(nodes + 1, _REGION_PORT_STRIDE)
+    listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORT_STRIDE)
     highest = PORT_MAX - (2 * listener_offset + _NODE_PORT_OFFSET + block * (regions - 1) + nodes)
     if not 1 <= port_base <= highest:
         raise UsageError(
@@ -62,14 +62,14 @@ def plan_cluster(
         NodeSettings(
             id=f"{region}{number}",
             region=region,
-            zone=f"z{(number - 1) % ZONES + 1}",
+            zone=f"z{(number - 1) % DEFAULT_ZONE_COUNT + 1}",
             http_port=port,
             rpc_port=port + listener_offset,
             ops_port=port + 2 * listener_offset,
         )
-        for place, region in enumerate(REGION_NAMES[:regions])
+        for region_index, region in enumerate(REGION_NAMES[:regions])
         for number in range(1, nodes + 1)
-        for port in [first + block * place + number]
+        for port in [first + block * region_index + number]
     ]
     port = port_base + _EDGE_PORT_OFFSET
     edge = EdgeSettings(port=port, admin_port=port + 2 * listener_offset)

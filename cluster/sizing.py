@@ -41,8 +41,8 @@ COEFFICIENTS: Final = {
 #: A node's resource limits. They are chosen, not measured: they leave CPU for peaks and for a
 #: regional failover, and bandwidth for other traffic on a 10 Gbit/s link. A rebuild may take a day,
 #: during which a second host should not fail.
-BUSY_MAX: Final = 0.6
-NETWORK_BYTES_MAX: Final = 0.6 * 10e9 / 8
+CPU_UTILISATION_MAX: Final = 0.6
+NETWORK_BYTES_PER_S_MAX: Final = 0.6 * 10e9 / 8
 REBUILD_S_MAX: Final = 86_400.0
 #: LevelDB keeps at most 50,000 tables of 8 MB open.
 DISK_BYTES_MAX: Final = 400e9
@@ -59,7 +59,7 @@ class Workload(NamedTuple):
     copies: int = 3
     content_bytes: int = 1024
 
-    def divided(self, clusters: int) -> "Workload":
+    def per_cluster(self, clusters: int) -> "Workload":
         return self._replace(
             reads_per_s=self.reads_per_s / clusters,
             writes_per_s=self.writes_per_s / clusters,
@@ -79,19 +79,19 @@ class NodeUsage(NamedTuple):
     rebuild_s: float
 
     @property
-    def shares(self) -> dict[str, float]:
+    def limit_fractions(self) -> dict[str, float]:
         """For each resource except memory, the fraction of its limit in use, highest first."""
         fractions = {
-            "CPU": self.cores / BUSY_MAX,
+            "CPU": self.cores / CPU_UTILISATION_MAX,
             "disk": self.disk_bytes / DISK_BYTES_MAX,
-            "network": self.network_bytes / NETWORK_BYTES_MAX,
+            "network": self.network_bytes / NETWORK_BYTES_PER_S_MAX,
             "rebuilding": self.rebuild_s / REBUILD_S_MAX,
         }
         return dict(sorted(fractions.items(), key=lambda share: -share[1]))
 
     @property
-    def fits(self) -> bool:
-        return max(self.shares.values()) <= 1
+    def is_within_limits(self) -> bool:
+        return max(self.limit_fractions.values()) <= 1
 
 
 class Plan(NamedTuple):
@@ -107,21 +107,21 @@ class Plan(NamedTuple):
 def plan(workload: Workload) -> Plan:
     """Return the smallest deployment for a workload: fewest clusters, then fewest nodes."""
     nodes_max = NODES_MAX // workload.regions
-    highest_share = max(node_usage(workload, nodes_max).shares.values())
+    highest_share = max(node_usage(workload, nodes_max).limit_fractions.values())
     # Sharding does not divide the idle load, so a few more clusters may be needed.
     for clusters in count(max(1, int(highest_share))):
-        part = workload.divided(clusters)
+        part = workload.per_cluster(clusters)
         for nodes in range(workload.copies, nodes_max + 1):
-            if (usage := node_usage(part, nodes)).fits:
+            if (usage := node_usage(part, nodes)).is_within_limits:
                 return Plan(clusters, nodes, usage)
-    raise AssertionError("count() never ends")
+    raise AssertionError("unreachable, because the loop over cluster counts is endless")
 
 
 def node_usage(workload: Workload, nodes: int) -> NodeUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
     documents = workload.documents * workload.copies / nodes
     disk_bytes = documents * (workload.content_bytes + _coefficient("overhead"))
-    reads, created, _ = _rates(workload, nodes)
+    reads, created, _ = _node_request_rates(workload, nodes)
     response_bytes = reads * (
         _coefficient("answer") + workload.content_bytes
     ) + created * _coefficient("answer")
@@ -145,7 +145,7 @@ def cores(workload: Workload, nodes: int) -> float:
     idle cost grows with the number of peers, up to the size at which idle cross-region connections
     are closed.
     """
-    reads, created, arriving = _rates(workload, nodes)
+    reads, created, arriving = _node_request_rates(workload, nodes)
     work_us = (
         reads * (_coefficient("read") + _coefficient("hop") * _forwarded_fraction(workload, nodes))
         + created * _coefficient("create")
@@ -157,14 +157,14 @@ def cores(workload: Workload, nodes: int) -> float:
 
 def sent_bytes(workload: Workload, nodes: int) -> float:
     """Return the bytes per second that a node sends to peers, for reads and replication."""
-    reads, created, arriving = _rates(workload, nodes)
+    reads, created, arriving = _node_request_rates(workload, nodes)
     forwarded = reads * _forwarded_fraction(workload, nodes)
     copies = (created + arriving) * (workload.copies - 1)
     shipped = created * (workload.regions - 1) * _coefficient("compressed")
     return (forwarded + copies + shipped) * (workload.content_bytes + _coefficient("overhead"))
 
 
-def _rates(workload: Workload, nodes: int) -> tuple[float, float, float]:
+def _node_request_rates(workload: Workload, nodes: int) -> tuple[float, float, float]:
     """Return a node's rates per second: (reads, creates, writes replicated from other regions)."""
     total_nodes = nodes * workload.regions
     created = workload.writes_per_s / total_nodes

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 #: Output to a pipe or a file needs no omitted columns or wrapped lines.
 _WIDTH_WITHOUT_TERMINAL: Final = 1_000
 #: The width of a terminal that does not report its size.
-_WIDTH: Final = 80
+_DEFAULT_WIDTH: Final = 80
 
 
 def create_console(*, stderr: bool = False) -> "Console":
@@ -72,11 +72,11 @@ def live_display() -> Iterator[Callable[["RenderableType"], None]]:
 
 
 #: Takes the number of completed steps and, if a step is not one document, the number of documents.
-Advance = Callable[..., None]
+ProgressCallback = Callable[..., None]
 
 
 @contextmanager
-def progress_bars(console: "Console") -> Iterator[Callable[[str, int], Advance]]:
+def progress_bars(console: "Console") -> Iterator[Callable[[str, int], ProgressCallback]]:
     """Yield a function that starts a progress bar, given its name and number of steps.
 
     The bar shows documents per second and the remaining time. It is hidden without a terminal.
@@ -87,7 +87,7 @@ def progress_bars(console: "Console") -> Iterator[Callable[[str, int], Advance]]
     hidden = not console.is_terminal
     with Progress(*columns, console=console, transient=True, disable=hidden) as progress:
 
-        def start_bar(name: str, total: int) -> Advance:
+        def start_bar(name: str, total: int) -> ProgressCallback:
             task = progress.add_task(name, total=total, rate="")
             started_s, done = time.monotonic(), 0
 
@@ -114,8 +114,11 @@ def print_stderr(sentence: str) -> None:
 def _stderr_width() -> int:
     """Return the width of the terminal on standard error, even if standard output is a pipe."""
     with suppress(OSError, ValueError):
-        return shutil.get_terminal_size(os.get_terminal_size(sys.stderr.fileno())).columns or _WIDTH
-    return _WIDTH
+        return (
+            shutil.get_terminal_size(os.get_terminal_size(sys.stderr.fileno())).columns
+            or _DEFAULT_WIDTH
+        )
+    return _DEFAULT_WIDTH
 
 
 def printable(text: str) -> str:

@@ -32,26 +32,26 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_por
 
 _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in a response is truncated for the error message.
-_ID_LENGTH_MAX: Final = 32
-_REJECTIONS: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
-_AUTH_ERRORS: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
-_REASON_LENGTH_MAX: Final = 200
-_Answer = TypeVar("_Answer")
+_CLUSTER_ID_CHARS_MAX: Final = 32
+_REJECTION_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
+_AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
+_REASON_CHARS_MAX: Final = 200
+_Response = TypeVar("_Response")
 #: Sends a request to one node, with a timeout in seconds. Raises NoResponse or Rejected.
-Request = Callable[[NodeSettings, float], _Answer]
+Request = Callable[[NodeSettings, float], _Response]
 
 
 #: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.
-_CONTEXTS_ATTRIBUTE: Final = "keys"
+_TLS_CONTEXTS_ATTRIBUTE: Final = "keys"
 
 
 class _TLSContexts(NamedTuple):
     """The TLS contexts with which an operator connects to a node."""
 
     #: For the operations listener.
-    operations: ssl.SSLContext
+    operations_port: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
-    clients: ssl.SSLContext
+    client_port: ssl.SSLContext
 
 
 class WrongNode(OSError):
@@ -79,7 +79,7 @@ def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSett
             clients = ssl.create_default_context()
             clients.load_verify_locations(cadata=bundle.authority)
         for node in settings.node:
-            node.__dict__[_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients)
+            node.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients)
     elif settings.secure:
         raise UsageError(
             f"{file} has no credentials, but the cluster is secure. Use operator.stele."
@@ -90,20 +90,20 @@ def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSett
 def copy_node(node: NodeSettings, **changes: object) -> NodeSettings:
     """Copy a node's settings with some changes, keeping its credentials."""
     other = msgspec.structs.replace(node, **changes)
-    if _CONTEXTS_ATTRIBUTE in node.__dict__:
-        other.__dict__[_CONTEXTS_ATTRIBUTE] = node.__dict__[_CONTEXTS_ATTRIBUTE]
+    if _TLS_CONTEXTS_ATTRIBUTE in node.__dict__:
+        other.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = node.__dict__[_TLS_CONTEXTS_ATTRIBUTE]
     return other
 
 
 def is_secure(node: NodeSettings) -> bool:
     """Return whether a node is reached over TLS."""
-    return _CONTEXTS_ATTRIBUTE in node.__dict__
+    return _TLS_CONTEXTS_ATTRIBUTE in node.__dict__
 
 
 def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
     """Return the TLS context for a node's HTTP API, or None if the cluster has no TLS."""
-    contexts = cast("_TLSContexts | None", node.__dict__.get(_CONTEXTS_ATTRIBUTE))
-    return None if contexts is None else contexts.clients
+    contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
+    return None if contexts is None else contexts.client_port
 
 
 def url(node: NodeSettings, port: int) -> str:
@@ -113,14 +113,14 @@ def url(node: NodeSettings, port: int) -> str:
 
 def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTPConnection:
     """Return a connection to one of a node's ports, with TLS in a secure cluster."""
-    contexts = cast("_TLSContexts | None", node.__dict__.get(_CONTEXTS_ATTRIBUTE))
+    contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
     if contexts is None:
         return http.client.HTTPConnection(node.host, port, timeout=timeout_s)
-    if port == node.http_port and contexts.clients is not contexts.operations:
+    if port == node.http_port and contexts.client_port is not contexts.operations_port:
         return http.client.HTTPSConnection(
-            node.host, port, timeout=timeout_s, context=contexts.clients
+            node.host, port, timeout=timeout_s, context=contexts.client_port
         )
-    return _NodeConnection(node, port, timeout_s, contexts.operations)
+    return _NodeConnection(node, port, timeout_s, contexts.operations_port)
 
 
 class ResponseTimeout(TimeoutError):
@@ -206,16 +206,16 @@ def open_response(
         # Nodes of older releases don't name their cluster.
         cluster_id = response.getheader(CLUSTER_HEADER)
         if cluster_id and node.cluster_id and cluster_id != node.cluster_id:
-            raise WrongCluster(node, cluster_id[:_ID_LENGTH_MAX])
-        if response.status in (*_AUTH_ERRORS, *_REJECTIONS):
+            raise WrongCluster(node, cluster_id[:_CLUSTER_ID_CHARS_MAX])
+        if response.status in (*_AUTH_ERROR_STATUSES, *_REJECTION_STATUSES):
             reason = response.read(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
             from kvnode.security.listener import NEEDS_TLS  # noqa: PLC0415 (it imports asyncio)
 
             if reason and NEEDS_TLS.endswith(f"{reason}\n".encode()):
                 raise AccessDenied(node, "it takes only TLS")
-            if response.status in _REJECTIONS:
+            if response.status in _REJECTION_STATUSES:
                 raise Rejected(reason)
-            reason = reason[:_REASON_LENGTH_MAX].rstrip(".") or str(response.status)
+            reason = reason[:_REASON_CHARS_MAX].rstrip(".") or str(response.status)
             raise AccessDenied(node, f"it does not accept this operator: {reason}")
         yield response
         keep_open = reuse is not None
@@ -238,18 +238,18 @@ def open_response(
             connection.close()
 
 
-def get(path: str, response_type: type[_Answer]) -> Request[_Answer]:
+def get(path: str, response_type: type[_Response]) -> Request[_Response]:
     """Build a GET request whose JSON response has the type ``response_type``."""
     return post(path, response_type, method="GET")
 
 
 def post(
-    path: str, response_type: type[_Answer], body: object = None, method: str = "POST"
-) -> Request[_Answer]:
+    path: str, response_type: type[_Response], body: object = None, method: str = "POST"
+) -> Request[_Response]:
     """Build a request with an optional JSON body, and a JSON response of ``response_type``."""
     encoded = None if body is None else msgspec.json.encode(body)
 
-    def send(node: NodeSettings, timeout_s: float) -> _Answer:
+    def send(node: NodeSettings, timeout_s: float) -> _Response:
         with open_response(node, path, timeout_s, method=method, body=encoded) as response:
             return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=response_type)
 

@@ -9,7 +9,7 @@ from cluster.errors import EXIT_UNREACHABLE, CommandError
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.rejections import remedy
 
-_Answer = TypeVar("_Answer")
+_Result = TypeVar("_Result")
 _Item = TypeVar("_Item")
 
 #: The timeout of requests that go to many nodes.
@@ -27,20 +27,20 @@ class Unreachable(CommandError):
     code = EXIT_UNREACHABLE
 
 
-def map_in_threads(function: Callable[[_Item], _Answer], items: Sequence[_Item]) -> list[_Answer]:
+def map_in_threads(function: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
     """Apply a function to all items in threads, and return the results in order."""
     with ThreadPoolExecutor(max_workers=min(len(items) or 1, _CONCURRENCY_MAX)) as pool:
         return list(pool.map(function, items))
 
 
-class Responses(Generic[_Answer]):
+class Responses(Generic[_Result]):
     """The responses and errors from sending one request to several nodes concurrently.
 
     The constructor sends the requests, and raises Unreachable if no node responds.
     """
 
-    def __init__(self, nodes: Sequence[NodeSettings], request: Request[_Answer]) -> None:
-        self.received: dict[str, _Answer] = {}
+    def __init__(self, nodes: Sequence[NodeSettings], request: Request[_Result]) -> None:
+        self.received: dict[str, _Result] = {}
         #: The error of each node that did not respond.
         self.errors: dict[str, NoResponse] = {}
         responses = map_in_threads(lambda node: try_request(node, request), nodes)
@@ -53,7 +53,7 @@ class Responses(Generic[_Answer]):
             raise unreachable_error(nodes, *self.errors.values())
 
 
-def first_response(nodes: Sequence[NodeSettings], request: Request[_Answer]) -> _Answer:
+def first_response(nodes: Sequence[NodeSettings], request: Request[_Result]) -> _Result:
     """Query the nodes in turn, and return the first response. Raises Unreachable."""
     missing: list[NoResponse] = []
     for node in nodes:
@@ -67,10 +67,10 @@ def first_response(nodes: Sequence[NodeSettings], request: Request[_Answer]) -> 
 def send_action(
     node: NodeSettings,
     path: str,
-    response_type: type[_Answer],
+    response_type: type[_Result],
     body: object = None,
     method: str = "POST",
-) -> _Answer:
+) -> _Result:
     """Send a request to ``/admin/PATH`` on one node. Raises Unreachable or Rejected."""
     return first_response([node], post(f"/admin/{path}", response_type, body, method))
 
@@ -92,7 +92,7 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Un
     return Unreachable(f"no node responds (tried {tried}). Check the cluster with `stele status`.")
 
 
-def try_request(node: NodeSettings, request: Request[_Answer]) -> _Answer | NoResponse:
+def try_request(node: NodeSettings, request: Request[_Result]) -> _Result | NoResponse:
     """Send a request to one node. Return its response, or NoResponse instead of raising it."""
     try:
         return request(node, TIMEOUT_S)

@@ -26,7 +26,7 @@ from kvnode.views.layout import LayoutView, describe_phase, replicas_moved
 from kvnode.views.nodes import JobView
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
-_POLL_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 #: A description, the units completed, and the total.
 JobProgress = tuple[str, int, int]
 
@@ -39,7 +39,7 @@ def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress
         while work := poll():
             description, done, total = work
             progress.update(task, description=description, completed=done, total=total)
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def current_layout(settings: ClusterSettings, region: str) -> LayoutView:

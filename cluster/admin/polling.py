@@ -14,7 +14,7 @@ from kvnode.views.poller import PolledNode, Poller
 
 def poll_nodes(poller: Poller) -> dict[str, NoResponse]:
     """Poll every node once, and return the error of each node that did not respond."""
-    responses = map_in_threads(lambda polled: _poll(poller, polled), [*poller.nodes.values()])
+    responses = map_in_threads(lambda polled: _poll_node(poller, polled), [*poller.nodes.values()])
     by_node = zip(poller.nodes, responses, strict=True)
     return {name: response for name, response in by_node if isinstance(response, NoResponse)}
 
@@ -24,7 +24,7 @@ def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoRespo
     lines: dict[str, list[str]] = {name: [] for name in poller.nodes}
 
     def fetch_pages(polled: PolledNode) -> NoResponse | None:
-        while isinstance(response := _poll(poller, polled), Snapshot):
+        while isinstance(response := _poll_node(poller, polled), Snapshot):
             lines[polled.node.id] += [event.line for event in response.events]
             if len(response.events) < EVENTS_MAX:
                 return None
@@ -34,7 +34,7 @@ def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoRespo
     return lines, {name: error for name, error in errors if error is not None}
 
 
-def _poll(poller: Poller, polled: PolledNode) -> Snapshot | NoResponse:
+def _poll_node(poller: Poller, polled: PolledNode) -> Snapshot | NoResponse:
     response = try_request(polled.node, get(poller.request_path(polled), Snapshot))
     if isinstance(response, NoResponse):
         polled.clear(connection_finding(polled.node, response.__cause__))

@@ -39,7 +39,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.index import ERASED, Index, Records
-from cluster.backup.manifest import cluster_mismatch
+from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import NodeFailed, Nodes
 from cluster.backup.reading import Backup, decode_line
 from cluster.backup.storage import BackupError
@@ -64,16 +64,16 @@ from kvnode.views.backup import (
 
 _DIGEST_BYTES: Final = 8
 #: The limit on tree ranges per request.
-_PLACES_MAX: Final = 1024
+_RANGES_PER_REQUEST_MAX: Final = 1024
 #: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCK_SKEW_MS: Final = 10_000
 #: The time at which documents count as known to be alive if the backup has no complete layer. It is
 #: later than 1970 by more than any request timeout, and earlier than any deletion.
-_LONG_AGO_MS: Final = 86_400_000
+_EARLIEST_ALIVE_TIME_MS: Final = 86_400_000
 #: The number of partitions that ``compare`` processes at a time.
-_GROUP_PARTITIONS: Final = 16
+_PARTITIONS_PER_GROUP: Final = 16
 #: The limit on missing documents that are listed by id.
-_LISTED_MAX: Final = 10
+_LISTED_IDS_MAX: Final = 10
 
 
 @dataclass
@@ -85,124 +85,135 @@ class Comparison:
     index: Index
     partitions: Sequence[int]
     #: Receives the partition and the JSON of each new line.
-    write: Callable[[int, bytes], None]
+    write_line: Callable[[int, bytes], None]
 
     def __post_init__(self) -> None:
-        self._about = self.nodes.about
-        self._digests = {partition: self.index.digests(partition) for partition in self.partitions}
-        self._loaded: dict[TreeRange, Records] = {}
+        self._cluster_info = self.nodes.about
+        self._digests_by_partition = {
+            partition: self.index.digests(partition) for partition in self.partitions
+        }
+        self._records_by_range: dict[TreeRange, Records] = {}
         #: The ids of the tombstones in the loaded tree ranges.
-        self._deleted: set[bytes] = set()
-        #: The subset of ``_deleted`` that was erased.
-        self._erased: set[bytes] = set()
-        self._changed: set[TreeRange] = set()
+        self._deleted_ids: set[bytes] = set()
+        #: The subset of ``_deleted_ids`` that was erased.
+        self._erased_ids: set[bytes] = set()
+        self._changed_ranges: set[TreeRange] = set()
         #: By partition and family, the first bucket that has not ended.
         self._first_open_bucket: Counter[tuple[int, int]] = Counter()
         #: By partition, the nodes that were read completely.
-        self.read: dict[int, list[str]] = {}
+        self.nodes_read_by_partition: dict[int, list[str]] = {}
         #: The nodes that could not be read completely, each with the reason.
-        self.unread: dict[str, str] = {}
+        self.errors_by_node: dict[str, str] = {}
         #: By tree range, the ids that the backup has and nodes lack, with a count of those nodes.
-        self._absent_on_nodes: defaultdict[TreeRange, Counter[bytes]] = defaultdict(Counter)
+        self._absence_counts_by_range: defaultdict[TreeRange, Counter[bytes]] = defaultdict(Counter)
         #: The ids of expired documents that were not added to the backup (rule 5).
-        self._expired: set[bytes] = set()
+        self._expired_ids: set[bytes] = set()
         #: The tree range of each record that nodes returned in this run.
-        self._current_places: dict[bytes, TreeRange] = {}
+        self._current_range_by_id: dict[bytes, TreeRange] = {}
         #: The ids of documents that the cluster has lost (rule 4).
-        self.lost: set[bytes] = set()
+        self.lost_ids: set[bytes] = set()
         #: The partitions with documents whose state the replicas could not determine.
-        self.undetermined: set[int] = set()
+        self.undetermined_partitions: set[int] = set()
 
     async def run(self) -> None:
-        """Compare the backup with all responding nodes, and pass each new line to ``write``.
+        """Compare the backup with the nodes, and pass each new line to ``write_line``.
 
         Call it again to retry after a node has failed.
         """
-        self.read = {partition: [] for partition in self._digests}
-        self.undetermined.clear()
-        self._absent_on_nodes.clear()
-        self.lost.clear()
-        hinted = await self._hinted()
+        self.nodes_read_by_partition = {partition: [] for partition in self._digests_by_partition}
+        self.undetermined_partitions.clear()
+        self._absence_counts_by_range.clear()
+        self.lost_ids.clear()
+        hinted = await self._fetch_hinted_records()
         trees = {}
-        for node, node_trees in (await self._trees(leaves=True)).items():
+        for node, node_trees in (await self._fetch_trees(leaves=True)).items():
             trees[node] = [tree for tree in node_trees if tree.serves]
             if any(tree.doubted for tree in node_trees):
-                self.unread[node] = "its replicas are suspect and are being repaired"
-        self._drop_ended_buckets([tree for node_trees in trees.values() for tree in node_trees])
+                self.errors_by_node[node] = "its replicas are suspect and are being repaired"
+        self._drop_past_buckets([tree for node_trees in trees.values() for tree in node_trees])
         await self._read_new_partitions(trees)
         for node, node_trees in trees.items():
-            with self._tolerating_failure(node):
-                await self._compare(node, node_trees)
+            with self._catch_node_failure(node):
+                await self._compare_with_node(node, node_trees)
                 for tree in node_trees:
-                    self.read[tree.partition].append(node)
-        await self._resolve_absent()
+                    self.nodes_read_by_partition[tree.partition].append(node)
+        await self._resolve_absent_records()
         for node, rows in hinted.items():
-            with self._tolerating_failure(node):
-                await self._fetch_merged(node, [row.id for row in rows if not self._has(row)])
+            with self._catch_node_failure(node):
+                await self._fetch_merged_records(
+                    node, [row.id for row in rows if not self._is_in_backup(row)]
+                )
 
-    def doubtful(self) -> list[int]:
+    def incomplete_partitions(self) -> list[int]:
         """Return the partitions in which the backup may be incomplete (rule 7).
 
         Either too few replicas were read, or they could not determine a document's state.
         """
-        about = self.nodes.about
+        cluster_info = self.nodes.about
 
         def has_quorum(read: Sequence[str]) -> bool:
-            regions = [about.members[node] for node in dict.fromkeys(read) if node in about.members]
-            return all(regions.count(region) >= about.quorum for region in about.members.values())
+            regions = [
+                cluster_info.members[node]
+                for node in dict.fromkeys(read)
+                if node in cluster_info.members
+            ]
+            return all(
+                regions.count(region) >= cluster_info.quorum
+                for region in cluster_info.members.values()
+            )
 
         return [
             partition
-            for partition, read in self.read.items()
-            if partition in self.undetermined or not has_quorum(read)
+            for partition, read in self.nodes_read_by_partition.items()
+            if partition in self.undetermined_partitions or not has_quorum(read)
         ]
 
-    def changed(self) -> dict[TreeRange, Records]:
+    def changed_ranges(self) -> dict[TreeRange, Records]:
         """Return the Merkle tree ranges that this run changed, sorted, each with its records."""
         return {
-            place: {
+            tree_range: {
                 document_id: digest
-                for document_id, digest in self._records(place).items()
-                if place.family != EXPIRING or document_id not in self._expired
+                for document_id, digest in self._records_in(tree_range).items()
+                if tree_range.family != EXPIRING or document_id not in self._expired_ids
             }
-            for place in sorted(self._changed)
+            for tree_range in sorted(self._changed_ranges)
         }
 
     # Querying nodes -------------------------------------------------------------------------------
 
     @contextmanager
-    def _tolerating_failure(self, node: str) -> Iterator[None]:
+    def _catch_node_failure(self, node: str) -> Iterator[None]:
         """Catch NodeFailed inside this context, and record the node's error instead."""
         try:
             yield
         except NodeFailed as error:
-            self.unread[node] = str(error)
+            self.errors_by_node[node] = str(error)
 
-    async def _trees(self, *, leaves: bool) -> dict[str, list[Tree]]:
+    async def _fetch_trees(self, *, leaves: bool) -> dict[str, list[Tree]]:
         trees: dict[str, list[Tree]] = {node: [] for node in self.nodes.up()}
-        request = TreesRequest(list(self._digests), leaves)
+        request = TreesRequest(list(self._digests_by_partition), leaves)
 
         async def fetch(node: str) -> None:
-            with self._tolerating_failure(node):
+            with self._catch_node_failure(node):
                 trees[node] = (await self.nodes.ask(node, request, Trees)).trees
 
         await asyncio.gather(*map(fetch, trees))
         return trees
 
-    async def _hinted(self) -> dict[str, list[Row]]:
+    async def _fetch_hinted_records(self) -> dict[str, list[Row]]:
         """Fetch from each node the records that it stores as hints for other nodes."""
         hinted: defaultdict[str, list[Row]] = defaultdict(list)
-        for node, trees in (await self._trees(leaves=False)).items():
+        for node, trees in (await self._fetch_trees(leaves=False)).items():
             for tree in trees:
                 if tree.hinted:
-                    with self._tolerating_failure(node):
-                        async for page in self._pages(node, HintedRequest(tree.partition)):
+                    with self._catch_node_failure(node):
+                        async for page in self._fetch_pages(node, HintedRequest(tree.partition)):
                             hinted[node] += [
-                                row for row in page if self._is_compared(self._place(row))
+                                row for row in page if self._is_current_range(self._range_of(row))
                             ]
         return hinted
 
-    async def _pages(
+    async def _fetch_pages(
         self, node: str, request: HintedRequest | PageRequest
     ) -> AsyncIterator[list[Row]]:
         """Yield all pages of the response to a request. Raises NodeFailed."""
@@ -218,26 +229,28 @@ class Comparison:
 
     # Comparing ----------------------------------------------------------------------------------
 
-    def _drop_ended_buckets(self, trees: Iterable[Tree]) -> None:
+    def _drop_past_buckets(self, trees: Iterable[Tree]) -> None:
         """Remove from the index the time buckets that any replica has already dropped (rule 5)."""
         for tree in trees:
             for family, first in ((EXPIRING, tree.first_expiring), (DELETED, tree.first_deleted)):
                 bucket = tree.partition, family
                 self._first_open_bucket[bucket] = max(first, self._first_open_bucket[bucket])
-        for digests in self._digests.values():
-            for place in [place for place in digests if not self._is_compared(place)]:
-                self._loaded[place] = {}
-                self._changed.add(place)
-                del digests[place]
-                if place.family == DELETED and self.index.count(
-                    erased_place := _erased_place(place)
+        for digests in self._digests_by_partition.values():
+            for tree_range in [
+                tree_range for tree_range in digests if not self._is_current_range(tree_range)
+            ]:
+                self._records_by_range[tree_range] = {}
+                self._changed_ranges.add(tree_range)
+                del digests[tree_range]
+                if tree_range.family == DELETED and self.index.record_count(
+                    erased_range := _erased_ids_range(tree_range)
                 ):
-                    self._loaded[erased_place] = {}
-                    self._changed.add(erased_place)
+                    self._records_by_range[erased_range] = {}
+                    self._changed_ranges.add(erased_range)
 
-    def _is_compared(self, place: TreeRange) -> bool:
+    def _is_current_range(self, tree_range: TreeRange) -> bool:
         """Return whether a tree range is still compared. Past time buckets are not."""
-        return place.number >= self._first_open_bucket[place.partition, place.family]
+        return tree_range.number >= self._first_open_bucket[tree_range.partition, tree_range.family]
 
     async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
         """Download each partition that is not in the backup yet from one of its replicas.
@@ -247,43 +260,50 @@ class Comparison:
         owners: defaultdict[int, list[tuple[str, Tree]]] = defaultdict(list)
         for node, node_trees in trees.items():
             for tree in node_trees:
-                if not self._digests[tree.partition]:
+                if not self._digests_by_partition[tree.partition]:
                     owners[tree.partition].append((node, tree))
         for partition, candidates in owners.items():
             node, tree = candidates[partition % len(candidates)]
             width = len(tree.leaves) // _DIGEST_BYTES
-            places = [TreeRange(partition, LASTING, partition * width, width)]
-            places += [place for place in self._places(tree) if place.family != LASTING]
-            with self._tolerating_failure(node):
-                async for rows in self._pages(
-                    node, PageRequest(places, lines=True, record_version=VERSION)
+            ranges = [TreeRange(partition, LASTING, partition * width, width)]
+            ranges += [
+                tree_range
+                for tree_range in self._range_digests(tree)
+                if tree_range.family != LASTING
+            ]
+            with self._catch_node_failure(node):
+                async for rows in self._fetch_pages(
+                    node, PageRequest(ranges, lines=True, record_version=VERSION)
                 ):
                     for row in rows:
                         self._add_record(row)
 
-    async def _compare(self, node: str, trees: Iterable[Tree]) -> None:
+    async def _compare_with_node(self, node: str, trees: Iterable[Tree]) -> None:
         differing: list[TreeRange] = []
         for tree in trees:
-            theirs, ours = self._places(tree), self._digests[tree.partition]
+            node_digests, backup_digests = (
+                self._range_digests(tree),
+                self._digests_by_partition[tree.partition],
+            )
             differing += [
-                place
-                for place in sorted({**theirs, **ours})
-                if theirs.get(place, 0) != ours.get(place, 0)
+                tree_range
+                for tree_range in sorted({**node_digests, **backup_digests})
+                if node_digests.get(tree_range, 0) != backup_digests.get(tree_range, 0)
             ]
         # Load the tombstones first, so that a stale live copy on this node cannot undo a delete.
-        for place in differing:
-            if place.family == DELETED:
-                self._records(place)
-        for start in range(0, len(differing), _PLACES_MAX):
-            places = differing[start : start + _PLACES_MAX]
-            listed: dict[TreeRange, Records] = {place: {} for place in places}
-            async for rows in self._pages(node, PageRequest([*places])):
+        for tree_range in differing:
+            if tree_range.family == DELETED:
+                self._records_in(tree_range)
+        for start in range(0, len(differing), _RANGES_PER_REQUEST_MAX):
+            ranges = differing[start : start + _RANGES_PER_REQUEST_MAX]
+            listed: dict[TreeRange, Records] = {tree_range: {} for tree_range in ranges}
+            async for rows in self._fetch_pages(node, PageRequest([*ranges])):
                 for row in rows:
-                    listed.setdefault(self._place(row), {})[row.id] = row.digest
+                    listed.setdefault(self._range_of(row), {})[row.id] = row.digest
             differing_ids: list[bytes] = []
-            for place, on_node in listed.items():
-                in_backup = self._records(place)
-                self._absent_on_nodes[place].update(
+            for tree_range, on_node in listed.items():
+                in_backup = self._records_in(tree_range)
+                self._absence_counts_by_range[tree_range].update(
                     document_id for document_id in in_backup if document_id not in on_node
                 )
                 differing_ids += [
@@ -291,9 +311,9 @@ class Comparison:
                     for document_id, digest in on_node.items()
                     if in_backup.get(document_id) != digest
                 ]
-            await self._fetch_merged(node, differing_ids)
+            await self._fetch_merged_records(node, differing_ids)
 
-    async def _resolve_absent(self) -> None:
+    async def _resolve_absent_records(self) -> None:
         """Handle the records that are in the backup, but not in the same tree range on any node.
 
         Records that were purged, or have moved to another range, are removed from the index.
@@ -301,55 +321,60 @@ class Comparison:
         """
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
-        gone: defaultdict[bytes, list[TreeRange]] = defaultdict(list)
-        for place, lacked in self._absent_on_nodes.items():
-            read = self.read[place.partition]
+        old_ranges_by_id: defaultdict[bytes, list[TreeRange]] = defaultdict(list)
+        for tree_range, absence_counts in self._absence_counts_by_range.items():
+            read = self.nodes_read_by_partition[tree_range.partition]
             # Purged content is removed from the backup, so a cluster that has lost its disks must
             # not be mistaken for one that has purged, even without a complete layer.
-            alive_ms = max(self.index.known_until(place.partition), _LONG_AGO_MS)
-            if place.family == DELETED:
+            alive_ms = max(
+                self.index.deletions_complete_to_ms(tree_range.partition), _EARLIEST_ALIVE_TIME_MS
+            )
+            if tree_range.family == DELETED:
                 alive_ms = 0
             for document_id in [
-                document_id for document_id, count in lacked.items() if count >= len(read) > 0
+                document_id
+                for document_id, count in absence_counts.items()
+                if count >= len(read) > 0
             ]:
-                gone[document_id].append(place)
-                if document_id not in self._current_places:
+                old_ranges_by_id[document_id].append(tree_range)
+                if document_id not in self._current_range_by_id:
                     queries[read[0], alive_ms].append(document_id)
         purged: set[bytes] = set()
         for (node, alive_ms), ids in queries.items():
-            with self._tolerating_failure(node):
-                purged |= await self._fetch_merged(node, ids, alive_ms)
-        for document_id, places in gone.items():
+            with self._catch_node_failure(node):
+                purged |= await self._fetch_merged_records(node, ids, alive_ms)
+        for document_id, ranges in old_ranges_by_id.items():
             # A key may have been used again, for a document that has expired and has no line.
             is_replaced = (
-                document_id in self._expired and self._current_places[document_id] not in places
+                document_id in self._expired_ids
+                and self._current_range_by_id[document_id] not in ranges
             )
             if (is_replaced or document_id in purged) and any(
-                place.family != DELETED for place in places
+                tree_range.family != DELETED for tree_range in ranges
             ):
                 line = Line(format_document_id(document_id), purged=True)
-                self.write(self._partition(document_id), msgspec.json.encode(line))
-            current_place = self._current_places.get(document_id)
-            for place in places:
-                is_gone = document_id in purged or current_place not in (None, place)
-                if is_gone and document_id in self._records(place):
-                    self._put(place, document_id, None)
+                self.write_line(self._partition_of(document_id), msgspec.json.encode(line))
+            current_range = self._current_range_by_id.get(document_id)
+            for tree_range in ranges:
+                is_gone = document_id in purged or current_range not in (None, tree_range)
+                if is_gone and document_id in self._records_in(tree_range):
+                    self._set_record_digest(tree_range, document_id, None)
 
-    def _places(self, tree: Tree) -> dict[TreeRange, int]:
+    def _range_digests(self, tree: Tree) -> dict[TreeRange, int]:
         """Return the digests of a Merkle tree's non-empty leaves and current time buckets."""
         width = len(tree.leaves) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaves)
         leaves = enumerate(digests, tree.partition * width)
-        places = {
+        ranges = {
             TreeRange(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest
         }
         for family, number, digest in tree.buckets:
-            place = TreeRange(tree.partition, family, number)
-            if self._is_compared(place):
-                places[place] = digest
-        return places
+            tree_range = TreeRange(tree.partition, family, number)
+            if self._is_current_range(tree_range):
+                ranges[tree_range] = digest
+        return ranges
 
-    async def _fetch_merged(
+    async def _fetch_merged_records(
         self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
     ) -> set[bytes]:
         """Have a node merge all replicas' records for these ids, and add them to the backup.
@@ -368,92 +393,97 @@ class Comparison:
             ids = ids[: len(ids) - response.skipped]
             start += len(ids)
             absent.update(response.absent)
-            self.lost.update(response.lost)
+            self.lost_ids.update(response.lost)
             for row in response.rows:
                 self._add_record(row)
             resolved = {*response.absent, *response.lost, *(row.id for row in response.rows)}
-            self.undetermined |= {
-                self._partition(document_id) for document_id in ids if document_id not in resolved
+            self.undetermined_partitions |= {
+                self._partition_of(document_id)
+                for document_id in ids
+                if document_id not in resolved
             }
         return absent
 
     # The backup's state ---------------------------------------------------------------------------
 
-    def _partition(self, document_id: bytes) -> int:
-        return partition_of(document_id, self._about.partitions)
+    def _partition_of(self, document_id: bytes) -> int:
+        return partition_of(document_id, self._cluster_info.partitions)
 
-    def _place(self, row: Row) -> TreeRange:
-        return TreeRange(self._partition(row.id), row.family, row.number)
+    def _range_of(self, row: Row) -> TreeRange:
+        return TreeRange(self._partition_of(row.id), row.family, row.number)
 
-    def _records(self, place: TreeRange) -> Records:
+    def _records_in(self, tree_range: TreeRange) -> Records:
         """Return the backup's records in a Merkle tree range, loading them on first use.
 
         The result is the cached dictionary, which the caller may modify.
         """
-        if place not in self._loaded:
-            self._loaded[place] = self.index.records(place)
-            if place.family == DELETED:
-                self._deleted.update(self._loaded[place])
-                self._erased.update(self._records(_erased_place(place)))
-        return self._loaded[place]
+        if tree_range not in self._records_by_range:
+            self._records_by_range[tree_range] = self.index.records(tree_range)
+            if tree_range.family == DELETED:
+                self._deleted_ids.update(self._records_by_range[tree_range])
+                self._erased_ids.update(self._records_in(_erased_ids_range(tree_range)))
+        return self._records_by_range[tree_range]
 
-    def _has(self, row: Row) -> bool:
-        return self._records(self._place(row)).get(row.id) == row.digest
+    def _is_in_backup(self, row: Row) -> bool:
+        return self._records_in(self._range_of(row)).get(row.id) == row.digest
 
     def _add_record(self, row: Row) -> None:
         """Add a record to the backup, unless the backup has it already or has a newer state."""
-        place = self._place(row)
-        if place.family != DELETED and row.id in self._deleted:
+        tree_range = self._range_of(row)
+        if tree_range.family != DELETED and row.id in self._deleted_ids:
             return
-        is_erased = place.family == DELETED and decode_line(row.line).erased
-        is_known = self._has(row)
-        if row.id in self._erased and not (is_erased or is_known):
+        is_erased = tree_range.family == DELETED and decode_line(row.line).erased
+        is_known = self._is_in_backup(row)
+        if row.id in self._erased_ids and not (is_erased or is_known):
             return
-        self._current_places[row.id] = place
+        self._current_range_by_id[row.id] = tree_range
         if is_known:
             return
-        if place.family == EXPIRING and self._has_expired(row):
+        if tree_range.family == EXPIRING and self._has_expired(row):
             # Keep its digest for this run, because the other replicas have the record too.
-            self._expired.add(row.id)
-            self._put(place, row.id, row.digest, changed=False)
+            self._expired_ids.add(row.id)
+            self._set_record_digest(tree_range, row.id, row.digest, changed=False)
             return
-        self.write(place.partition, row.line)
-        if self._is_compared(place):
-            self._put(place, row.id, row.digest)
+        self.write_line(tree_range.partition, row.line)
+        if self._is_current_range(tree_range):
+            self._set_record_digest(tree_range, row.id, row.digest)
             if is_erased:
-                self._erased.add(row.id)
-                self._records(_erased_place(place))[row.id] = 0
-                self._changed.add(_erased_place(place))
+                self._erased_ids.add(row.id)
+                self._records_in(_erased_ids_range(tree_range))[row.id] = 0
+                self._changed_ranges.add(_erased_ids_range(tree_range))
 
     def _has_expired(self, row: Row) -> bool:
         """Return whether a document has expired and is not in the backup yet."""
-        now_ms = self._about.now_ms
-        if row.number > now_ms // self._about.bucket_ms or row.id in self._records(
-            self._place(row)
+        now_ms = self._cluster_info.now_ms
+        if row.number > now_ms // self._cluster_info.bucket_ms or row.id in self._records_in(
+            self._range_of(row)
         ):
             return False
         return decode_line(row.line).expires_at_ms <= now_ms
 
-    def _put(
-        self, place: TreeRange, document_id: bytes, digest: int | None, *, changed: bool = True
+    def _set_record_digest(
+        self, tree_range: TreeRange, document_id: bytes, digest: int | None, *, changed: bool = True
     ) -> None:
         """Set a record's digest in a Merkle tree range, or remove the record if it is None.
 
         Args:
             changed: Whether the range must be written to the backup's index.
         """
-        records, digests = self._records(place), self._digests[place.partition]
+        records, digests = (
+            self._records_in(tree_range),
+            self._digests_by_partition[tree_range.partition],
+        )
         before = records.pop(document_id, 0)
         if digest is not None:
             records[document_id] = digest
-            if place.family == DELETED:
-                self._deleted.add(document_id)
-        digests[place] = digests.get(place, 0) ^ before ^ (digest or 0)
+            if tree_range.family == DELETED:
+                self._deleted_ids.add(document_id)
+        digests[tree_range] = digests.get(tree_range, 0) ^ before ^ (digest or 0)
         if changed:
-            self._changed.add(place)
+            self._changed_ranges.add(tree_range)
 
 
-def _erased_place(bucket: TreeRange) -> TreeRange:
+def _erased_ids_range(bucket: TreeRange) -> TreeRange:
     """Return the index range that lists which tombstones of a time bucket were erased."""
     return replace(bucket, family=ERASED)
 
@@ -487,7 +517,7 @@ async def compare(
         report: The progress callback. It receives the number of partitions just compared.
     """
     manifest, differences = backup.manifest, Differences()
-    if reason := cluster_mismatch(backup.storage, manifest, nodes.about):
+    if reason := describe_cluster_mismatch(backup.storage, manifest, nodes.about):
         raise BackupError(f"{reason}. Choose the cluster that was backed up with --cluster.")
     index = Index(backup.storage, manifest.layers)
     known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_MS
@@ -500,15 +530,15 @@ async def compare(
             differences.changed += 1
         else:
             differences.missing += 1
-            if len(differences.first) < _LISTED_MAX:
+            if len(differences.first) < _LISTED_IDS_MAX:
                 differences.first.append(line.id)
 
-    for first in range(0, manifest.partitions, _GROUP_PARTITIONS):
-        partitions = range(first, min(first + _GROUP_PARTITIONS, manifest.partitions))
+    for first in range(0, manifest.partitions, _PARTITIONS_PER_GROUP):
+        partitions = range(first, min(first + _PARTITIONS_PER_GROUP, manifest.partitions))
         comparison = Comparison(nodes, index, partitions, classify)
         await comparison.run()
-        differences.lost += len(comparison.lost)
-        differences.doubtful += len(comparison.doubtful())
-        differences.unread |= comparison.unread | nodes.failed
+        differences.lost += len(comparison.lost_ids)
+        differences.doubtful += len(comparison.incomplete_partitions())
+        differences.unread |= comparison.errors_by_node | nodes.failed
         report(len(partitions))
     return differences

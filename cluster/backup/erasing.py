@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED, Index, IndexWriter, Records, read_places
+from cluster.backup.index import ERASED, Index, IndexWriter, Records, read_ranges
 from cluster.backup.manifest import File, Layer, Manifest, Part
 from cluster.backup.reading import Backup, check_file, document_id_of, read_lines
 from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, BackupError, Storage
@@ -38,8 +38,8 @@ from kvnode.replica.hashtree import digest_of, tail_of
 from kvnode.services.backup.lines import line_to_record
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, Line, TreeRange
 
-_REVISION: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
-_NOTHING: Final[frozenset[int]] = frozenset()
+_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
+_NO_DIGESTS: Final[frozenset[int]] = frozenset()
 
 
 def apply_erasure(storage: Storage, manifest: Manifest, now_ms: int) -> tuple[list[Layer], int]:
@@ -55,7 +55,7 @@ def apply_erasure(storage: Storage, manifest: Manifest, now_ms: int) -> tuple[li
         else layer
         for layer in manifest.layers
     ]
-    return layers, erasure.removed
+    return layers, erasure.removed_count
 
 
 class _Erasure:
@@ -68,18 +68,18 @@ class _Erasure:
         self._storage, self._manifest, self._now_ms = storage, manifest, now_ms
         self._layers = [layer for layer in manifest.layers if layer.kind == "records"]
         self._index = Index(storage, self._layers)
-        self._open_bucket = now_ms // manifest.bucket_ms
+        self._current_bucket = now_ms // manifest.bucket_ms
         #: For documents with obsolete records, the digests of the records to keep.
-        self._keep: dict[bytes, frozenset[int]] = {}
+        self._kept_digests_by_id: dict[bytes, frozenset[int]] = {}
         #: Expired documents of the open bucket. Earlier buckets are cleared as a whole.
-        self._expired: set[bytes] = set()
-        #: The names of files to rewrite. An index in ``_listing`` lists a superseded record, so its
+        self._expired_ids: set[bytes] = set()
+        #: The names of files to rewrite. An outdated index file lists a superseded record, so its
         #: part may hold the content.
-        self._listing: set[str] = set()
-        self._rewrite: set[str] = set()
+        self._outdated_index_files: set[str] = set()
+        self._files_to_rewrite: set[str] = set()
         #: By data file, its next ``review_at_ms``.
-        self._reviewed: dict[str, int] = {}
-        self.removed = 0
+        self._next_review_ms_by_file: dict[str, int] = {}
+        self.removed_count = 0
 
     def plan(self) -> None:
         """Find the files that hold erased, expired or purged content, without changing any."""
@@ -94,17 +94,17 @@ class _Erasure:
                     keep[document_id_of(line)] = digests
                     is_removal |= line.content is None
                 if line.purged:
-                    self._keep[document_id_of(line)] = _NOTHING
+                    self._kept_digests_by_id[document_id_of(line)] = _NO_DIGESTS
             # A superseded record has left its tree range, so a new layer changed that range. But a
             # replica that missed an erasure keeps the live record in its bucket.
             buckets = self._index.buckets(partition, None if is_removal else changed)
-            self._find_superseded(partition, keep, buckets)
+            self._mark_outdated_index_files(partition, keep, buckets)
         for part in (part for layer in self._layers for part in layer.parts):
             if part.review_at_ms is None or 0 < part.review_at_ms <= self._now_ms:
-                self._review(part)
-        self._find_ended_in_index()
+                self._mark_expired_and_purged(part)
+        self._mark_index_files_with_expired()
 
-    def _find_superseded(
+    def _mark_outdated_index_files(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
     ) -> None:
         """Mark the index files that list an outdated version of a document.
@@ -114,14 +114,14 @@ class _Erasure:
             buckets: The time buckets to search, in addition to the documents' Merkle tree leaves.
         """
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
-        for place in [*leaves, *buckets] if keep else ():
-            for name, records in self._index.history(place):
+        for tree_range in [*leaves, *buckets] if keep else ():
+            for name, records in self._index.history(tree_range):
                 for document_id in records.keys() & keep.keys():
                     if records[document_id] not in keep[document_id]:
-                        self._keep[document_id] = keep[document_id]
-                        self._listing.add(name)
+                        self._kept_digests_by_id[document_id] = keep[document_id]
+                        self._outdated_index_files.add(name)
 
-    def _review(self, part: Part) -> None:
+    def _mark_expired_and_purged(self, part: Part) -> None:
         """Read a part's data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
@@ -131,88 +131,96 @@ class _Erasure:
                 if not line.ends_at_ms:
                     continue
                 is_deleted, bucket = line.deleted_at_ms is not None, line.ends_at_ms // bucket_ms
-                if not self._has_ended(partition, line):
+                if not self._is_expired_or_purged(partition, line):
                     # Tombstones are purged by the bucket, so there is nothing to do before it ends.
                     due_ms = (bucket + 1) * bucket_ms if is_deleted else line.ends_at_ms
                     review_at_ms = earliest(review_at_ms, due_ms)
                     continue
                 if line.content is not None:
-                    self._rewrite.add(part.data.name)
+                    self._files_to_rewrite.add(part.data.name)
                 if is_deleted:
                     purged.add(document_id_of(line))
-                elif bucket == self._open_bucket:
-                    self._expired.add(document_id_of(line))
+                elif bucket == self._current_bucket:
+                    self._expired_ids.add(document_id_of(line))
             if purged:
-                self._find_purged(partition, purged)
-        self._reviewed[part.data.name] = review_at_ms
+                self._mark_versions_of_purged(partition, purged)
+        self._next_review_ms_by_file[part.data.name] = review_at_ms
 
-    def _find_purged(self, partition: int, purged: set[bytes]) -> None:
+    def _mark_versions_of_purged(self, partition: int, purged: set[bytes]) -> None:
         """Mark for removal the earlier live versions of documents whose tombstones were purged."""
         buckets = self._index.buckets(partition)
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
-        for place in [*leaves, *buckets]:
+        for tree_range in [*leaves, *buckets]:
             # A document that is still in the index has a key that was reused.
-            purged.difference_update(self._index.records(place))
-        self._find_superseded(partition, dict.fromkeys(purged, _NOTHING), buckets)
+            purged.difference_update(self._index.records(tree_range))
+        self._mark_outdated_index_files(partition, dict.fromkeys(purged, _NO_DIGESTS), buckets)
 
-    def _find_ended_in_index(self) -> None:
+    def _mark_index_files_with_expired(self) -> None:
         for partition in range(self._manifest.partitions):
-            for place in self._index.buckets(partition):
-                if self._is_over(place):
-                    self._rewrite.update(self._index.files_listing(place))
-                elif self._expired and self._is_open(place):
-                    for name, records in self._index.history(place):
-                        if not self._expired.isdisjoint(records):
-                            self._rewrite.add(name)
+            for tree_range in self._index.buckets(partition):
+                if self._is_obsolete_bucket(tree_range):
+                    self._files_to_rewrite.update(self._index.files_listing(tree_range))
+                elif self._expired_ids and self._is_current_expiry_bucket(tree_range):
+                    for name, records in self._index.history(tree_range):
+                        if not self._expired_ids.isdisjoint(records):
+                            self._files_to_rewrite.add(name)
 
-    def _has_ended(self, partition: int, line: Line) -> bool:
+    def _is_expired_or_purged(self, partition: int, line: Line) -> bool:
         """Return whether a line's document has expired, or its tombstone was purged."""
         if not 0 < line.ends_at_ms <= self._now_ms:
             return False
         bucket = line.ends_at_ms // self._manifest.bucket_ms
-        return line.deleted_at_ms is None or self._is_over(TreeRange(partition, DELETED, bucket))
+        return line.deleted_at_ms is None or self._is_obsolete_bucket(
+            TreeRange(partition, DELETED, bucket)
+        )
 
-    def _is_over(self, place: TreeRange) -> bool:
-        if place.family not in (EXPIRING, DELETED) or place.number >= self._open_bucket:
+    def _is_obsolete_bucket(self, tree_range: TreeRange) -> bool:
+        if (
+            tree_range.family not in (EXPIRING, DELETED)
+            or tree_range.number >= self._current_bucket
+        ):
             return False
-        return place.family == EXPIRING or not self._index.count(place)
+        return tree_range.family == EXPIRING or not self._index.record_count(tree_range)
 
-    def _is_open(self, place: TreeRange) -> bool:
-        return place.family == EXPIRING and place.number == self._open_bucket
+    def _is_current_expiry_bucket(self, tree_range: TreeRange) -> bool:
+        return tree_range.family == EXPIRING and tree_range.number == self._current_bucket
 
     def apply(self, part: Part) -> Part:
         """Return a part without the content that ``plan`` marked, rewriting files as needed."""
-        review_at_ms = self._reviewed.get(part.data.name, part.review_at_ms)
+        review_at_ms = self._next_review_ms_by_file.get(part.data.name, part.review_at_ms)
         part = replace(part, review_at_ms=review_at_ms)
-        is_listing = part.index.name in self._listing
-        if part.data.name in self._rewrite or (is_listing and self._holds_obsolete(part)):
+        has_outdated_index = part.index.name in self._outdated_index_files
+        if part.data.name in self._files_to_rewrite or (
+            has_outdated_index and self._has_obsolete_content(part)
+        ):
             part = self._rewrite_data(part)
-        if is_listing or part.index.name in self._rewrite:
+        if has_outdated_index or part.index.name in self._files_to_rewrite:
             part = replace(part, index=self._rewrite_index(part.index))
         return part
 
-    def _lines(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
+    def _classify_lines(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
         """Yield each line of a part, its JSON, and whether its content must be removed."""
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
         ):
-            keep = self._keep.get(document_id_of(line))
+            keep = self._kept_digests_by_id.get(document_id_of(line))
             is_obsolete = line.content is not None and (
-                self._has_ended(partition, line) or (keep is not None and _digest(line) not in keep)
+                self._is_expired_or_purged(partition, line)
+                or (keep is not None and _record_digest(line) not in keep)
             )
             yield line, text, is_obsolete
 
-    def _holds_obsolete(self, part: Part) -> bool:
-        return any(is_obsolete for _, _, is_obsolete in self._lines(part))
+    def _has_obsolete_content(self, part: Part) -> bool:
+        return any(is_obsolete for _, _, is_obsolete in self._classify_lines(part))
 
     def _rewrite_data(self, part: Part) -> Part:
         self._require_intact(part.data)
-        name, count = _next_revision(part.data.name, LINES_SUFFIX), 0
+        name, count = _next_revision_name(part.data.name, LINES_SUFFIX), 0
         with self._storage.create(name) as file:
             compressor = zstd.ZstdCompressor()
-            for line, text, is_obsolete in self._lines(part):
-                self.removed += is_obsolete
-                kept = _without_content(line) if is_obsolete else text
+            for line, text, is_obsolete in self._classify_lines(part):
+                self.removed_count += is_obsolete
+                kept = _tombstone_json(line) if is_obsolete else text
                 count += bool(kept)
                 file.write(compressor.compress(kept))
             file.write(compressor.flush())
@@ -221,21 +229,22 @@ class _Erasure:
     def _rewrite_index(self, index: File) -> File:
         self._require_intact(index)
         writer = IndexWriter()
-        for place, records in read_places(self._storage, index):
-            writer.add({place: self._kept_records(place, records)})
-        name = _next_revision(index.name, INDEX_SUFFIX)
+        for tree_range, records in read_ranges(self._storage, index):
+            writer.add({tree_range: self._kept_records(tree_range, records)})
+        name = _next_revision_name(index.name, INDEX_SUFFIX)
         return write_file(self._storage, name, writer.content())
 
-    def _kept_records(self, place: TreeRange, records: Records) -> Records:
-        if place.family == ERASED:
+    def _kept_records(self, tree_range: TreeRange, records: Records) -> Records:
+        if tree_range.family == ERASED:
             return records
-        if self._is_over(place):
+        if self._is_obsolete_bucket(tree_range):
             return {}
-        expired = self._expired if self._is_open(place) else ()
+        expired = self._expired_ids if self._is_current_expiry_bucket(tree_range) else ()
         return {
             document_id: digest
             for document_id, digest in records.items()
-            if document_id not in expired and digest in self._keep.get(document_id, (digest,))
+            if document_id not in expired
+            and digest in self._kept_digests_by_id.get(document_id, (digest,))
         }
 
     def _require_intact(self, file: File) -> None:
@@ -256,15 +265,15 @@ def _digests_to_keep(newest: Line) -> frozenset[int] | None:
     Returns None if all versions stay, as they do after an ordinary delete (rule 1).
     """
     if newest.purged:
-        return _NOTHING
+        return _NO_DIGESTS
     if newest.content is None and not newest.erased:
         return None
     if newest.content is None or newest.deleted_at_ms is None:
-        return frozenset({_digest(newest)})
-    return frozenset({_digest(newest), _digest(replace(newest, deleted_at_ms=None))})
+        return frozenset({_record_digest(newest)})
+    return frozenset({_record_digest(newest), _record_digest(replace(newest, deleted_at_ms=None))})
 
 
-def _digest(line: Line) -> int:
+def _record_digest(line: Line) -> int:
     try:
         return digest_of(*line_to_record(line))
     except ValueError as error:
@@ -273,7 +282,7 @@ def _digest(line: Line) -> int:
         ) from error
 
 
-def _without_content(line: Line) -> bytes:
+def _tombstone_json(line: Line) -> bytes:
     """Return a deleted document's JSON line without its content, or b"" if it is not deleted."""
     if line.deleted_at_ms is None:
         return b""
@@ -281,8 +290,8 @@ def _without_content(line: Line) -> bytes:
     return msgspec.json.encode(tombstone) + b"\n"
 
 
-def _next_revision(name: str, suffix: str) -> str:
+def _next_revision_name(name: str, suffix: str) -> str:
     """Return the next name of a rewritten file: 000.index, then 000.r1.index, then 000.r2.index."""
-    match = _REVISION.fullmatch(name.removesuffix(suffix))
+    match = _REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
     assert match is not None
     return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"

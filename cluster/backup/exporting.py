@@ -23,7 +23,7 @@ from typing import Final, TextIO
 
 import msgspec
 
-from cluster.loading.documents import FIELDS, Document, Position
+from cluster.loading.documents import DOCUMENT_FIELDS, Document, Position
 from cluster.loading.files import Source, read_lines
 from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.config.encodings import Unreadable
@@ -83,8 +83,8 @@ def read_exported_lines(sources: Iterable[Source]) -> Iterator[Line]:
                     yield line
                     continue
                 reason = "the id or the content is missing"
-            place = Position(source.name, number)
-            raise Unreadable(f"{place} is not a line from `stele export --with-ids`: {reason}")
+            position = Position(source.name, number)
+            raise Unreadable(f"{position} is not a line from `stele export --with-ids`: {reason}")
 
 
 @contextmanager
@@ -108,16 +108,20 @@ def open_export(
     if str(target) == "-":
         if isinstance(sys.stdout, TextIOWrapper):
             sys.stdout.reconfigure(encoding="utf-8", newline="")
-        yield _writer(sys.stdout, file_format, now_ms, with_ids=with_ids, with_bom=with_bom)
+        yield _create_stream_writer(
+            sys.stdout, file_format, now_ms, with_ids=with_ids, with_bom=with_bom
+        )
         return
     draft = target.with_name(f"{target.name}.unfinished")
     try:
         if file_format is ExportFormat.TEXT:
             draft.mkdir()
-            yield partial(_write_text, draft)
+            yield partial(_write_text_file, draft)
         else:
             with draft.open("w", encoding="utf-8", newline="") as stream:
-                yield _writer(stream, file_format, now_ms, with_ids=with_ids, with_bom=with_bom)
+                yield _create_stream_writer(
+                    stream, file_format, now_ms, with_ids=with_ids, with_bom=with_bom
+                )
         draft.rename(target)
     finally:
         if draft.is_dir():
@@ -125,41 +129,41 @@ def open_export(
         draft.unlink(missing_ok=True)
 
 
-def _writer(
+def _create_stream_writer(
     stream: TextIO, file_format: ExportFormat, now_ms: int, *, with_ids: bool, with_bom: bool
 ) -> DocumentWriter:
     if file_format is ExportFormat.JSONL:
 
         def write_json(line: Line) -> bool:
-            found: object = line if with_ids else _fields(line, now_ms)
-            stream.write(msgspec.json.encode(found).decode() + "\n")
+            value: object = line if with_ids else _as_load_input(line, now_ms)
+            stream.write(msgspec.json.encode(value).decode() + "\n")
             return True
 
         return write_json
 
     stream.write(_BYTE_ORDER_MARK if with_bom else "")
     rows = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
-    rows.writerow(FIELDS)
+    rows.writerow(DOCUMENT_FIELDS)
 
     def write_row(line: Line) -> bool:
-        fields, content = _fields(line, now_ms), line.content or ""
-        if not _is_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
+        fields, content = _as_load_input(line, now_ms), line.content or ""
+        if not _is_plain_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
             return False
-        rows.writerow([fields.get(name, "") for name in FIELDS])
+        rows.writerow([fields.get(name, "") for name in DOCUMENT_FIELDS])
         return True
 
     return write_row
 
 
-def _write_text(directory: Path, line: Line) -> bool:
+def _write_text_file(directory: Path, line: Line) -> bool:
     content = line.content or ""
-    if not _is_text(line) or content.startswith(_BYTE_ORDER_MARK):
+    if not _is_plain_text(line) or content.startswith(_BYTE_ORDER_MARK):
         return False
     (directory / f"{line.id}.txt").write_text(content, encoding="utf-8", newline="")
     return True
 
 
-def _fields(line: Line, now_ms: int) -> dict[str, object]:
+def _as_load_input(line: Line, now_ms: int) -> dict[str, object]:
     """Return a document as the JSON object that ``cluster.loading`` reads."""
     stored = decode_attributes(line.attributes)
     content = line.data if line.encoding else line.content or ""
@@ -168,7 +172,7 @@ def _fields(line: Line, now_ms: int) -> dict[str, object]:
     return Document(Position(""), content, key, ttl_s, attributes).as_json()
 
 
-def _is_text(line: Line) -> bool:
+def _is_plain_text(line: Line) -> bool:
     """Return whether a document is non-blank plain text without attributes.
 
     Only such documents can be exported as CSV or as text files without loss.

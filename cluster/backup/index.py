@@ -31,23 +31,23 @@ from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
 
 #: The family of ranges that list erased documents (rule 4).
 ERASED: Final = 3
-_COUNT: Final = struct.Struct(">I")
-_PLACE: Final = struct.Struct(">BHQQI")
-_RECORD: Final = struct.Struct(">16sQ")
+_RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
+_RANGE_STRUCT: Final = struct.Struct(">BHQQI")
+_RECORD_STRUCT: Final = struct.Struct(">16sQ")
 
 #: Record digests by document id.
 Records = dict[bytes, int]
 
 
-class _Entry(NamedTuple):
+class _RangeEntry(NamedTuple):
     """The digest and record count of one Merkle tree range, and where an index file lists them."""
 
     digest: int
-    records: int
+    record_count: int
     file: str
     offset: int
     #: The entry that this one supersedes.
-    previous: "_Entry | None" = None
+    previous: "_RangeEntry | None" = None
 
 
 class Index:
@@ -55,28 +55,28 @@ class Index:
 
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
-        self._partitions: dict[int, dict[TreeRange, _Entry]] = {}
-        self.known_until = deletions_complete_to(layers)
+        self._entries_by_partition: dict[int, dict[TreeRange, _RangeEntry]] = {}
+        self.deletions_complete_to_ms = deletions_complete_to(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
-            for place, entry in _read_entries(storage, part.index):
-                entries = self._partitions.setdefault(place.partition, {})
-                previous = entries.get(place)
-                entries[place] = entry._replace(previous=previous) if previous else entry
+            for tree_range, entry in _read_entries(storage, part.index):
+                entries = self._entries_by_partition.setdefault(tree_range.partition, {})
+                previous = entries.get(tree_range)
+                entries[tree_range] = entry._replace(previous=previous) if previous else entry
 
     def digests(self, partition: int) -> dict[TreeRange, int]:
         """Return the digest of each non-empty Merkle tree range in a partition."""
         return {
-            place: entry.digest
-            for place, entry in self._partitions.get(partition, {}).items()
-            if entry.records and place.family != ERASED
+            tree_range: entry.digest
+            for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
+            if entry.record_count and tree_range.family != ERASED
         }
 
-    def places(self, partitions: Iterable[int]) -> dict[TreeRange, Records]:
+    def records_by_range(self, partitions: Iterable[int]) -> dict[TreeRange, Records]:
         """Return all Merkle tree ranges of these partitions, sorted, each with its records."""
         return {
-            place: self.records(place)
+            tree_range: self.records(tree_range)
             for partition in partitions
-            for place in sorted(self._partitions.get(partition, ()))
+            for tree_range in sorted(self._entries_by_partition.get(partition, ()))
         }
 
     def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[TreeRange]:
@@ -87,84 +87,90 @@ class Index:
                 is in one of these files.
         """
         return [
-            place
-            for place, entry in self._partitions.get(partition, {}).items()
-            if place.family in (EXPIRING, DELETED)
+            tree_range
+            for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
+            if tree_range.family in (EXPIRING, DELETED)
             and (changed_in is None or entry.file in changed_in)
         ]
 
-    def count(self, place: TreeRange) -> int:
+    def record_count(self, tree_range: TreeRange) -> int:
         """Return the number of records in a Merkle tree range."""
-        return next((entry.records for entry in self._entries(place)), 0)
+        return next((entry.record_count for entry in self._entries_newest_first(tree_range)), 0)
 
-    def records(self, place: TreeRange) -> Records:
+    def records(self, tree_range: TreeRange) -> Records:
         """Return the records in a Merkle tree range. Raises BackupError if they are corrupt."""
-        entry = next(self._entries(place), None)
+        entry = next(self._entries_newest_first(tree_range), None)
         return {} if entry is None else _read_records(self._storage, entry)
 
-    def history(self, place: TreeRange) -> Iterator[tuple[str, Records]]:
+    def history(self, tree_range: TreeRange) -> Iterator[tuple[str, Records]]:
         """Yield each version of a Merkle tree range, newest first, as (index file, records)."""
-        for entry in self._entries(place):
+        for entry in self._entries_newest_first(tree_range):
             yield entry.file, _read_records(self._storage, entry)
 
-    def files_listing(self, place: TreeRange) -> list[str]:
+    def files_listing(self, tree_range: TreeRange) -> list[str]:
         """Return the names of the index files that list any record in a Merkle tree range."""
-        return [entry.file for entry in self._entries(place) if entry.records]
+        return [
+            entry.file for entry in self._entries_newest_first(tree_range) if entry.record_count
+        ]
 
-    def _entries(self, place: TreeRange) -> Iterator[_Entry]:
-        entry = self._partitions.get(place.partition, {}).get(place)
+    def _entries_newest_first(self, tree_range: TreeRange) -> Iterator[_RangeEntry]:
+        entry = self._entries_by_partition.get(tree_range.partition, {}).get(tree_range)
         while entry is not None:
             yield entry
             entry = entry.previous
 
-    def counts(self, first_expiring: int = 0) -> tuple[int, int]:
+    def count_documents_and_tombstones(self, first_expiring: int = 0) -> tuple[int, int]:
         """Return the numbers of documents and of tombstones in the backup.
 
         Documents in expiry buckets before number ``first_expiring`` have expired, and do not count.
         """
         documents = deletions = 0
-        for places in self._partitions.values():
-            for place, entry in places.items():
-                if place.family == DELETED:
-                    deletions += entry.records
-                elif place.family == LASTING or (
-                    place.family == EXPIRING and place.number >= first_expiring
+        for ranges in self._entries_by_partition.values():
+            for tree_range, entry in ranges.items():
+                if tree_range.family == DELETED:
+                    deletions += entry.record_count
+                elif tree_range.family == LASTING or (
+                    tree_range.family == EXPIRING and tree_range.number >= first_expiring
                 ):
-                    documents += entry.records
+                    documents += entry.record_count
         return documents, deletions
 
 
-def read_places(storage: Storage, file: File) -> Iterator[tuple[TreeRange, Records]]:
+def read_ranges(storage: Storage, file: File) -> Iterator[tuple[TreeRange, Records]]:
     """Yield each Merkle tree range in an index file with its records. Raises BackupError."""
-    for place, entry in _read_entries(storage, file):
-        yield place, _read_records(storage, entry)
+    for tree_range, entry in _read_entries(storage, file):
+        yield tree_range, _read_records(storage, entry)
 
 
-def _read_entries(storage: Storage, file: File) -> list[tuple[TreeRange, _Entry]]:
+def _read_entries(storage: Storage, file: File) -> list[tuple[TreeRange, _RangeEntry]]:
     try:
-        (count,) = _COUNT.unpack(storage.read_at(file.name, 0, _COUNT.size))
-        table = storage.read_at(file.name, _COUNT.size, min(count * _PLACE.size, file.bytes))
-        rows = list(_PLACE.iter_unpack(table))
+        (count,) = _RANGE_COUNT_STRUCT.unpack(
+            storage.read_at(file.name, 0, _RANGE_COUNT_STRUCT.size)
+        )
+        table = storage.read_at(
+            file.name, _RANGE_COUNT_STRUCT.size, min(count * _RANGE_STRUCT.size, file.bytes)
+        )
+        rows = list(_RANGE_STRUCT.iter_unpack(table))
         has_size = len(storage.read_at(file.name, max(0, file.bytes - 1), 2)) == 1
     except (FileNotFoundError, struct.error) as error:
-        raise _unusable(storage, file.name, f"can't be read ({error})") from error
-    entries, offset = [], _COUNT.size + count * _PLACE.size
+        raise _unusable_index_error(storage, file.name, f"can't be read ({error})") from error
+    entries, offset = [], _RANGE_COUNT_STRUCT.size + count * _RANGE_STRUCT.size
     for family, partition, number, digest, records in rows:
-        place = TreeRange(partition, family, number)
-        entries.append((place, _Entry(digest, records, file.name, offset)))
-        offset += records * _RECORD.size
+        tree_range = TreeRange(partition, family, number)
+        entries.append((tree_range, _RangeEntry(digest, records, file.name, offset)))
+        offset += records * _RECORD_STRUCT.size
     if not has_size or offset != file.bytes:
-        raise _unusable(storage, file.name, "is corrupt")
+        raise _unusable_index_error(storage, file.name, "is corrupt")
     return entries
 
 
-def _read_records(storage: Storage, entry: _Entry) -> Records:
-    if not entry.records:
+def _read_records(storage: Storage, entry: _RangeEntry) -> Records:
+    if not entry.record_count:
         return {}
-    packed = storage.read_at(entry.file, entry.offset, entry.records * _RECORD.size)
-    records = dict(_RECORD.iter_unpack(packed))
-    if len(records) != entry.records or digest_of(records) != entry.digest:
-        raise _unusable(storage, entry.file, "is corrupt")
+    packed = storage.read_at(entry.file, entry.offset, entry.record_count * _RECORD_STRUCT.size)
+    records = dict(_RECORD_STRUCT.iter_unpack(packed))
+    if len(records) != entry.record_count or digest_of(records) != entry.digest:
+        raise _unusable_index_error(storage, entry.file, "is corrupt")
     return records
 
 
@@ -177,25 +183,27 @@ class IndexWriter:
     """Builds the content of an index file. ``len`` gives the number of tree ranges added so far."""
 
     def __init__(self) -> None:
-        self._places = bytearray()
-        self._records = bytearray()
+        self._packed_ranges = bytearray()
+        self._packed_records = bytearray()
 
     def __len__(self) -> int:
-        return len(self._places) // _PLACE.size
+        return len(self._packed_ranges) // _RANGE_STRUCT.size
 
-    def add(self, places: Mapping[TreeRange, Records]) -> None:
-        for place, records in places.items():
+    def add(self, ranges: Mapping[TreeRange, Records]) -> None:
+        for tree_range, records in ranges.items():
             digest = digest_of(records)
-            self._places += _PLACE.pack(
-                place.family, place.partition, place.number, digest, len(records)
+            self._packed_ranges += _RANGE_STRUCT.pack(
+                tree_range.family, tree_range.partition, tree_range.number, digest, len(records)
             )
-            self._records += b"".join([_RECORD.pack(*record) for record in records.items()])
+            self._packed_records += b"".join(
+                [_RECORD_STRUCT.pack(*record) for record in records.items()]
+            )
 
     def content(self) -> bytes:
-        return _COUNT.pack(len(self)) + self._places + self._records
+        return _RANGE_COUNT_STRUCT.pack(len(self)) + self._packed_ranges + self._packed_records
 
 
-def _unusable(storage: Storage, name: str, problem: str) -> BackupError:
+def _unusable_index_error(storage: Storage, name: str, problem: str) -> BackupError:
     return BackupError(
         f"{storage}/{name} {problem}, so nothing can be added to this backup; start a new backup "
         "in another location."

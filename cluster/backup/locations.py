@@ -8,19 +8,19 @@ from cluster.backup.storage import BackupError, Directory, Storage
 
 Location = Storage | Path | str
 
-_URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)/?(.*)", re.DOTALL)
+_URL_PATTERN: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)/?(.*)", re.DOTALL)
 _S3_PACKAGES: Final = ("boto3", "botocore", "s3transfer")
 
 
 def is_url(location: str) -> bool:
-    return _URL.fullmatch(location) is not None
+    return _URL_PATTERN.fullmatch(location) is not None
 
 
 def storage_at(location: Location) -> Storage:
     """Return the storage backend for a path or S3 URL, without any IO. Raises BackupError."""
     if isinstance(location, Storage):
         return location
-    url = _URL.fullmatch(str(location))
+    url = _URL_PATTERN.fullmatch(str(location))
     if url is None:
         return Directory(Path(location))
     scheme, bucket, prefix = url.groups()

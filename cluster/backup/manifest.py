@@ -107,7 +107,7 @@ class Manifest(msgspec.Struct, frozen=True):
         return max((layer.complete_to_ms for layer in complete), default=0)
 
     @property
-    def newest(self) -> list[Layer]:
+    def newest_layers(self) -> list[Layer]:
         """The newest layer of each kind. These show whether the whole backup is complete."""
         return list({layer.kind: layer for layer in self.layers}.values())
 
@@ -115,14 +115,21 @@ class Manifest(msgspec.Struct, frozen=True):
         return [file for layer in self.layers for file in layer.files()]
 
 
-def cluster_mismatch(storage: Storage, manifest: Manifest, about: BackupInfo) -> str:
+def describe_cluster_mismatch(
+    storage: Storage, manifest: Manifest, cluster_info: BackupInfo
+) -> str:
     """Return a message if a backup belongs to a different cluster, or "" if it matches."""
     ours = (manifest.cluster_id, manifest.partitions, manifest.bucket_ms, manifest.secret_id)
-    if ours == (about.cluster_id, about.partitions, about.bucket_ms, about.secret_id):
+    if ours == (
+        cluster_info.cluster_id,
+        cluster_info.partitions,
+        cluster_info.bucket_ms,
+        cluster_info.secret_id,
+    ):
         return ""
     return (
         f"{storage} has a backup of cluster {manifest.cluster_id}, whose id, secret or "
-        f"partitioning differs from this cluster's ({about.cluster_id})"
+        f"partitioning differs from this cluster's ({cluster_info.cluster_id})"
     )
 
 

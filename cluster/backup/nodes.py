@@ -27,14 +27,14 @@ from cluster.backup.restoring import RestoreError
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.backup import BackupInfo, BackupRequest, Batch, RestoreResult, merge_entries
 
-_PATH: Final = "/admin/backup"
+_BACKUP_API_PATH: Final = "/admin/backup"
 #: Nodes pause between pages, so a response may be slow, especially under load.
 _TIMEOUT_S: Final = 30.0
-_SKIP_FAILED_S: Final = 10.0
-_ABOUT_TIMEOUT_S: Final = 5.0
+_SKIP_FAILED_NODE_S: Final = 10.0
+_INFO_TIMEOUT_S: Final = 5.0
 #: The limit on concurrent requests, over all nodes.
-_CONCURRENCY: Final = 16
-_Answer = TypeVar("_Answer")
+_CONCURRENT_REQUESTS_MAX: Final = 16
+_Response = TypeVar("_Response")
 
 
 class NodeFailed(Exception):
@@ -49,30 +49,32 @@ class Nodes(AbstractContextManager["Nodes"]):
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
-        responses = Responses(settings.node, fetch_about)
-        access = merge_entries(*(about.access for about in responses.received.values()))
+        responses = Responses(settings.node, fetch_backup_info)
+        access = merge_entries(*(info.access for info in responses.received.values()))
         reports = responses.received.values()
         #: The cluster's description. Its clock decides what has expired and is removed from the
         #: backup, so one node's wrong clock must not count.
         self.about = replace(
             next(iter(reports)),
             access=access,
-            now_ms=median_low(about.now_ms for about in reports),
-            record_version=max(about.record_version for about in reports),
+            now_ms=median_low(info.now_ms for info in reports),
+            record_version=max(info.record_version for info in reports),
         )
         #: The error of each node that did not respond.
         self.failed = {name: str(error) for name, error in responses.errors.items()}
         for name in self.about.members.keys() - self._nodes.keys():
             self.failed[name] = "the node is not in the cluster file"
         now_s = time.monotonic()
-        self._skip_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_S)
+        self._skip_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_NODE_S)
         #: By node, the idle keep-alive connections.
-        self._idle: dict[str, list[http.client.HTTPConnection]] = {name: [] for name in self._nodes}
-        self._threads = ThreadPoolExecutor(_CONCURRENCY)
+        self._idle_connections: dict[str, list[http.client.HTTPConnection]] = {
+            name: [] for name in self._nodes
+        }
+        self._thread_pool = ThreadPoolExecutor(_CONCURRENT_REQUESTS_MAX)
 
     def __exit__(self, *_: object) -> None:
-        self._threads.shutdown(wait=False, cancel_futures=True)
-        for connections in self._idle.values():
+        self._thread_pool.shutdown(wait=False, cancel_futures=True)
+        for connections in self._idle_connections.values():
             while connections:
                 connections.pop().close()
 
@@ -84,7 +86,7 @@ class Nodes(AbstractContextManager["Nodes"]):
     async def restore(self, node: str, batch: Batch) -> RestoreResult:
         """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
         try:
-            body_bytes = await self._exchange(node, "/admin/restore", msgspec.json.encode(batch))
+            body_bytes = await self._post(node, "/admin/restore", msgspec.json.encode(batch))
             return msgspec.json.decode(body_bytes, type=RestoreResult)
         except Rejected as error:
             raise RestoreError(f"{node} rejected the documents: {error}") from error
@@ -92,26 +94,28 @@ class Nodes(AbstractContextManager["Nodes"]):
             reason = f"{node} does not respond ({error})"
             return RestoreResult(missed=len(batch.lines), reason=reason)
 
-    async def ask(self, name: str, request: BackupRequest, response_type: type[_Answer]) -> _Answer:
+    async def ask(
+        self, name: str, request: BackupRequest, response_type: type[_Response]
+    ) -> _Response:
         """Query a node for digests or records. Raises NodeFailed."""
         try:
-            body_bytes = await self._exchange(name, _PATH, msgspec.msgpack.encode(request))
+            body_bytes = await self._post(name, _BACKUP_API_PATH, msgspec.msgpack.encode(request))
             return msgspec.msgpack.decode(body_bytes, type=response_type)
         except Rejected as error:
             # The node is up and may accept the next request, so it is not skipped.
             raise NodeFailed(f"{name}: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:
             self.failed[name] = str(error)
-            self._skip_until_s[name] = time.monotonic() + _SKIP_FAILED_S
+            self._skip_until_s[name] = time.monotonic() + _SKIP_FAILED_NODE_S
             raise NodeFailed(f"{name}: {error}") from error
 
-    async def _exchange(self, name: str, path: str, body: bytes) -> bytes:
+    async def _post(self, name: str, path: str, body: bytes) -> bytes:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._threads, self._send, name, path, body)
+        return await loop.run_in_executor(self._thread_pool, self._post_blocking, name, path, body)
 
-    def _send(self, name: str, path: str, body: bytes) -> bytes:
+    def _post_blocking(self, name: str, path: str, body: bytes) -> bytes:
         """Send a request on an idle connection or a new one. Runs in a thread."""
-        node, idle = self._nodes[name], self._idle[name]
+        node, idle = self._nodes[name], self._idle_connections[name]
         try:
             connection = idle.pop()
         except IndexError:
@@ -132,6 +136,6 @@ class Nodes(AbstractContextManager["Nodes"]):
             idle.append(connection)
 
 
-def fetch_about(node: NodeSettings, timeout_s: float) -> BackupInfo:
+def fetch_backup_info(node: NodeSettings, timeout_s: float) -> BackupInfo:
     """Fetch the cluster's identity, clock and limits from a node."""
-    return api.get(_PATH, BackupInfo)(node, min(timeout_s, _ABOUT_TIMEOUT_S))
+    return api.get(_BACKUP_API_PATH, BackupInfo)(node, min(timeout_s, _INFO_TIMEOUT_S))

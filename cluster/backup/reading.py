@@ -35,7 +35,7 @@ from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
 from kvnode.views.backup import Line
 
 #: The magic number of zstd. The module ``tarfile`` recognises it only from Python 3.14 on.
-_ZSTD: Final = b"\x28\xb5\x2f\xfd"
+_ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 #: How much of one partition's lines is held in memory.
 _PARTITION_BYTES_MAX: Final = 16 * 1024 * 1024
 
@@ -49,7 +49,7 @@ class Backup:
     storage: Storage
     manifest: Manifest
     #: Whether a backup run may replace files meanwhile (rule 3).
-    is_shared: bool = False
+    may_change_concurrently: bool = False
 
     def newest(self) -> Iterator[Line]:
         """Yield the newest state of each document, deleted and expired ones included."""
@@ -66,11 +66,11 @@ class Backup:
         manifest, first = self.manifest, 0
         while True:
             try:
-                for partition, lines in self._partitions(manifest, first):
+                for partition, lines in self._read_partitions(manifest, first):
                     first = partition + 1
                     yield partition, lines
             except BackupError:
-                if (newer := self._replacement_of(manifest)) is None:
+                if (newer := self._newer_manifest(manifest)) is None:
                     raise
                 manifest = newer
             else:
@@ -82,21 +82,23 @@ class Backup:
         files = manifest.files()[::-1]
         while files:
             fault = check_file(self.storage, file := files.pop())
-            if fault and (newer := self._replacement_of(manifest)):
+            if fault and (newer := self._newer_manifest(manifest)):
                 manifest = newer
                 files = [file for file in reversed(manifest.files()) if file not in checked]
                 continue
             checked.add(file)
             yield file, fault
 
-    def _replacement_of(self, manifest: Manifest) -> Manifest | None:
+    def _newer_manifest(self, manifest: Manifest) -> Manifest | None:
         """Re-read the manifest, and return it if files in ``manifest`` have since been replaced."""
-        current = read_manifest(self.storage) if self.is_shared else None
+        current = read_manifest(self.storage) if self.may_change_concurrently else None
         if current is None or current.cluster_id != manifest.cluster_id:
             return None
         return None if {*manifest.files()} <= {*current.files()} else current
 
-    def _partitions(self, manifest: Manifest, first: int) -> Iterator[tuple[int, Iterator[Line]]]:
+    def _read_partitions(
+        self, manifest: Manifest, first: int
+    ) -> Iterator[tuple[int, Iterator[Line]]]:
         layers = [
             chain.from_iterable(
                 [
@@ -112,10 +114,10 @@ class Backup:
         with TemporaryFile() as spool:
             for partition, rows in groupby(ordered, key=itemgetter(0)):
                 if partition >= first:
-                    yield partition, _last_of_each_id(rows, spool)
+                    yield partition, _last_line_per_id(rows, spool)
 
 
-def _last_of_each_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) -> Iterator[Line]:
+def _last_line_per_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) -> Iterator[Line]:
     """Return the last line of each document id in ``rows``. Large input overflows to ``spool``."""
     #: A line, or its offset in the spool.
     last: dict[str, Line | int] = {}
@@ -154,7 +156,7 @@ def document_id_of(line: Line) -> DocumentId:
     """Return the binary id of a line's document. Raises ValueError if the id is invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
-        raise ValueError(f"{line.id!r} is not a document id")
+        raise ValueError(f"a line has the id {line.id!r}, which is not a document id")
     return document_id
 
 
@@ -178,7 +180,7 @@ def open_backup(location: Location) -> Backup:
         raise BackupError(
             f"{storage} has no {MANIFEST}: it is not a backup, or its first run has not finished."
         )
-    return Backup(storage, manifest, is_shared=True)
+    return Backup(storage, manifest, may_change_concurrently=True)
 
 
 def unpack(stream: BufferedReader, directory: Path) -> Backup:
@@ -186,14 +188,14 @@ def unpack(stream: BufferedReader, directory: Path) -> Backup:
 
     The stream may be compressed, and the backup may be in a subdirectory. Raises BackupError.
     """
-    packed = stream.peek(len(_ZSTD)).startswith(_ZSTD)
+    packed = stream.peek(len(_ZSTD_MAGIC)).startswith(_ZSTD_MAGIC)
     try:
         with (
             zstd.ZstdFile(stream) if packed else nullcontext(stream) as unpacked,
             tarfile.open(fileobj=unpacked, mode="r|*") as members,
         ):
             for member in members:
-                _write(members, member, directory)
+                _extract_member(members, member, directory)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError, zstd.ZstdError) as error:
         raise BackupError(
             f"the input is not a complete tar archive of a backup: {error}."
@@ -208,7 +210,7 @@ def unpack(stream: BufferedReader, directory: Path) -> Backup:
     return open_backup(directories[0])
 
 
-def _write(members: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> None:
+def _extract_member(members: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> None:
     """Extract an archive member if it is a regular file. Backups contain nothing else."""
     # Before Python 3.11.4, ``tarfile`` follows names and links out of the target directory.
     name = member.name.lstrip("/")

@@ -35,14 +35,14 @@ _AVOID_FAILED_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.5
 
 #: Sends a batch to a node. If there is no response, all its lines count as missed.
-Send = Callable[[str, Batch], Awaitable[RestoreResult]]
+BatchSender = Callable[[str, Batch], Awaitable[RestoreResult]]
 
 
 class RestoreError(Exception):
     """A restore cannot continue. The message is a sentence without a full stop."""
 
 
-class Item(msgspec.Struct, frozen=True):
+class RestoreItem(msgspec.Struct, frozen=True):
     """A document or tombstone to restore.
 
     The backup has every delete in this document's partition up to ``complete_to_ms``.
@@ -52,30 +52,32 @@ class Item(msgspec.Struct, frozen=True):
     complete_to_ms: int
 
 
-def restore_phases(backup: Backup) -> tuple[Iterator[Item], Iterator[Item]]:
+def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[RestoreItem]]:
     """Return two iterators: a backup's live documents, and its tombstones, to restore in order.
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
     complete_to = deletions_complete_to(backup.manifest.layers)
 
-    def select(*, deleted: bool) -> Iterator[Item]:
+    def select(*, deleted: bool) -> Iterator[RestoreItem]:
         for line in backup.newest():
             if (line.deleted_at_ms is not None) is deleted:
-                yield Item(line, complete_to(_partition(line, backup.manifest.partitions)))
+                yield RestoreItem(
+                    line, complete_to(_partition_of_line(line, backup.manifest.partitions))
+                )
 
     return select(deleted=False), select(deleted=True)
 
 
-def _partition(line: Line, partitions: int) -> int:
+def _partition_of_line(line: Line, partitions: int) -> int:
     document_id = parse_document_id(line.id)
     if document_id is None:
-        raise RestoreError(f"{line.id!r} is not a document id")
+        raise RestoreError(f"the input has a line whose id {line.id!r} is not a document id")
     return partition_of(document_id, partitions)
 
 
 def batches(
-    items: Iterable[Item], owners: Sequence[Sequence[str]]
+    items: Iterable[RestoreItem], owners: Sequence[Sequence[str]]
 ) -> Iterator[tuple[Sequence[str], Batch]]:
     """Group consecutive documents that have the same replicas into batches.
 
@@ -86,17 +88,17 @@ def batches(
     last: tuple[Sequence[str], int] = (), 0
     length = 0
     for item in items:
-        place = tuple(owners[_partition(item.line, len(owners))]), item.complete_to_ms
+        batch_key = tuple(owners[_partition_of_line(item.line, len(owners))]), item.complete_to_ms
         line = item.line
         size = len(msgspec.json.encode(line))
         if size > _BATCH_BYTES and not line.encoding:
             # JSON escapes can make text six times as long, and Base64 only a third longer.
             line = line.in_base64(line.data)
         is_full = len(lines) == LINES_MAX or length + size > _BATCH_BYTES
-        if lines and (is_full or place != last):
+        if lines and (is_full or batch_key != last):
             yield last[0], Batch(lines, last[1])
             lines, length = [], 0
-        last = place
+        last = batch_key
         lines.append(line)
         length += size
     if lines:
@@ -109,27 +111,31 @@ class Restorer:
 
     #: The replicas of each partition, in one region.
     owners: Sequence[Sequence[str]]
-    send: Send
+    send: BatchSender
     #: Called with the number of documents in each delivered batch.
-    advance: Callable[[int], None]
+    report_progress: Callable[[int], None]
     #: The restore fails after this long without progress.
     retry_for_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
-    share: float = 1.0
+    duty_cycle: float = 1.0
     total: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
     _avoid_until_s: dict[str, float] = field(default_factory=dict)
     _last_progress_s: float = 0.0
 
-    async def run(self, *phases: Iterable[Item]) -> None:
+    async def run(self, *phases: Iterable[RestoreItem]) -> None:
         """Send all documents, finishing each phase before the next. Raises RestoreError."""
         nodes = len({node for replicas in self.owners for node in replicas})
-        concurrency = min(_BATCHES_PER_NODE * nodes, _CONCURRENCY_MAX) if self.share == 1 else 1
+        concurrency = (
+            min(_BATCHES_PER_NODE * nodes, _CONCURRENCY_MAX) if self.duty_cycle == 1 else 1
+        )
         for phase in phases:
             self._last_progress_s = time.monotonic()
-            await for_each_concurrently(self._deliver, batches(phase, self.owners), concurrency)
+            await for_each_concurrently(
+                self._deliver_batch, batches(phase, self.owners), concurrency
+            )
 
-    async def _deliver(self, routed_batch: tuple[Sequence[str], Batch]) -> None:
+    async def _deliver_batch(self, routed_batch: tuple[Sequence[str], Batch]) -> None:
         """Send a batch to a replica, and retry on the others until the whole batch is stored."""
         owners, batch = routed_batch
         while True:
@@ -141,9 +147,9 @@ class Restorer:
             if not response.missed:
                 self._last_progress_s = now_s
                 self.total.add(response)
-                self.advance(len(batch.lines))
+                self.report_progress(len(batch.lines))
                 # Throttle, to leave the nodes time for clients.
-                await asyncio.sleep((now_s - started_s) * (1 / self.share - 1))
+                await asyncio.sleep((now_s - started_s) * (1 / self.duty_cycle - 1))
                 return
             if response.is_full:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")

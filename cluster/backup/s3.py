@@ -28,12 +28,12 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from cluster.backup.storage import LAYER_SUFFIXES, BackupError, Locked, Remote
+from cluster.backup.storage import LAYER_SUFFIXES, BackupError, Locked, RemoteStorage
 
 LOCK_EXPIRES_S: Final = 90.0
-_RENEW_S: Final = 10.0
-_LOCKS: Final = ".locks/"
-_CONFIG: Final = Config(
+_LOCK_RENEWAL_INTERVAL_S: Final = 10.0
+_LOCK_PREFIX: Final = ".locks/"
+_CLIENT_CONFIG: Final = Config(
     connect_timeout=10,
     read_timeout=30,
     retries={"mode": "standard", "total_max_attempts": 4},
@@ -43,14 +43,14 @@ _CONFIG: Final = Config(
     response_checksum_validation="when_required",
 )
 #: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C.
-_TRANSFER: Final = TransferConfig(use_threads=False)
-_NOT_FOUND: Final = ("NoSuchKey", "404")
-_CHECK_ACCESS: Final = (
+_TRANSFER_CONFIG: Final = TransferConfig(use_threads=False)
+_NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
+_CHECK_ACCESS_ADVICE: Final = (
     "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION"
 )
 
 
-class S3(Remote):
+class S3(RemoteStorage):
     """Stores a backup under a key prefix in an S3 bucket."""
 
     def __init__(self, bucket: str, prefix: str) -> None:
@@ -59,9 +59,9 @@ class S3(Remote):
         self._prefix = f"{prefix.strip('/')}/".lstrip("/")
         #: When the last successful renewal of the lock started. The wall clock, because it keeps
         #: running while a machine is suspended.
-        self._renewed_s = 0.0
+        self._lock_renewed_at_s = 0.0
         try:
-            self._client = boto3.session.Session().client("s3", config=_CONFIG)
+            self._client = boto3.session.Session().client("s3", config=_CLIENT_CONFIG)
         except (BotoCoreError, ValueError) as error:
             raise BackupError(f"{self}: {error}; check the AWS_* variables.") from error
 
@@ -73,8 +73,8 @@ class S3(Remote):
         # out.
         file = TemporaryFile()  # noqa: SIM115 (the caller closes it)
         try:
-            with self._translating(name):
-                body = self._client.get_object(**self._object(name))["Body"]
+            with self._translate_errors(name):
+                body = self._client.get_object(**self._object_arguments(name))["Body"]
                 with body:
                     file.writelines(iter(lambda: body.read(1024 * 1024), b""))
             file.seek(0)
@@ -84,35 +84,37 @@ class S3(Remote):
         return file
 
     def replace(self, name: str, content: bytes) -> None:
-        self._check_lock()
-        with self._translating(name):
-            self._client.put_object(**self._object(name), Body=content)
+        self._require_lock()
+        with self._translate_errors(name):
+            self._client.put_object(**self._object_arguments(name), Body=content)
 
     def top_level_names(self) -> set[str]:
         # Web consoles create an empty object for a "folder", whose name here is "".
-        return {name.partition("/")[0] for name, _ in self._list("")} - {""}
+        return {name.partition("/")[0] for name, _ in self._list_objects("")} - {""}
 
     def remove_layer_files(self, *, keep: Collection[str]) -> None:
-        for name in [name for name, _ in self._list("")]:
-            if _is_in_layer(name) and name not in keep:
-                self._check_lock()
+        for name in [name for name, _ in self._list_objects("")]:
+            if _is_layer_file(name) and name not in keep:
+                self._require_lock()
                 self._delete(name)
         # A killed run may have left an incomplete upload, which holds content too.
-        with self._translating(""):
+        with self._translate_errors(""):
             paginator = self._client.get_paginator("list_multipart_uploads")
             for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix):
                 for upload in page.get("Uploads", ()):
                     name = upload["Key"].removeprefix(self._prefix)
-                    if _is_in_layer(name):
-                        self._check_lock()
+                    if _is_layer_file(name):
+                        self._require_lock()
                         abort = self._client.abort_multipart_upload
-                        abort(**self._object(name), UploadId=upload["UploadId"])
+                        abort(**self._object_arguments(name), UploadId=upload["UploadId"])
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        own_lock, released = f"{_LOCKS}{secrets.token_hex(16)}", threading.Event()
-        renewing = threading.Thread(target=self._keep_lock, args=(own_lock, released), daemon=True)
-        self._renewed_s = self._put_lock(own_lock)
+        own_lock, released = f"{_LOCK_PREFIX}{secrets.token_hex(16)}", threading.Event()
+        renewing = threading.Thread(
+            target=self._renew_lock_periodically, args=(own_lock, released), daemon=True
+        )
+        self._lock_renewed_at_s = self._put_lock(own_lock)
         try:
             self._check_other_locks(own_lock)
             renewing.start()
@@ -121,7 +123,7 @@ class S3(Remote):
             released.set()
             if renewing.is_alive():
                 renewing.join()
-            self._renewed_s = 0.0
+            self._lock_renewed_at_s = 0.0
             # A lock that can't be deleted expires.
             with suppress(OSError):
                 self._delete(own_lock)
@@ -140,20 +142,22 @@ class S3(Remote):
         )
 
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:  # noqa: ARG002
-        self._check_lock()
-        with self._translating(name):
-            self._client.upload_fileobj(file, **self._object(name), Config=_TRANSFER)
+        self._require_lock()
+        with self._translate_errors(name):
+            self._client.upload_fileobj(
+                file, **self._object_arguments(name), Config=_TRANSFER_CONFIG
+            )
 
     def _put_lock(self, name: str) -> float:
         """Create or renew a lock object, and return the time at which the request started."""
         started_s = time.time()
-        with self._translating(name):
-            self._client.put_object(**self._object(name), Body=b"")
+        with self._translate_errors(name):
+            self._client.put_object(**self._object_arguments(name), Body=b"")
         return started_s
 
     def _check_other_locks(self, own_lock: str) -> None:
         """Delete expired lock objects. Raises Locked if another writer has an unexpired one."""
-        written_s = dict(self._list(_LOCKS))
+        written_s = dict(self._list_objects(_LOCK_PREFIX))
         if own_lock not in written_s:
             raise BackupError(
                 f"{self} does not list an object that was just written, so it can't be locked; "
@@ -165,50 +169,50 @@ class S3(Remote):
                 raise Locked
             self._delete(name)
 
-    def _keep_lock(self, name: str, released: threading.Event) -> None:
-        while not released.wait(_RENEW_S):
-            # If renewals keep failing, ``_check_lock`` stops the run.
+    def _renew_lock_periodically(self, name: str, released: threading.Event) -> None:
+        while not released.wait(_LOCK_RENEWAL_INTERVAL_S):
+            # If renewals keep failing, ``_require_lock`` stops the run.
             with suppress(OSError):
                 started_s = self._put_lock(name)
                 if not self._holds_lock():
                     return
-                self._renewed_s = started_s
+                self._lock_renewed_at_s = started_s
 
     def _holds_lock(self) -> bool:
-        return time.time() - self._renewed_s < LOCK_EXPIRES_S / 2
+        return time.time() - self._lock_renewed_at_s < LOCK_EXPIRES_S / 2
 
-    def _check_lock(self) -> None:
+    def _require_lock(self) -> None:
         if not self._holds_lock():
             raise OSError(errno.ENOLCK, "the lock could not be renewed in time", str(self))
 
-    def _list(self, prefix: str) -> Iterator[tuple[str, float]]:
+    def _list_objects(self, prefix: str) -> Iterator[tuple[str, float]]:
         """Yield the name and modification time of each object whose name starts with a prefix."""
-        with self._translating(""):
+        with self._translate_errors(""):
             paginator = self._client.get_paginator("list_objects_v2")
             for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
                 for entry in page.get("Contents", ()):
                     yield entry["Key"].removeprefix(self._prefix), entry["LastModified"].timestamp()
 
     def _delete(self, name: str) -> None:
-        with self._translating(name):
-            self._client.delete_object(**self._object(name))
+        with self._translate_errors(name):
+            self._client.delete_object(**self._object_arguments(name))
 
-    def _object(self, name: str) -> dict[str, Any]:
+    def _object_arguments(self, name: str) -> dict[str, Any]:
         return {"Bucket": self._bucket, "Key": self._prefix + name}
 
     @contextmanager
-    def _translating(self, name: str) -> Iterator[None]:
+    def _translate_errors(self, name: str) -> Iterator[None]:
         """Turn the errors of boto3 into OSError."""
-        url = str(self) if not name or name.startswith(_LOCKS) else f"{self}/{name}"
+        url = str(self) if not name or name.startswith(_LOCK_PREFIX) else f"{self}/{name}"
         try:
             yield
         except ClientError as error:
             details = error.response.get("Error", {})
             code, message = details.get("Code", ""), details.get("Message", "").rstrip(".")
-            if code in _NOT_FOUND:
+            if code in _NOT_FOUND_CODES:
                 raise FileNotFoundError(errno.ENOENT, "no such object", url) from error
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-            advice = _CHECK_ACCESS if status < 500 else "check the storage server"
+            advice = _CHECK_ACCESS_ADVICE if status < 500 else "check the storage server"
             raise OSError(errno.EIO, f"{message} ({code}); {advice}", url) from error
         except NoCredentialsError as error:
             reason = "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -220,6 +224,6 @@ class S3(Remote):
             ) from error
 
 
-def _is_in_layer(name: str) -> bool:
+def _is_layer_file(name: str) -> bool:
     layer, slash, _ = name.partition("/")
     return bool(slash) and layer.endswith(LAYER_SUFFIXES)

@@ -31,7 +31,7 @@ INDEX_SUFFIX: Final = ".index"
 LAYER_SUFFIX: Final = ".records"
 #: The endings of layer directories. Older releases also wrote journals of deletions.
 LAYER_SUFFIXES: Final = (LAYER_SUFFIX, ".deletions")
-_LOCK: Final = ".records.lock"
+_LOCK_FILE: Final = ".records.lock"
 
 
 class BackupError(CommandError):
@@ -48,7 +48,7 @@ class Storage(ABC):
     """The interface for reading and writing a backup's files. ``str`` returns the location."""
 
     #: The directory for temporary files. None: the system's default.
-    scratch: Path | None = None
+    temp_directory: Path | None = None
 
     @abstractmethod
     def open(self, name: str) -> IO[bytes]:
@@ -91,7 +91,7 @@ class Directory(Storage):
     """A backup in a directory, which may be on a network share."""
 
     def __init__(self, path: Path) -> None:
-        self.path = self.scratch = path
+        self.path = self.temp_directory = path
 
     def __str__(self) -> str:
         return str(self.path)
@@ -143,7 +143,7 @@ class Directory(Storage):
         # NFS locks only files that are open for writing, and other hosts don't see the lock of a
         # directory.
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
+        descriptor = os.open(self.path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
         try:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -159,29 +159,29 @@ class Directory(Storage):
             os.close(descriptor)
 
 
-class Remote(Storage):
+class RemoteStorage(Storage):
     """Base class for storage without random access, such as S3 or a tar stream.
 
     New files are written to a temporary file first, and index files are cached locally.
     """
 
     def __init__(self) -> None:
-        self._cache = TemporaryFile()  # noqa: SIM115 (closed by the finalizer)
-        weakref.finalize(self, self._cache.close)
+        self._cache_file = TemporaryFile()  # noqa: SIM115 (closed by the finalizer)
+        weakref.finalize(self, self._cache_file.close)
         #: By file name, the offset and length of its content in the cache.
-        self._cached: dict[str, tuple[int, int]] = {}
+        self._cache_extents: dict[str, tuple[int, int]] = {}
 
     @abstractmethod
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:
         """Upload the content of ``file``, whose read position is 0, under ``name``."""
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
-        if name not in self._cached:
+        if name not in self._cache_extents:
             with self.open(name) as file:
                 self._add_to_cache(name, file)
-        start, length = self._cached[name]
-        self._cache.seek(start + offset)
-        return self._cache.read(max(0, min(size, length - offset)))
+        start, length = self._cache_extents[name]
+        self._cache_file.seek(start + offset)
+        return self._cache_file.read(max(0, min(size, length - offset)))
 
     def create(self, name: str) -> IO[bytes]:  # noqa: ARG002 (the name is needed on commit)
         return TemporaryFile()
@@ -195,31 +195,31 @@ class Remote(Storage):
         self._upload(name, file, size)
 
     def _add_to_cache(self, name: str, file: IO[bytes]) -> None:
-        start = self._cache.seek(0, os.SEEK_END)
-        shutil.copyfileobj(file, self._cache)
-        self._cached[name] = start, self._cache.tell() - start
+        start = self._cache_file.seek(0, os.SEEK_END)
+        shutil.copyfileobj(file, self._cache_file)
+        self._cache_extents[name] = start, self._cache_file.tell() - start
 
 
-class TarStream(Remote):
+class TarStream(RemoteStorage):
     """A new backup, written to a tar stream. ``finish`` appends the manifest."""
 
     def __init__(self, archive: tarfile.TarFile) -> None:
         super().__init__()
         self._archive = archive
-        self._replaced: dict[str, bytes] = {}
+        self._deferred_files: dict[str, bytes] = {}
 
     def __str__(self) -> str:
         return "the stream"
 
     def finish(self) -> None:
-        for name, content in self._replaced.items():
+        for name, content in self._deferred_files.items():
             self._upload(name, BytesIO(content), len(content))
 
     def open(self, name: str) -> IO[bytes]:
         raise FileNotFoundError(name)
 
     def replace(self, name: str, content: bytes) -> None:
-        self._replaced[name] = content
+        self._deferred_files[name] = content
 
     def top_level_names(self) -> set[str]:
         return set()

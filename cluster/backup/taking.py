@@ -38,27 +38,27 @@ from cluster.backup.manifest import (
     MANIFEST,
     Layer,
     Manifest,
-    cluster_mismatch,
+    describe_cluster_mismatch,
     read_manifest,
     write_manifest,
 )
 from cluster.backup.nodes import Nodes
 from cluster.backup.storage import LAYER_SUFFIX, LAYER_SUFFIXES, BackupError, Locked, Storage
-from cluster.backup.writing import Group, LayerWriter, merge, mergeable
+from cluster.backup.writing import LayerWriter, PartitionGroup, layers_to_merge, merge
 from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, BackupInfo, merge_entries
 
 #: The number of groups that are read concurrently.
 _CONCURRENT_GROUPS: Final = 4
 #: The approximate number of records per group, which limits memory use.
-_GROUP_RECORDS: Final = 40_000
+_RECORDS_PER_GROUP: Final = 40_000
 #: The minimum number of groups in a run, so that the progress bar moves.
 _GROUPS_MIN: Final = 16
 #: The number of attempts for a group in which too few replicas were read.
-_ATTEMPTS: Final = 2
+_READ_ATTEMPTS: Final = 2
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _LOCK_WAIT_S: Final = 300.0
 #: The files that an interrupted first run may leave, including runs of older releases.
-_LEFTOVERS: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
+_LEFTOVER_SUFFIXES: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
 
 
 class RunResult(msgspec.Struct, frozen=True):
@@ -67,10 +67,10 @@ class RunResult(msgspec.Struct, frozen=True):
     layer: Layer
     manifest: Manifest
     #: The size of the new layer.
-    lines: int
-    bytes: int
+    line_count: int
+    size_bytes: int
     #: The number of lines whose content was removed from the backup.
-    erased: int
+    erased_count: int
 
 
 async def take(
@@ -88,7 +88,7 @@ async def take(
     """
     storage = storage_at(location)
     async with _locked(storage):
-        before = _manifest_for(storage, nodes.about)
+        before = _read_or_create_manifest(storage, nodes.about)
         before = replace(before, access=merge_entries(before.access, nodes.about.access))
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)
@@ -103,19 +103,19 @@ async def take(
 
         is_first = not before.files()
         layer = Layer(started_ms, 0, erasure_applied=is_first)
-        writer = LayerWriter(storage, _new_name(before, started_ms), layer, commit_part)
+        writer = LayerWriter(storage, _new_layer_name(before, started_ms), layer, commit_part)
         with writer:
-            await _read(nodes, index, writer, report)
+            await _read_all_partitions(nodes, index, writer, report)
         layer = replace(writer.layer, finished_ms=now_ms())
         manifest, erased = _add_layer(storage, before, layer), 0
         if not is_first:
             layers, erased = apply_erasure(storage, manifest, started_ms)
-            manifest = _commit(storage, manifest, layers)
+            manifest = _commit_layers(storage, manifest, layers)
         manifest = _merge_small_layers(storage, manifest)
-    return RunResult(layer, manifest, writer.lines, writer.size, erased)
+    return RunResult(layer, manifest, writer.line_count, writer.size_bytes, erased)
 
 
-async def _read(
+async def _read_all_partitions(
     nodes: Nodes,
     index: Index,
     writer: LayerWriter,
@@ -124,10 +124,10 @@ async def _read(
     """Read all partitions from the nodes, several groups at a time, and write them in order."""
     total = nodes.about.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
-    records = _GROUP_RECORDS * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
+    records = _RECORDS_PER_GROUP * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
     size = min(TREES_MAX, records // max(1, nodes.about.records), total // _GROUPS_MIN)
     group_starts = deque(range(0, total, max(1, size)))
-    running: deque[asyncio.Task[Group]] = deque()
+    running: deque[asyncio.Task[PartitionGroup]] = deque()
     try:
         while group_starts or running:
             while group_starts and len(running) < _CONCURRENT_GROUPS:
@@ -140,41 +140,51 @@ async def _read(
             running.popleft()
             done = writer.next_partition
             writer.add(group)
-            report(group.next_partition - done, group.count)
+            report(group.next_partition - done, group.line_count)
     finally:
         for task in running:
             task.cancel()
         for outcome in await asyncio.gather(*running, return_exceptions=True):
-            if isinstance(outcome, Group):
+            if isinstance(outcome, PartitionGroup):
                 outcome.close()
 
 
-async def _read_group(nodes: Nodes, index: Index, storage: Storage, partitions: range) -> Group:
-    group = Group(storage.scratch, partitions.stop)
+async def _read_group(
+    nodes: Nodes, index: Index, storage: Storage, partitions: range
+) -> PartitionGroup:
+    group = PartitionGroup(storage.temp_directory, partitions.stop)
     comparison = Comparison(nodes, index, partitions, group.write)
     try:
-        for _ in range(_ATTEMPTS):
+        for _ in range(_READ_ATTEMPTS):
             await comparison.run()
-            group.doubtful = comparison.doubtful()
-            if not group.doubtful:
+            group.incomplete_partitions = comparison.incomplete_partitions()
+            if not group.incomplete_partitions:
                 break
     except BaseException:
         group.close()
         raise
-    group.places, group.lost = comparison.changed(), len(comparison.lost)
-    group.unread = comparison.unread | nodes.failed
+    group.changed_ranges, group.lost_count = comparison.changed_ranges(), len(comparison.lost_ids)
+    group.errors_by_node = comparison.errors_by_node | nodes.failed
     return group
 
 
-def _manifest_for(storage: Storage, about: BackupInfo) -> Manifest:
+def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Manifest:
     """Return the manifest of a backup, or a new one for an empty location. Raises BackupError."""
     manifest = read_manifest(storage)
     if manifest is None:
         names = storage.top_level_names()
-        if any(not name.startswith(".") and not name.endswith(_LEFTOVERS) for name in names):
+        if any(
+            not name.startswith(".") and not name.endswith(_LEFTOVER_SUFFIXES) for name in names
+        ):
             raise BackupError(f"{storage} is not empty and has no backup; choose a new location.")
-        return Manifest(1, about.cluster_id, about.partitions, about.bucket_ms, about.secret_id)
-    if reason := cluster_mismatch(storage, manifest, about):
+        return Manifest(
+            1,
+            cluster_info.cluster_id,
+            cluster_info.partitions,
+            cluster_info.bucket_ms,
+            cluster_info.secret_id,
+        )
+    if reason := describe_cluster_mismatch(storage, manifest, cluster_info):
         raise BackupError(f"{reason}; choose another location.")
     return manifest
 
@@ -187,23 +197,25 @@ def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
         for old in before.layers
         if not layer.is_complete or (old.kind == "records" and old.parts)
     ]
-    return _commit(storage, before, [*layers, layer])
+    return _commit_layers(storage, before, [*layers, layer])
 
 
 def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
     layers = [*manifest.layers]
-    if any(layer.kind != "records" for layer in layers) or not (chosen := mergeable(layers)):
+    if any(layer.kind != "records" for layer in layers) or not (chosen := layers_to_merge(layers)):
         return manifest
-    merged = merge(storage, manifest, chosen, _new_name(manifest, chosen[-1].complete_to_ms))
+    merged = merge(storage, manifest, chosen, _new_layer_name(manifest, chosen[-1].complete_to_ms))
     position = layers.index(chosen[0])
     layers[position : position + len(chosen)] = [merged]
-    return _commit(storage, manifest, layers)
+    return _commit_layers(storage, manifest, layers)
 
 
-def _commit(storage: Storage, before: Manifest, layers: Sequence[Layer]) -> Manifest:
+def _commit_layers(storage: Storage, before: Manifest, layers: Sequence[Layer]) -> Manifest:
     """Write a manifest that lists ``layers``, and delete the files that are no longer listed."""
     now_ms = max(layer.finished_ms for layer in layers)
-    documents, deletions = Index(storage, layers).counts(now_ms // before.bucket_ms)
+    documents, deletions = Index(storage, layers).count_documents_and_tombstones(
+        now_ms // before.bucket_ms
+    )
     manifest = replace(before, layers=[*layers], documents=documents, deletions=deletions)
     manifest = write_manifest(storage, manifest)
     if not {*before.files()} <= {*manifest.files()}:
@@ -211,7 +223,7 @@ def _commit(storage: Storage, before: Manifest, layers: Sequence[Layer]) -> Mani
     return manifest
 
 
-def _new_name(manifest: Manifest, started_ms: int) -> str:
+def _new_layer_name(manifest: Manifest, started_ms: int) -> str:
     """Return an unused name for the directory of a layer."""
     started = datetime.fromtimestamp(started_ms / 1000, UTC)
     used = {file.name.partition("/")[0] for file in manifest.files()}

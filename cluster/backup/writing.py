@@ -3,7 +3,7 @@
 Rules
 -----
 1. Lines are in partition order, and within a partition in the order in which they were found.
-   ``Group`` sorts them, a few partitions at a time.
+   ``PartitionGroup`` sorts them, a few partitions at a time.
 2. A part is closed when it is large enough, and when the run ends, even by an error. It is then
    durable and part of the backup. Until then, readers ignore its files.
 3. The number of files stays small, even after years. When there are more than LAYERS_MAX layers,
@@ -40,25 +40,25 @@ LAYERS_MAX: Final = 16
 #: How much is compressed into one frame. A group that is larger is spooled to disk.
 _FRAME_BYTES: Final = 2 * 1024 * 1024
 #: The number of groups into which a merge divides the partitions, to limit memory use.
-_GROUPS: Final = 64
+_MERGE_GROUP_COUNT: Final = 64
 
 
 @dataclass
-class Group:
+class PartitionGroup:
     """Buffers the changed lines of consecutive partitions, and returns them in partition order."""
 
     #: The directory in which compressed lines are spooled. None: the system's default.
-    scratch: Path | None
+    temp_directory: Path | None
     #: The first partition after this group.
     next_partition: int
     #: The tree ranges that have changed, each with all its records.
-    places: Mapping[TreeRange, Records] = field(default_factory=dict)
-    #: As in ``Layer``: incomplete partitions, unread nodes and lost documents.
-    doubtful: Sequence[int] = ()
-    unread: Mapping[str, str] = field(default_factory=dict)
-    lost: int = 0
+    changed_ranges: Mapping[TreeRange, Records] = field(default_factory=dict)
+    #: These become ``doubtful``, ``unread`` and ``lost`` in the ``Layer``.
+    incomplete_partitions: Sequence[int] = ()
+    errors_by_node: Mapping[str, str] = field(default_factory=dict)
+    lost_count: int = 0
     #: The number of lines, not counting superseded ones.
-    count: int = 0
+    line_count: int = 0
     #: As in ``Part``: the newest record version, and the earliest expiry or purge.
     record_version: int = 1
     review_at_ms: int = 0
@@ -68,21 +68,21 @@ class Group:
         self._buffers: defaultdict[int, bytearray] = defaultdict(bytearray)
         self._buffered_bytes = 0
         self._spool = SpooledTemporaryFile(  # noqa: SIM115 (``close`` closes it)
-            _FRAME_BYTES, dir=str(self.scratch) if self.scratch else None
+            _FRAME_BYTES, dir=str(self.temp_directory) if self.temp_directory else None
         )
         #: By partition, the offset and length of each frame in the spool.
-        self._frames: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
-        self._ids: set[str] = set()
+        self._frame_extents: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+        self._document_ids: set[str] = set()
         #: By partition and id, the number of lines that a later line supersedes (rule 5).
-        self._superseded: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        self._superseded_counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
 
     def write(self, partition: int, text: bytes) -> None:
         """Add a JSON line, without its newline."""
         line = decode_line(text)
-        if line.id in self._ids:
-            self._superseded[partition][line.id] += 1
-        self._ids.add(line.id)
-        self.count = len(self._ids)
+        if line.id in self._document_ids:
+            self._superseded_counts[partition][line.id] += 1
+        self._document_ids.add(line.id)
+        self.line_count = len(self._document_ids)
         self.record_version = max(self.record_version, line.record_version)
         self.review_at_ms = earliest(self.review_at_ms, line.ends_at_ms)
         self._buffers[partition] += text + b"\n"
@@ -93,36 +93,40 @@ class Group:
     def _compress(self) -> None:
         for partition, lines in self._buffers.items():
             frame = zstd.compress(lines)
-            self._frames[partition].append((self._spool.tell(), len(frame)))
+            self._frame_extents[partition].append((self._spool.tell(), len(frame)))
             self._spool.write(frame)
         self._buffers.clear()
         self._buffered_bytes = 0
 
-    def take(self) -> Iterator[bytes]:
+    def drain_frames(self) -> Iterator[bytes]:
         """Yield the lines as zstd frames, and close the group."""
-        if self._frames:
+        if self._frame_extents:
             self._compress()
-            for partition, frames in sorted(self._frames.items()):
+            for partition, frames in sorted(self._frame_extents.items()):
                 for offset, length in frames:
                     self._spool.seek(offset)
                     frame = self._spool.read(length)
-                    if partition in self._superseded:
-                        frame = zstd.compress(self._newest(partition, zstd.decompress(frame)))
+                    if partition in self._superseded_counts:
+                        frame = zstd.compress(
+                            self._drop_superseded_lines(partition, zstd.decompress(frame))
+                        )
                     yield frame
         elif self._buffers:
             # A few lines compress better in one frame than in one for each partition.
             buffers = sorted(self._buffers.items())
             yield zstd.compress(
-                b"".join(self._newest(position, bytes(text)) for position, text in buffers)
+                b"".join(
+                    self._drop_superseded_lines(position, bytes(text)) for position, text in buffers
+                )
             )
         self.close()
 
-    def _newest(self, partition: int, lines: bytes) -> bytes:
+    def _drop_superseded_lines(self, partition: int, lines: bytes) -> bytes:
         """Return ``lines`` without those that a later line for the same document supersedes.
 
         Call it with a partition's lines in the order in which they were written.
         """
-        superseded = self._superseded.get(partition)
+        superseded = self._superseded_counts.get(partition)
         if superseded is None:
             return lines
         kept = []
@@ -148,11 +152,11 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
     #: The layer, with the parts that are committed so far.
     layer: Layer
     #: Called after a part has been added to ``layer``.
-    on_part: Callable[[], None] = lambda: None
+    on_part_committed: Callable[[], None] = lambda: None
     next_partition: int = 0
     #: The number of lines, and the total size of the files.
-    lines: int = 0
-    size: int = 0
+    line_count: int = 0
+    size_bytes: int = 0
 
     def __post_init__(self) -> None:
         self._start_part()
@@ -161,59 +165,61 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self._commit_part()
 
     def _start_part(self) -> None:
-        self._stem = f"{self.name}/{len(self.layer.parts):03}"
+        self._part_name = f"{self.name}/{len(self.layer.parts):03}"
         #: None until the part has a change.
-        self._data: IO[bytes] | None = None
-        self._index = IndexWriter()
-        self._first_partition, self._lines_before = self.next_partition, self.lines
+        self._data_file: IO[bytes] | None = None
+        self._index_writer = IndexWriter()
+        self._first_partition, self._line_count_before_part = self.next_partition, self.line_count
         self._record_version, self._review_at_ms = 1, 0
 
-    def add(self, group: Group) -> None:
+    def add(self, group: PartitionGroup) -> None:
         """Add the next group of partitions."""
         # Detach the file while writing, so that a partly written group is never committed.
-        data, self._data = self._data, None
+        data, self._data_file = self._data_file, None
         try:
-            if group.count or group.places:
-                data = data or self.storage.create(self._stem + LINES_SUFFIX)
-                data.writelines(group.take())
+            if group.line_count or group.changed_ranges:
+                data = data or self.storage.create(self._part_name + LINES_SUFFIX)
+                data.writelines(group.drain_frames())
         except BaseException:
             if data is not None:
                 data.close()
             raise
         finally:
             group.close()
-        self.lines += group.count
-        self._index.add(group.places)
+        self.line_count += group.line_count
+        self._index_writer.add(group.changed_ranges)
         self._record_version = max(self._record_version, group.record_version)
         self._review_at_ms = earliest(self._review_at_ms, group.review_at_ms)
         self.layer = replace(
             self.layer,
-            doubtful=[*self.layer.doubtful, *group.doubtful],
-            unread={**self.layer.unread, **group.unread},
-            lost=self.layer.lost + group.lost,
+            doubtful=[*self.layer.doubtful, *group.incomplete_partitions],
+            unread={**self.layer.unread, **group.errors_by_node},
+            lost=self.layer.lost + group.lost_count,
         )
         self.next_partition = group.next_partition
-        self._data = data
+        self._data_file = data
         if data is not None and data.tell() >= PART_BYTES:
             self._commit_part()
             self._start_part()
 
     def _commit_part(self) -> None:
-        file, self._data = self._data, None
+        file, self._data_file = self._data_file, None
         if file is None:
             return
-        lines = self.lines - self._lines_before
+        lines = self.line_count - self._line_count_before_part
         with file:
             if not lines:
                 # A zstd file needs at least one frame.
                 file.write(zstd.compress(b""))
-            data = commit_file(self.storage, self._stem + LINES_SUFFIX, file)
-        index = write_file(self.storage, self._stem + INDEX_SUFFIX, self._index.content())
-        self.size += data.bytes + index.bytes
+            data = commit_file(self.storage, self._part_name + LINES_SUFFIX, file)
+        index = write_file(
+            self.storage, self._part_name + INDEX_SUFFIX, self._index_writer.content()
+        )
+        self.size_bytes += data.bytes + index.bytes
         partitions = self._first_partition, self.next_partition - 1
         part = Part(*partitions, lines, data, index, self._record_version, self._review_at_ms)
         self.layer = replace(self.layer, parts=[*self.layer.parts, part])
-        self.on_part()
+        self.on_part_committed()
 
 
 def commit_file(storage: Storage, name: str, file: IO[bytes]) -> File:
@@ -235,14 +241,16 @@ def earliest(a_ms: int, b_ms: int) -> int:
     return min(a_ms, b_ms) or max(a_ms, b_ms)
 
 
-def mergeable(layers: Sequence[Layer]) -> list[Layer]:
+def layers_to_merge(layers: Sequence[Layer]) -> list[Layer]:
     """Return the small recent layers to merge if there are too many layers, or an empty list."""
     complete = [position for position, layer in enumerate(layers, 1) if layer.is_complete]
     complete_count = complete[-1] if complete else 0
-    return _mergeable(layers[:complete_count]) or _mergeable(layers[complete_count:])
+    return _newest_small_layers(layers[:complete_count]) or _newest_small_layers(
+        layers[complete_count:]
+    )
 
 
-def _mergeable(layers: Sequence[Layer]) -> list[Layer]:
+def _newest_small_layers(layers: Sequence[Layer]) -> list[Layer]:
     if len(layers) <= LAYERS_MAX:
         return []
     chosen: list[Layer] = []
@@ -259,13 +267,15 @@ def _mergeable(layers: Sequence[Layer]) -> list[Layer]:
 def merge(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
     """Merge consecutive layers into one, which is written to the new directory ``name``."""
     index, backup = Index(storage, layers), Backup(storage, replace(manifest, layers=[*layers]))
-    size = max(1, manifest.partitions // _GROUPS)
+    size = max(1, manifest.partitions // _MERGE_GROUP_COUNT)
     states = groupby(backup.by_partition(), key=lambda entry: entry[0] // size)
     next_group = next(states, None)
     with LayerWriter(storage, name, replace(layers[-1], parts=[])) as writer:
         for number, first in enumerate(range(0, manifest.partitions, size)):
             partitions = range(first, min(first + size, manifest.partitions))
-            group = Group(storage.scratch, partitions.stop, index.places(partitions))
+            group = PartitionGroup(
+                storage.temp_directory, partitions.stop, index.records_by_range(partitions)
+            )
             if next_group is not None and next_group[0] == number:
                 for partition, newest in next_group[1]:
                     for line in newest:

@@ -20,7 +20,13 @@ import typer
 import docservice.client as stele
 from cluster.admin import api
 from cluster.admin.fanout import Responses, first_response
-from cluster.commands.options import Invocation, OutputFormat, OutputOption, TenantOption, VarOption
+from cluster.commands.options import (
+    ClusterDirectoryOption,
+    Invocation,
+    OutputFormat,
+    OutputOption,
+    TenantOption,
+)
 from cluster.directory import ClusterDirectory
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
 from docservice.client import Options, Retrying
@@ -31,13 +37,13 @@ from kvnode.config.commands import DEFAULT_ROOT
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
-_USAGE_STATUSES: Final = (400, 413, 415, 422)
+_USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)
 #: Enough time for one attempt.
 _RETRY_FOR_S_MIN: Final = 1.0
-_TRY_TIMEOUT_S: Final = 8.0
+_ATTEMPT_TIMEOUT_S: Final = 8.0
 _PROBE_TIMEOUT_S: Final = 1.0
-_TOKEN_DAYS: Final = 1 / 24
-_OUTCOMES: Final[Mapping[Outcome, str]] = {
+_TOKEN_LIFETIME_DAYS: Final = 1 / 24
+_OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
     "not_applied": "nothing was changed",
     "unknown": "the request may or may not have been applied",
     "applied": "the request was applied",
@@ -63,7 +69,7 @@ def client_options(retry_for_s: float) -> Options:
     """Return the options for a client that retries each request for up to ``retry_for_s``."""
     # A command has few requests in flight and backs off between attempts, so retries need no
     # budget. It needs no session either, because it has made no earlier requests.
-    retrying = Retrying(try_timeout_s=_TRY_TIMEOUT_S, budget_max=math.inf)
+    retrying = Retrying(try_timeout_s=_ATTEMPT_TIMEOUT_S, budget_max=math.inf)
     # The command reports failures itself.
     logging.getLogger("stele.client").addHandler(logging.NullHandler())
     return {"deadline_s": retry_for_s, "retrying": retrying, "session": False}
@@ -87,7 +93,7 @@ def find_usable_nodes(
     nodes = [node for node in sample if node.id in (ready or responding)]
     if tls_context := api.client_tls_context(nodes[0]):
         allow = ("create", "read", "delete")
-        body = {"name": "stele", "tenant": tenant, "allow": allow, "days": _TOKEN_DAYS}
+        body = {"name": "stele", "tenant": tenant, "allow": allow, "days": _TOKEN_LIFETIME_DAYS}
         request = api.post("/admin/tokens", _IssuedToken, body)
         options |= {"token": lambda: first_response(nodes, request).token, "ca": tls_context}
     return {api.url(node, node.http_port): node.id for node in nodes}, options
@@ -98,7 +104,7 @@ class DocumentInvocation(Invocation):
 
     def __init__(
         self,
-        var: VarOption = DEFAULT_ROOT,
+        var: ClusterDirectoryOption = DEFAULT_ROOT,
         output: OutputOption = OutputFormat.TABLE,
         consistency: Annotated[
             str | None,
@@ -119,7 +125,7 @@ class DocumentInvocation(Invocation):
         ] = 10.0,
     ) -> None:
         super().__init__(var, output)
-        self._level = parse_consistency(consistency)
+        self._consistency = parse_consistency(consistency)
         self._tenant, self._retry_for_s = tenant, max(retry_for_s, _RETRY_FOR_S_MIN)
 
     def send_all(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
@@ -127,7 +133,7 @@ class DocumentInvocation(Invocation):
         nodes, options = find_usable_nodes(self.var, self._tenant, self._retry_for_s)
         with closing(BlockingCore(list(nodes), **options)) as client:
             for operation in operations:
-                response = client.send(single_request(operation, self._level))
+                response = client.send(single_request(operation, self._consistency))
                 yield nodes[response.server], response
 
 
@@ -146,10 +152,10 @@ def explain_client_errors(retry_advice: str = "") -> Iterator[None]:
         if isinstance(error, stele.ProblemError):
             problem = error.problem
             problem_text = f"{problem.title}: {problem.detail}" if problem.detail else problem.title
-            code = EXIT_USAGE if problem.status in _USAGE_STATUSES else EXIT_DEGRADED
+            code = EXIT_USAGE if problem.status in _USAGE_ERROR_STATUSES else EXIT_DEGRADED
         sentence = problem_text.rstrip(".")
         if retry_advice:
-            sentence += f"; {_OUTCOMES[error.outcome]}"
+            sentence += f"; {_OUTCOME_MESSAGES[error.outcome]}"
         if retry_advice and error.outcome == "unknown":
             sentence += f", and {retry_advice}"
         raise CommandError(f"{sentence}.", code) from error

@@ -36,8 +36,8 @@ from kvnode.views.backup import backup_entry
 from kvnode.views.formatting import format_time, size
 
 #: The target that means standard output.
-_STREAM: Final = "-"
-_VERIFY: Final = "verify"
+_STDOUT_TARGET: Final = "-"
+_VERIFY_SUBCOMMAND: Final = "verify"
 _RESUME_ADVICE: Final = "run the same command to continue"
 #: The advice when temporary files cannot be written.
 TEMPORARY_FILES_ADVICE: Final = "free some space there, or set TMPDIR to another directory"
@@ -62,7 +62,7 @@ def backup(
     The first run to a target writes all documents. Later runs add the changes, and remove erased
     and expired content. After an interruption, run the same command to continue.
     """
-    verifying = len(arguments) == 2 and arguments[0] == _VERIFY
+    verifying = len(arguments) == 2 and arguments[0] == _VERIFY_SUBCOMMAND
     if not verifying and (len(arguments) != 1 or live):
         raise UsageError(
             "invalid arguments. Use `stele backup TARGET` or `stele backup verify TARGET [--live]`."
@@ -71,7 +71,7 @@ def backup(
         _verify(call, storage_at(arguments[-1]), live=live)
         return
     started_s, settings = time.monotonic(), call.settings
-    if arguments[-1] == _STREAM:
+    if arguments[-1] == _STDOUT_TARGET:
         # Standard output carries the backup, so messages go to standard error.
         call.is_json, call.console = False, create_console(stderr=True)
         target, result = _back_up_to_stdout(settings, call.console)
@@ -87,10 +87,10 @@ def backup(
             fanout.first_response(settings.node, request)
         except (api.Rejected, fanout.Unreachable) as error:
             print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
-    if result.erased and (warning := target.retention_warning()):
+    if result.erased_count and (warning := target.retention_warning()):
         print_stderr(f"stele: {warning}.")
     _print_result(
-        call, result, str(target) if arguments[-1] == _STREAM else arguments[-1], started_s
+        call, result, str(target) if arguments[-1] == _STDOUT_TARGET else arguments[-1], started_s
     )
 
 
@@ -149,27 +149,27 @@ def _print_result(call: Invocation, result: RunResult, target: str, started_s: f
         "target": target,
         "kind": layer.kind,
         "complete_to_ms": layer.complete_to_ms,
-        "records": result.lines,
-        "bytes": result.bytes,
+        "records": result.line_count,
+        "bytes": result.size_bytes,
         "seconds": round(seconds, 3),
         "documents": manifest.documents,
         "deletions": manifest.deletions,
         "unread": layer.unread,
         "doubtful_partitions": layer.doubtful,
         "lost": layer.lost,
-        "erased": result.erased,
+        "erased": result.erased_count,
     }
-    rate = result.lines / seconds
+    rate = result.line_count / seconds
     lines = [
-        f"{result.lines:,} changes, {size(result.bytes)}, {seconds:.1f} s, {rate:,.0f}/s",
+        f"{result.line_count:,} changes, {size(result.size_bytes)}, {seconds:.1f} s, {rate:,.0f}/s",
         f"{target} has {manifest.documents:,} documents",
     ]
     if not layer.doubtful:
         lines.append(f"and all writes from before {format_time(layer.complete_to_ms)} UTC")
-    if result.erased:
-        lines.append(f"removed {result.erased:,} copies of erased, expired or purged content")
+    if result.erased_count:
+        lines.append(f"removed {result.erased_count:,} copies of erased, expired or purged content")
     call.finish(value, *lines)
-    incomplete = report_gaps([layer], call.console)
+    incomplete = warn_if_incomplete([layer], call.console)
     if layer.lost:
         print_stderr(
             f"stele: {layer.lost:,} documents are missing from the cluster although they were not "
@@ -219,7 +219,7 @@ def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
             for name in differences.first
         ]
     call.finish(value, *lines)
-    incomplete, problem = report_gaps(opened_backup.manifest.newest, call.console), ""
+    incomplete, problem = warn_if_incomplete(opened_backup.manifest.newest_layers, call.console), ""
     if faults:
         problem = "the backup is corrupt; take a new one in another location"
     elif differences and differences.missing:
@@ -257,15 +257,17 @@ def completeness_fields(manifest: Manifest) -> dict[str, object]:
     return {
         "complete_to_ms": manifest.complete_to_ms,
         "unread": {
-            node: reason for layer in manifest.newest for node, reason in layer.unread.items()
+            node: reason
+            for layer in manifest.newest_layers
+            for node, reason in layer.unread.items()
         },
         "doubtful_partitions": sorted(
-            {partition for layer in manifest.newest for partition in layer.doubtful}
+            {partition for layer in manifest.newest_layers for partition in layer.doubtful}
         ),
     }
 
 
-def report_gaps(layers: Sequence[Layer], console: Console) -> bool:
+def warn_if_incomplete(layers: Sequence[Layer], console: Console) -> bool:
     """Print the nodes that could not be read. Returns whether the backup may be incomplete."""
     for layer in layers:
         for node, reason in layer.unread.items():

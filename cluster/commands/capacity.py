@@ -36,7 +36,11 @@ def capacity(
     with documents of 1 KB, so it is underestimated for much larger ones.
     """
     plan = sizing.plan(sizing.Workload(reads, writes, documents, regions, copies, size))
-    use, shares, nodes = plan.usage, plan.usage.shares, plan.clusters * plan.nodes * regions
+    use, shares, nodes = (
+        plan.usage,
+        plan.usage.limit_fractions,
+        plan.clusters * plan.nodes * regions,
+    )
     value = {
         "clusters": plan.clusters,
         "regions": regions,

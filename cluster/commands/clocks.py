@@ -32,7 +32,8 @@ def clocks(
     if confirm and healthy:
         confirmed = Responses(healthy, api.post("/admin/clock/confirm", ClockView)).received
     for name, view in views.items():
-        call.report(f"{name}  {format_time(view.now_ms)} UTC  {_state(view, name in confirmed)}")
+        state = _describe_clock_state(view, name in confirmed)
+        call.report(f"{name}  {format_time(view.now_ms)} UTC  {state}")
     for name, error in responses.errors.items():
         call.report(f"{name}  unknown: {error}")
     is_pending = any(view.jump_s and name not in confirmed for name, view in views.items())
@@ -41,7 +42,7 @@ def clocks(
     call.finish(result, exit_code=is_pending or is_wrong or bool(responses.errors))
 
 
-def _state(view: ClockView, is_confirmed: bool) -> str:
+def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
     if view.trouble:
         return view.trouble
     if not view.jump_s:

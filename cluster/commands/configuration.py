@@ -17,18 +17,18 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 
-_ANY_CLUSTER_ID: Final = "0" * 32
+_PLACEHOLDER_CLUSTER_ID: Final = "0" * 32
 #: Enough nodes for the largest replication factor.
-_ENOUGH_NODES: Final = 9
+_PLACEHOLDER_NODE_COUNT: Final = 9
 #: The statistics port if the cluster file sets none. Envoy's own examples use it.
 _STATISTICS_PORT: Final = 9901
 
 
-FileOption = Annotated[
+ClusterFileOption = Annotated[
     Path | None,
     typer.Option(help="Read this cluster file instead of the cluster directory's.", metavar="FILE"),
 ]
-AuthorityOption = Annotated[
+CACertificateOption = Annotated[
     str,
     typer.Option(
         "--ca", help="The cluster's CA certificate (secure clusters only).", metavar="FILE"
@@ -40,7 +40,7 @@ def check_config(
     call: Reporter,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="TOML file to check.")],
 ) -> None:
-    """Validate a cluster file, or a settings file for --config.
+    """Validate a cluster file, or a settings file of the kind that `stele up --config` takes.
 
     Reports the first error with its key, the allowed values and the actual value. Exit code 2: the
     file is invalid.
@@ -48,7 +48,11 @@ def check_config(
     try:
         if not {"cluster_id", "node"} & parse_toml(read_text(file), file).keys():
             plan_cluster(
-                cluster_id=_ANY_CLUSTER_ID, nodes=_ENOUGH_NODES, regions=1, port_base=1, config=file
+                cluster_id=_PLACEHOLDER_CLUSTER_ID,
+                nodes=_PLACEHOLDER_NODE_COUNT,
+                regions=1,
+                port_base=1,
+                config=file,
             )
             description = "settings for a new cluster, to be passed with --config"
         else:
@@ -67,7 +71,7 @@ def configure_edge(
     balancer: Annotated[
         Literal["envoy", "haproxy"], typer.Option("--for", help="Load balancer to configure.")
     ] = "envoy",
-    file: FileOption = None,
+    file: ClusterFileOption = None,
     listen: Annotated[
         str,
         typer.Option(
@@ -75,7 +79,7 @@ def configure_edge(
             metavar="HOST:PORT",
         ),
     ] = "",
-    ca: AuthorityOption = "ca.crt",
+    ca: CACertificateOption = "ca.crt",
     certificate: Annotated[
         str,
         typer.Option(

@@ -25,12 +25,12 @@ from docservice.client.wire import (
 )
 
 #: The header ``Stele-Acks`` of the document API.
-_ACKS: Final = re.compile(
+_ACKS_HEADER_PATTERN: Final = re.compile(
     r"(?P<acknowledged>\d+)/(?P<required>\d+); n=(?P<copies>\d+); hints=(?P<hints>\d+)"
 )
 
 
-def utf_8_key(key: str | None) -> str | None:
+def decode_key_as_utf_8(key: str | None) -> str | None:
     """Decode a key as UTF-8 whatever the locale, because keys are compared as bytes."""
     try:
         return key and os.fsencode(key).decode()
@@ -43,7 +43,7 @@ KeyOption = Annotated[
     typer.Option(
         metavar="KEY",
         help="The document's key, instead of an id.",
-        callback=utf_8_key,
+        callback=decode_key_as_utf_8,
     ),
 ]
 
@@ -156,7 +156,7 @@ def parse_acks(response: Answer) -> dict[str, int]:
 
     It counts the acknowledgements received and required, the replicas, and the hints.
     """
-    document_read = _ACKS.fullmatch(response.headers["stele-acks"])
+    document_read = _ACKS_HEADER_PATTERN.fullmatch(response.headers["stele-acks"])
     assert document_read is not None, response.headers["stele-acks"]
     return {name: int(count) for name, count in document_read.groupdict().items()}
 

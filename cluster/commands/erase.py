@@ -17,12 +17,12 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 from kvnode.views.formatting import size
 
-_POLL_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 #: The time that a node may need for the delete and for its peers' responses.
-_REQUEST_S: Final = 15.0
+_REQUEST_TIMEOUT_S: Final = 15.0
 #: How long an unreachable node keeps being polled, in case it was only slow.
-_UNREACHABLE_S: Final = 2.0
-_DONE: Final = ("confirmed", "partial")
+_UNREACHABLE_GRACE_S: Final = 2.0
+_FINISHED_STATES: Final = ("confirmed", "partial")
 
 
 def erase(
@@ -53,8 +53,8 @@ def erase(
     request = EraseRequest(document, key, tenant, getpass.getuser())
     receipt = _wait_for_nodes(call.settings.node, request, timeout_s)
     is_complete = all(node.state == "confirmed" for node in receipt.nodes)
-    pending = [line for node in receipt.nodes for line in _pending_on(node)]
-    pending.append(_pending_in_backups(receipt))
+    pending = [line for node in receipt.nodes for line in _describe_remaining_steps(node)]
+    pending.append(_describe_backup_retention(receipt))
     value = msgspec.to_builtins(receipt) | {"complete": is_complete, "pending": pending}
     call.finish(value, *_format_receipt(receipt, pending), exit_code=not is_complete)
 
@@ -62,29 +62,31 @@ def erase(
 def _wait_for_nodes(
     nodes: Sequence[NodeSettings], request: EraseRequest, timeout_s: float
 ) -> Receipt:
-    receipt = _send(nodes, request)
+    receipt = _send_erase_request(nodes, request)
     started_s = time.monotonic()
     poll = EraseRequest(receipt.id, None, request.tenant, request.by, receipt.erased_at_ms)
     while (waited_s := time.monotonic() - started_s) < timeout_s:
         states = [node.state for node in receipt.nodes]
-        if "running" not in states and ("unreachable" not in states or waited_s > _UNREACHABLE_S):
+        if "running" not in states and (
+            "unreachable" not in states or waited_s > _UNREACHABLE_GRACE_S
+        ):
             break
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
         # A confirmation stays true if its node goes down afterwards.
-        done = {node.node: node for node in receipt.nodes if node.state in _DONE}
-        receipt = _send(nodes, poll)
+        done = {node.node: node for node in receipt.nodes if node.state in _FINISHED_STATES}
+        receipt = _send_erase_request(nodes, poll)
         receipt.nodes = [done.get(node.node, node) for node in receipt.nodes]
     return receipt
 
 
-def _send(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
+def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
     """Send the request to the first node that accepts it. Raises Rejected, Unreachable."""
     send = api.post("/admin/erase", Receipt, request)
     missing: list[api.NoResponse] = []
     rejections: list[api.Rejected] = []
     for node in nodes:
         try:
-            return send(node, _REQUEST_S)
+            return send(node, _REQUEST_TIMEOUT_S)
         except api.NoResponse as error:
             missing.append(error)
         except api.Rejected as error:
@@ -93,7 +95,7 @@ def _send(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
     raise rejections[0] if rejections else fanout.unreachable_error(nodes, *missing)
 
 
-def _pending_on(node: NodeReceipt) -> list[str]:
+def _describe_remaining_steps(node: NodeReceipt) -> list[str]:
     match node.state:
         case "unreachable":
             return [
@@ -110,7 +112,7 @@ def _pending_on(node: NodeReceipt) -> list[str]:
     ]
 
 
-def _pending_in_backups(receipt: Receipt) -> str:
+def _describe_backup_retention(receipt: Receipt) -> str:
     latest = receipt.last_backup_at
     known = f"The latest is from {latest}." if latest else "The cluster has no record of any."
     return f"Backups keep the document until the next `stele backup` to each of them. {known}"

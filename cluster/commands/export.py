@@ -17,8 +17,8 @@ from cluster.commands.backup import (
     TEMPORARY_FILES_ADVICE,
     explain_write_errors,
     now_ms,
-    report_gaps,
     run_backup,
+    warn_if_incomplete,
 )
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STANDARD_STREAM, location, open_source
@@ -102,7 +102,7 @@ def export(
     ):
         counts = Counter(map(write, live_documents(backup.newest(), at_ms, since or 0, until)))
         written, left_out = counts[True], counts[False]
-        incomplete = report_gaps(backup.manifest.newest, call.console)
+        incomplete = warn_if_incomplete(backup.manifest.newest_layers, call.console)
     if call.is_json and target != STANDARD_STREAM:
         call.finish({"target": str(target), "written": written, "left_out": left_out})
     else:

@@ -14,17 +14,23 @@ from cluster.admin.api import NoResponse, Rejected
 from cluster.commands.options import (
     ConfigOption,
     Invocation,
-    LikeOption,
     OptionalNodesArgument,
     Reporter,
+    ReuseIdentityOption,
     WaitOption,
 )
-from cluster.commands.service import DEFAULT_FILE
+from cluster.commands.service import DEFAULT_NODE_FILE
 from cluster.commands.tables import FittingTable, Printable
 from cluster.directory import OPERATOR_FILE, ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
-from cluster.hosts.files import CERTIFICATE_FILE, KEY_FILE, ClusterFiles, create, read_identity
+from cluster.hosts.files import (
+    CA_CERTIFICATE_FILE,
+    CA_KEY_FILE,
+    ClusterFiles,
+    create,
+    read_identity,
+)
 from cluster.hosts.plan import (
     PORT_BASE_DEFAULT,
     Host,
@@ -42,7 +48,7 @@ from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 
-NamesOption = Annotated[
+CertificateNamesOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="HOST",
@@ -89,7 +95,7 @@ def new(
             metavar="VAR",
         ),
     ] = None,
-    like: LikeOption = None,
+    like: ReuseIdentityOption = None,
     same_ca: Annotated[
         bool,
         typer.Option(
@@ -98,7 +104,7 @@ def new(
             "directories trust each other. Never use it for a restore drill.",
         ),
     ] = False,
-    name: NamesOption = None,
+    name: CertificateNamesOption = None,
 ) -> None:
     """Create the CA, operator file and node files of a secure cluster.
 
@@ -155,8 +161,8 @@ def _describe_new_cluster(
     more = len(pairs) - 1 if len(pairs) > LARGE_CLUSTER_NODES else 0
     pairs = pairs[: len(pairs) - more]
     entries = [
-        (str(directory / KEY_FILE), "signs certificates; keep it secret, and back it up"),
-        (str(directory / CERTIFICATE_FILE), "lets applications verify the cluster"),
+        (str(directory / CA_KEY_FILE), "signs certificates; keep it secret, and back it up"),
+        (str(directory / CA_CERTIFICATE_FILE), "lets applications verify the cluster"),
         (str(directory / OPERATOR_FILE), "gives operator access from any machine"),
         *(
             (
@@ -188,7 +194,7 @@ def _deploy_commands(file: Path, host: str) -> tuple[str, str]:
     """Return the two commands that copy a node file to its host and start the service there."""
     target = f"'root@[{host}]'" if ":" in host else f"root@{host}"
     return (
-        f"scp {quote_path(file)} {target}:{DEFAULT_FILE}",
+        f"scp {quote_path(file)} {target}:{DEFAULT_NODE_FILE}",
         f"ssh root@{host} 'systemctl enable stele; systemctl restart stele'",
     )
 
@@ -223,7 +229,7 @@ def add(
     The other hosts need no changes.
     """
     spec = parse_host_spec(place)
-    if not call.var.remote:
+    if not call.var.is_remote:
         raise UsageError(
             f"{call.var.root} is a local cluster. Add a node with `stele layout stage --add "
             f"{spec.name}`."
@@ -264,7 +270,7 @@ def replace(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
 def renew(
     call: Invocation,
     nodes: OptionalNodesArgument = None,
-    name: NamesOption = None,
+    name: CertificateNamesOption = None,
     region: Annotated[str | None, typer.Option(help="Renew only this region's nodes.")] = None,
 ) -> None:
     """Rotate the nodes' TLS certificates without a restart.

@@ -14,8 +14,8 @@ from cluster.admin import api, routes
 from cluster.admin.fanout import Responses, first_response
 from cluster.admin.polling import poll_events
 from cluster.commands.options import (
-    AllOption,
     Invocation,
+    ShowAllOption,
     TenantOption,
     check_document_id,
     parse_address,
@@ -40,7 +40,7 @@ from kvnode.views.nodes import OwnersView, RegionRing, RingView
 from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
 from kvnode.views.traces import TracesView, merge_traces
 
-_TRACE_ID = re.compile(r"[0-9a-f]{32}")
+_TRACE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 #: A trace has this name prefix if it started in another process, such as a document service.
 _REMOTE_TRACE_PREFIX: Final = "rpc."
 
@@ -50,7 +50,7 @@ def show_ring(
     partitions: Annotated[
         bool, typer.Option("--partitions", help="Also list the replicas of each partition.")
     ] = False,
-    every: AllOption = False,
+    every: ShowAllOption = False,
 ) -> None:
     """Show how the ring's partitions are assigned to nodes.
 
@@ -151,7 +151,7 @@ def _format_replicas(replicas_view: OwnersView) -> list[Printable]:
     return [tables.replicas(replicas_view), where]
 
 
-def show_hints(call: Invocation, every: AllOption = False) -> None:
+def show_hints(call: Invocation, every: ShowAllOption = False) -> None:
     """Show the hints (writes for unavailable nodes) that await handoff.
 
     Exit code 1: a node does not respond.
@@ -221,7 +221,7 @@ def show_trace(
     nodes = call.settings.node
     argument, wanted = wanted, wanted.lower()
     document = wanted if parse_document_id(wanted) is not None else None
-    if document is None and not _TRACE_ID.fullmatch(wanted):
+    if document is None and not _TRACE_ID_PATTERN.fullmatch(wanted):
         raise UsageError(
             f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID)."
         )
@@ -248,13 +248,13 @@ def show_trace(
         output += [*lines, *[""] * bool(events), *_format_replicas(owners)]
     history = {"events": events, "owners": owners} if owners else {}
     call.finish(msgspec.to_builtins(result) | history, *output)
-    _print_trace_hints(call, result, wanted)
+    _print_trace_advice(call, result, wanted)
     is_known = events or (owners and any(replica.record for replica in owners.replicas))
     if not result.traces and not is_known:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _print_trace_hints(call: Invocation, result: TracesView, wanted: str) -> None:
+def _print_trace_advice(call: Invocation, result: TracesView, wanted: str) -> None:
     for name in result.silent:
         print_stderr(f"{name} does not respond, so its spans are missing")
     if any(trace.name.startswith(_REMOTE_TRACE_PREFIX) for trace in result.traces):

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from cluster.admin import jobs, routes
 from cluster.admin.fanout import Responses, Unreachable, send_action
 from cluster.commands.options import (
-    AllOption,
     Invocation,
     NodeArgument,
     NodesArgument,
+    ShowAllOption,
     WaitOption,
     WatchOption,
     complete_node,
@@ -41,7 +41,7 @@ from kvnode.views.layout import (
 )
 from kvnode.views.nodes import JobView
 
-_WATCH_S: Final = 1.0
+_WATCH_INTERVAL_S: Final = 1.0
 _Share = TypeVar("_Share", bound=MemberShare)
 
 RegionOption = Annotated[
@@ -53,7 +53,7 @@ def show_layout(
     call: Invocation,
     context: typer.Context,
     keep_watching: WatchOption = False,
-    show_all: AllOption = False,
+    show_all: ShowAllOption = False,
 ) -> None:
     """Show or change how partitions are distributed over nodes.
 
@@ -80,7 +80,7 @@ def show_layout(
             _print_layout(call, best[region], views, show_all=show_all)
 
     if keep_watching:
-        watch(print_once, _WATCH_S)
+        watch(print_once, _WATCH_INTERVAL_S)
         return
     print_once()
     if stalled_s >= LAYOUT_STUCK_S:
@@ -121,7 +121,7 @@ def stage(
         raise UsageError(f"--weight {new_weight:g} names no node. Use --weight a1={new_weight:g}.")
     if not add and not remove and not weights:
         raise UsageError("nothing to stage. Pass --add NODE, --remove NODE or --weight NODE=W.")
-    if add and call.var.remote:
+    if add and call.var.is_remote:
         raise UsageError(
             f"the nodes of {call.var.root} run on other hosts. Use `stele add {add[0]}=HOST`."
         )
@@ -147,7 +147,7 @@ def stage(
 
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
-    view = send_action(_staging_node(call.settings, region), "layout/plan", PlanView)
+    view = send_action(_node_with_staged_change(call.settings, region), "layout/plan", PlanView)
     extra_columns: dict[str, Callable[[Sequence[MemberShare]], str]] = {
         "gains": lambda group: f"{sum(member.gained for member in group):,}",
         "loses": lambda group: f"{sum(member.lost for member in group):,}",
@@ -169,7 +169,7 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
 
     The change cannot be cancelled, and continues across node restarts.
     """
-    first = _staging_node(call.settings, region)
+    first = _node_with_staged_change(call.settings, region)
     view = send_action(first, "layout/plan", PlanView)
     _warn_about_zones(call, view.nodes)
     send_action(first, "layout/commit", JobView, {"epoch": view.epoch})
@@ -182,7 +182,7 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
 
     Nodes that were created for it keep running, but do not join.
     """
-    staged = send_action(_staging_node(call.settings, region), "layout/revert", Staged)
+    staged = send_action(_node_with_staged_change(call.settings, region), "layout/revert", Staged)
     call.report("discarded the staged change")
     call.finish(staged)
 
@@ -285,7 +285,7 @@ def check_region(settings: ClusterSettings, region: str) -> str:
     return region
 
 
-def _staging_node(settings: ClusterSettings, region: str | None) -> NodeSettings:
+def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> NodeSettings:
     """Return the node that stores a region's staged layout change.
 
     If ``region`` is None, use the only region that has a staged change.
@@ -357,7 +357,7 @@ def _share_table(
                 format_range(member.at_end for member in group) if changing else ""
             ),
             **extra_columns,
-            "": _describe_moves,
+            "": _describe_joins_and_leaves,
         },
         show_all=show_all,
         text_columns=("",),
@@ -365,7 +365,7 @@ def _share_table(
     )
 
 
-def _describe_moves(members: Sequence[_Share]) -> str:
+def _describe_joins_and_leaves(members: Sequence[_Share]) -> str:
     """Describe which nodes join or leave, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
     phrases = []
     for verb, names in (

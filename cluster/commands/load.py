@@ -18,7 +18,7 @@ import typer
 
 from cluster.commands.access import client_options, find_usable_nodes, parse_consistency
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
-from cluster.commands.put import MediaTypeOption, attributes_from_options, content_limit
+from cluster.commands.put import MediaTypeOption, attributes_from_options, content_limit_bytes
 from cluster.commands.restore import load_with_ids
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
 from cluster.loading import sending
@@ -30,9 +30,9 @@ from cluster.terminal import print_stderr, progress_bars
 from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.views.formatting import LISTED_MAX
 
-_SEPARATORS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
+_SEPARATORS_BY_NAME: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
 #: The explanations that are printed next to the counts.
-_REMARKS: Final = {
+_COUNT_EXPLANATIONS: Final = {
     "duplicates": "pass --keep-equal to store them separately",
     "expired": "their TTL has passed",
     "refused": "listed above",
@@ -41,7 +41,7 @@ _REMARKS: Final = {
 
 
 def _parse_separator(argument: str | None) -> str | None:
-    character = None if argument is None else _SEPARATORS.get(argument.lower(), argument)
+    character = None if argument is None else _SEPARATORS_BY_NAME.get(argument.lower(), argument)
     if character is not None and (
         len(character) != 1 or character in '"\r\n' or character.isalnum()
     ):
@@ -139,7 +139,7 @@ def load(
         raise UsageError("--media-type applies only to whole files. Add --format text or binary.")
     if encoding and file_format is InputFormat.BINARY:
         raise UsageError("--format binary never converts files. Omit --encoding.")
-    limit = max_bytes or content_limit(call.var)
+    limit = max_bytes or content_limit_bytes(call.var)
     input_options = InputOptions(
         file_format,
         encoding,
@@ -160,7 +160,7 @@ def load(
             code = _dry_run(call, scan)
         else:
             level = parse_consistency(consistency, sloppy=False)
-            if url and not call.var.remote:
+            if url and not call.var.is_remote:
                 options = client_options(patience_s)
             else:
                 nodes, options = find_usable_nodes(call.var, tenant, patience_s)
@@ -168,7 +168,7 @@ def load(
             senders = sending.create_clients(url, options)
             deque(scan.first_pass(), maxlen=0)
             loader = sending.Loader(level, patience_s)
-            code = _store(call, scan, loader, senders, ids)
+            code = _store_documents(call, scan, loader, senders, ids)
     raise typer.Exit(code)
 
 
@@ -191,18 +191,18 @@ def _dry_run(call: Invocation, scan: InputScan) -> int:
         if not call.is_json:
             sys.stdout.write(json.dumps(document.as_json(), ensure_ascii=escape) + "\n")
     if call.is_json:
-        counts = {"documents": scan.documents, "duplicates": scan.duplicates}
-        call.finish(counts | _as_json(refused=scan.refused))
+        counts = {"documents": scan.document_count, "duplicates": scan.duplicate_count}
+        call.finish(counts | _rejections_as_json(refused=scan.rejections))
     else:
-        _print_rejections("refused", scan.refused, print_stderr)
+        _print_rejections("refused", scan.rejections, print_stderr)
         print_stderr(
-            f"{scan.documents:,} documents, {scan.duplicates:,} duplicates, "
-            f"{scan.refused.count:,} refused; nothing was stored"
+            f"{scan.document_count:,} documents, {scan.duplicate_count:,} duplicates, "
+            f"{scan.rejections.count:,} refused; nothing was stored"
         )
-    return _exit_code(scan, scan.documents, scan.refused.count)
+    return _exit_code(scan, scan.document_count, scan.rejections.count)
 
 
-def _store(
+def _store_documents(
     call: Invocation,
     scan: InputScan,
     loader: sending.Loader,
@@ -213,9 +213,9 @@ def _store(
     started_s = time.monotonic()
     failure, code = "", 0
     try:
-        if scan.documents:
+        if scan.document_count:
             with progress_bars(call.console) as start_bar:
-                advance = start_bar("loading", scan.documents)
+                advance = start_bar("loading", scan.document_count)
                 asyncio.run(loader.store(clients, scan.read(), advance))
         if ids:
             with ids.open("w") as listing:
@@ -229,19 +229,19 @@ def _store(
         failure, code = f"cannot write --ids {ids} ({error.strerror})", EXIT_DEGRADED
     _print_result(call, scan, loader, time.monotonic() - started_s, failure)
     if failure:
-        stored = loader.created + loader.replayed
+        stored = loader.created_count + loader.already_stored_count
         print_stderr(
-            f"stele: {failure}; {stored:,} of {scan.documents:,} documents are stored. Run the "
-            "same command to continue."
+            f"stele: {failure}; {stored:,} of {scan.document_count:,} documents are stored. Run "
+            "the same command to continue."
         )
         return code
-    missing = scan.refused.count + loader.refused.count + loader.lost.count
-    return _exit_code(scan, loader.verified + loader.expired, missing)
+    missing = scan.rejections.count + loader.rejections.count + loader.read_back_failures.count
+    return _exit_code(scan, loader.verified_count + loader.expired_count, missing)
 
 
 def _exit_code(scan: InputScan, stored: int, missing: int) -> int:
     """Return the exit code, and print advice if any input was rejected."""
-    if not scan.documents and scan.refused.count == scan.unread:
+    if not scan.document_count and scan.rejections.count == scan.unreadable_file_count:
         print_stderr("stele: there is no document to store" + (", see above." if missing else "."))
         return EXIT_USAGE
     if not missing:
@@ -270,7 +270,7 @@ def _print_rejections(
 
 def _id_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
-    for document in scan.read_all():
+    for document in scan.read_with_duplicates():
         if document_id := loader.id_of(document.idempotency_key):
             file, line, item = document.position
             row = {"id": document_id, "file": file, "line": line or None, "object": item or None}
@@ -282,15 +282,19 @@ def _print_result(
 ) -> None:
     """Print the counts of a load. ``failure`` is the error if it was aborted."""
     counts = {
-        "created": loader.created,
-        "already_there": loader.replayed,
-        "duplicates": scan.duplicates,
-        "expired": loader.expired,
-        "read_back": loader.verified,
+        "created": loader.created_count,
+        "already_there": loader.already_stored_count,
+        "duplicates": scan.duplicate_count,
+        "expired": loader.expired_count,
+        "read_back": loader.verified_count,
     }
-    rejections = {"refused": scan.refused, "refused_by_cluster": loader.refused}
+    rejections = {"refused": scan.rejections, "refused_by_cluster": loader.rejections}
     if call.is_json:
-        value = {**counts, "seconds": round(seconds, 3), **_as_json(**rejections, lost=loader.lost)}
+        value = {
+            **counts,
+            "seconds": round(seconds, 3),
+            **_rejections_as_json(**rejections, lost=loader.read_back_failures),
+        }
         value |= {"error": failure} if failure else {}
         # Stream the ids, because there may be millions.
         typer.echo(json.dumps(value, indent=2).removesuffix("\n}"), nl=False)
@@ -302,33 +306,33 @@ def _print_result(
         return
     if failure:
         return
-    for of_one_kind in rejections.values():
-        _print_rejections("refused", of_one_kind, call.report)
-    _print_rejections("NOT STORED", loader.lost, call.report)
-    if not scan.documents:
+    for group in rejections.values():
+        _print_rejections("refused", group, call.report)
+    _print_rejections("NOT STORED", loader.read_back_failures, call.report)
+    if not scan.document_count:
         return
-    counts["refused"] = scan.refused.count + loader.refused.count
+    counts["refused"] = scan.rejections.count + loader.rejections.count
     for name, count in counts.items():
-        remark = _REMARKS.get(name, "") if count else ""
+        remark = _COUNT_EXPLANATIONS.get(name, "") if count else ""
         if count or name != "expired":
             call.report(f"{name.replace('_', ' '):<14}{count:>9,}  {remark}".rstrip())
-    rate = (loader.created + loader.replayed) / seconds
+    rate = (loader.created_count + loader.already_stored_count) / seconds
     call.report(f"in {seconds:.1f} s, {rate:,.0f} documents/s created and read back")
 
 
-def _as_json(**rejections: Rejections) -> dict[str, object]:
+def _rejections_as_json(**rejections: Rejections) -> dict[str, object]:
     """Return the count and the first rejections of each kind, for JSON output."""
     return {
         name: {
-            "count": of_one_kind.count,
+            "count": group.count,
             "first": [
                 {
                     "file": rejection.position.file,
                     "line": rejection.position.line or None,
                     "reason": rejection.reason,
                 }
-                for rejection in of_one_kind.first
+                for rejection in group.first
             ],
         }
-        for name, of_one_kind in rejections.items()
+        for name, group in rejections.items()
     }

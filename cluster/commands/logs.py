@@ -25,25 +25,25 @@ from kvnode.topology.settings import EDGE
 from kvnode.views.poller import Poller
 
 #: The polling interval for events and logs.
-_POLL_S: Final = 0.5
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+_POLL_INTERVAL_S: Final = 0.5
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
-class _Line(NamedTuple):
+class _LogLine(NamedTuple):
     """A log line. Lines sort by time, then by node, then by position in the log."""
 
-    at_s: float
+    timestamp_s: float
     node: str
-    place: int
+    line_index: int
     text: str
     #: None if the line is not a JSON event, such as a traceback or a line of the load balancer.
     event: dict[str, Any] | None
 
 
-def _parse_lines(node: str, texts: Sequence[str]) -> Iterator[_Line]:
+def _parse_lines(node: str, texts: Sequence[str]) -> Iterator[_LogLine]:
     """Parse log lines. A line without a timestamp inherits that of the previous line."""
     at_s = 0.0
-    for place, text in enumerate(texts):
+    for line_index, text in enumerate(texts):
         event = None
         with suppress(ValueError):
             # The load balancer's timestamp format.
@@ -52,7 +52,7 @@ def _parse_lines(node: str, texts: Sequence[str]) -> Iterator[_Line]:
             value = json.loads(text)
             if isinstance(value["event"], str):
                 at_s, event = datetime.fromisoformat(value["timestamp"]).timestamp(), value
-        yield _Line(at_s, node, place, text, event)
+        yield _LogLine(at_s, node, line_index, text, event)
 
 
 def _print_lines(
@@ -61,7 +61,7 @@ def _print_lines(
     for line in sorted(
         parsed for name, texts in lines_by_node.items() for parsed in _parse_lines(name, texts)
     ):
-        if line.at_s < since_s:
+        if line.timestamp_s < since_s:
             continue
         if call.is_json and line.event:
             typer.echo(line.text)
@@ -90,14 +90,14 @@ def follow_events(
         raise UsageError(
             f"--since {since} is not a duration. Use a value such as 90s, 10m, 2h or 1d."
         )
-    since_s = time.time() - float(duration[1]) * _UNITS_S[duration[2]]
+    since_s = time.time() - float(duration[1]) * _SECONDS_PER_UNIT[duration[2]]
     poller, unreachable = Poller(call.settings.node), dict[str, None]()
 
     def poll() -> None:
         _print_lines(_poll_events(poller, unreachable), call, since_s)
 
     if follow:
-        watch(poll, _POLL_S)
+        watch(poll, _POLL_INTERVAL_S)
     else:
         poll()
     if unreachable and not follow:
@@ -145,7 +145,7 @@ def show_logs(
     """
     node_ids = [node.id for node in call.settings.node]
     nodes_by_name(call.var, [name for name in nodes or () if name != EDGE])
-    if call.var.remote:
+    if call.var.is_remote:
         remote_command = call.var.command(" ".join(("stele logs", *(nodes or node_ids[:1]))))
         raise UsageError(
             f"the nodes of {call.var.root} keep their logs on their own hosts. Use "
@@ -165,7 +165,7 @@ def show_logs(
             _print_lines({name: file.read_new() for name, file in files.items()}, call)
 
         if follow:
-            watch(print_new, _POLL_S)
+            watch(print_new, _POLL_INTERVAL_S)
     missing = [name for name in nodes or () if name not in files]
     for name in missing:
         print_stderr(

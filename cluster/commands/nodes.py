@@ -10,8 +10,8 @@ from cluster.admin import api
 from cluster.commands.options import (
     ConfigOption,
     Invocation,
-    LikeOption,
     NodesArgument,
+    ReuseIdentityOption,
 )
 from cluster.commands.status import print_state
 from cluster.commands.tables import FittingTable, Printable, data_url
@@ -36,7 +36,7 @@ def up(
         int | None, typer.Option(help="Regions of a new cluster, 1 to 8 (default: 2).")
     ] = None,
     config: ConfigOption = None,
-    like: LikeOption = None,
+    like: ReuseIdentityOption = None,
 ) -> None:
     """Start a local cluster, creating it if necessary.
 
@@ -45,11 +45,11 @@ def up(
     given = {"nodes": nodes, "regions": regions, "port_base": port_base}
     identity = read_identity(ClusterDirectory(like)) if like is not None else None
     settings = launch.up(call.var, given, config, identity, call.console)
-    core = core_report(survey.query_nodes(call.var, settings.node))
+    core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
     print_state(call, *describe_endpoints(settings, balancer.edge_view(call.var, settings)), *core)
 
 
-def core_report(views: Sequence[NodeView]) -> list[str]:
+def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
     """Return lines that state how many nodes run the native core, and why the others do not.
 
     The nodes are queried, because an earlier installation may have started them.
@@ -148,7 +148,7 @@ def restart(call: Invocation, nodes: NodesArgument) -> None:
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:
     """Report each node that is not ready yet, or print ``ready`` if all are."""
     for process in unready:
-        message = f"{process.id} is running, but is not ready yet: {process.unready}"
+        message = f"{process.id} is running, but is not ready yet: {process.unready_reason}"
         call.report(f"{message}; check again with `stele status`")
     if not unready:
         call.report(ready)

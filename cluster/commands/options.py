@@ -62,7 +62,7 @@ class Reporter:
 
     def report(self, text: str) -> None:
         """Print a progress message."""
-        print_text(self.console, self.var.pasteable(text))
+        print_text(self.console, self.var.adapt_commands_in(text))
 
     def finish(self, value: object, *output_parts: "Printable", exit_code: int = 0) -> None:
         """Print the result, and exit if ``exit_code`` is not 0.
@@ -75,7 +75,8 @@ class Reporter:
             from cluster.commands.tables import show
 
             parts = (
-                self.var.pasteable(part) if isinstance(part, str) else part for part in output_parts
+                self.var.adapt_commands_in(part) if isinstance(part, str) else part
+                for part in output_parts
             )
             show(self.console, *parts)
         if exit_code:
@@ -110,7 +111,7 @@ def _resolve_cluster_option(context: typer.Context, var: Path) -> Path:
     return var if is_explicit or context.obj is None else Path(context.obj)
 
 
-VarOption = Annotated[
+ClusterDirectoryOption = Annotated[
     Path,
     typer.Option(
         "--var",
@@ -127,7 +128,7 @@ class Invocation(Reporter):
     """The context of a command that acts on a cluster: the cluster's directory, and the output."""
 
     def __init__(
-        self, var: VarOption = DEFAULT_ROOT, output: OutputOption = OutputFormat.TABLE
+        self, var: ClusterDirectoryOption = DEFAULT_ROOT, output: OutputOption = OutputFormat.TABLE
     ) -> None:
         super().__init__(output)
         self.var = ClusterDirectory(var)
@@ -174,7 +175,7 @@ def with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
         try:
             command(result, **arguments)
         except (CommandError, ConfigError) as error:
-            error.args = tuple(map(result.var.pasteable, error.args))
+            error.args = tuple(map(result.var.adapt_commands_in, error.args))
             raise
 
     parameters = [
@@ -209,7 +210,7 @@ OptionalNodesArgument = Annotated[
     list[str] | None,
     typer.Argument(metavar="[NODE...]", help="Node ids, such as a2.", autocompletion=complete_node),
 ]
-AllOption = Annotated[
+ShowAllOption = Annotated[
     bool,
     typer.Option(
         "--all", help=f"List every node, even if there are more than {LARGE_CLUSTER_NODES}."
@@ -236,7 +237,7 @@ ConfigOption = Annotated[
     typer.Option(help="TOML file with settings that override the defaults.", metavar="FILE"),
 ]
 WatchOption = Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")]
-LikeOption = Annotated[
+ReuseIdentityOption = Annotated[
     Path | None,
     typer.Option(
         metavar="OLD",

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from cluster.backup.reading import open_backup
-from cluster.commands.configuration import AuthorityOption, FileOption
+from cluster.commands.configuration import CACertificateOption, ClusterFileOption
 from cluster.commands.options import Invocation, Reporter
 from cluster.errors import EXIT_DEGRADED
 from cluster.terminal import print_json, print_stderr
@@ -17,7 +17,7 @@ from kvnode.security.identity import ANY_NODE
 from kvnode.topology.settings import ClusterSettings, host_and_port
 
 _BACKUP_METRIC: Final = "stele_backup_complete_timestamp_seconds"
-_CONFIGURATION: Final = """\
+_BASE_CONFIGURATION: Final = """\
 # Prometheus configuration for a Stele cluster. Put rules.yml in the same directory, and create
 # targets.json there with `stele prometheus targets`. Scraping every second detects a fault within
 # five seconds, and costs a node about 3 ms of CPU time per scrape. 15s suits most clusters.
@@ -38,7 +38,7 @@ scrape_configs:
 """
 
 
-def list_targets(call: Invocation, file: FileOption = None) -> None:
+def list_targets(call: Invocation, file: ClusterFileOption = None) -> None:
     """Print the nodes as Prometheus scrape targets (JSON for file_sd_configs)."""
     print_json(prometheus_targets(read_cluster_file(file) if file else call.settings))
 
@@ -59,8 +59,8 @@ def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
 
 def configure_prometheus(
     call: Invocation,
-    file: FileOption = None,
-    ca: AuthorityOption = "ca.crt",
+    file: ClusterFileOption = None,
+    ca: CACertificateOption = "ca.crt",
     token: Annotated[
         Path,
         typer.Option(
@@ -84,7 +84,7 @@ def prometheus_configuration(settings: ClusterSettings, authority: str, token: s
     ``authority`` and ``token`` are the paths of a secure cluster's CA certificate and token.
     """
     if not settings.secure:
-        return _CONFIGURATION
+        return _BASE_CONFIGURATION
     lines = [
         "scheme: https",
         "tls_config:",
@@ -94,7 +94,7 @@ def prometheus_configuration(settings: ClusterSettings, authority: str, token: s
     ]
     if not settings.auth.metrics_open:
         lines += ["authorization:", f"  credentials_file: {json.dumps(token)}"]
-    return _CONFIGURATION + "".join(f"    {line}\n" for line in lines)
+    return _BASE_CONFIGURATION + "".join(f"    {line}\n" for line in lines)
 
 
 def show_backup_age(

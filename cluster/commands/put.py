@@ -15,7 +15,7 @@ import docservice.client as stele
 from cluster.admin import api
 from cluster.admin.fanout import first_response
 from cluster.commands.access import DocumentInvocation, explain_client_errors
-from cluster.commands.documents import describe_acks, parse_acks, utf_8_key
+from cluster.commands.documents import decode_key_as_utf_8, describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
@@ -28,9 +28,9 @@ from docservice.client.wire import creating
 from kvnode.errors import ConfigError
 from kvnode.record import V1_CONTENT_BYTES_MAX
 
-_KEY_BYTES: Final = 16
+_RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
-_READ_BYTES: Final = 64 * 1024
+_BLANK_CHECK_BYTES: Final = 64 * 1024
 #: A file name in an error message is truncated to this length.
 _FILE_NAME_CHARS_MAX: Final = 60
 
@@ -45,7 +45,7 @@ def attributes_from_options(media_type: str | None) -> dict[str, Any] | None:
     return None if media_type is None else {"media_type": media_type}
 
 
-def content_limit(var: ClusterDirectory) -> int:
+def content_limit_bytes(var: ClusterDirectory) -> int:
     """Return the cluster's size limit for documents, or the default if there is no cluster.
 
     A node is queried, because an operator's file does not have the current settings.
@@ -87,7 +87,7 @@ def put(
         str | None,
         typer.Option(
             help="Idempotency key. Repeating the command with it creates no duplicate.",
-            callback=utf_8_key,
+            callback=decode_key_as_utf_8,
         ),
     ] = None,
 ) -> None:
@@ -95,7 +95,7 @@ def put(
 
     If the outcome is unknown, the error includes the idempotency key. Retry with that --key.
     """
-    key = key or secrets.token_hex(_KEY_BYTES)
+    key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
         raise UsageError("--binary never converts the input. Omit --encoding.")
     input_options = InputOptions(InputFormat.BINARY if binary else InputFormat.TEXT, encoding)
@@ -139,12 +139,14 @@ def _read_content(
         [item] = read_items([source], input_options)
         if not isinstance(item, Document):
             # Query the cluster's size limit only if the default limit may have been the problem.
-            larger = msgspec.structs.replace(input_options, content_bytes_max=content_limit(var))
+            larger = msgspec.structs.replace(
+                input_options, content_bytes_max=content_limit_bytes(var)
+            )
             [item] = read_items([source], larger)
         if isinstance(item, Document):
             return item.content
         with suppress(OSError), source.open() as stream:
-            if not (text := stream.read(_READ_BYTES)).strip():
+            if not (text := stream.read(_BLANK_CHECK_BYTES)).strip():
                 if empty:
                     return text.decode()
                 raise UsageError(f"{source.name} is empty. Pass --empty to store it anyway.")

@@ -23,7 +23,7 @@ from kvnode.views.nodes import RegionsView
 
 #: Connected nodes gossip a region's new state within this time.
 _GOSSIP_TIMEOUT_S: Final = 5.0
-_POLL_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 RegionArgument = Annotated[str, typer.Argument(metavar="REGION", help="Region, such as b.")]
 
 
@@ -53,7 +53,7 @@ def declare_gone(
             "clients may still read documents that other regions have deleted. To proceed, run "
             f"`stele region gone --yes {region}`."
         )
-    responses = _declare(settings, region, gone=True)
+    responses = _announce_region_state(settings, region, gone=True)
     unaware = [*dict.fromkeys([*_wait_for_gossip(settings, responses), *responses.errors])]
     call.report(f"region {region} is declared gone; notified: {', '.join(responses.received)}")
     if unaware:
@@ -69,7 +69,7 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
     """Readmit a region that was declared gone, and wait until it is rebuilt."""
     settings = call.settings
     nodes = _region_nodes(settings, region)
-    responses = _declare(settings, region, gone=False)
+    responses = _announce_region_state(settings, region, gone=False)
     call.report(f"region {region} is readmitted; notified: {', '.join(responses.received)}")
     if responses.errors:
         call.report(f"{', '.join(responses.errors)} will be notified after starting")
@@ -104,7 +104,9 @@ def _region_nodes(settings: ClusterSettings, region: str) -> Sequence[NodeSettin
     return nodes
 
 
-def _declare(settings: ClusterSettings, region: str, *, gone: bool) -> Responses[RegionsView]:
+def _announce_region_state(
+    settings: ClusterSettings, region: str, *, gone: bool
+) -> Responses[RegionsView]:
     """Notify the nodes of all other regions that a region is permanently lost, or readmitted."""
     others = [node for node in settings.node if node.region != region]
     path = f"/admin/{'gone' if gone else 'back'}/{region}"
@@ -127,4 +129,4 @@ def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView
         unaware = list(dict.fromkeys(name for view in views for name in view.unaware))
         if not unaware or time.monotonic() > deadline_s:
             return unaware
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)

@@ -55,7 +55,7 @@ def replace(
             if follow_jobs([node], job, call.console, lambda _: "(partitions)"):
                 raise unreachable_error([node])
             call.report(f"{node.id} was rebuilt from its peers: {job[node.id].total} partitions")
-    elif call.var.remote:
+    elif call.var.is_remote:
         hosts.replace(call, nodes, wait=wait)
     else:
         unready = launch.replace(call.var, nodes, call.console)
@@ -195,8 +195,8 @@ def recover(
     """Copy a deleted document's content into a new document.
 
     Prints the new id. This works until the content is erased (lifecycle.recovery_window_s). Without
-    an ID, the command instead takes back databases that older releases set aside after a power cut,
-    and starts the cluster.
+    an ID, the command instead recovers the databases that older releases moved aside after a power
+    cut, and starts the cluster.
     """
     if document is None:
         _recover_databases(call)

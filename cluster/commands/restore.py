@@ -18,16 +18,16 @@ from cluster.admin.fanout import Unreachable, first_response
 from cluster.backup.exporting import read_exported_lines
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import Manifest
-from cluster.backup.nodes import Nodes, fetch_about
+from cluster.backup.nodes import Nodes, fetch_backup_info
 from cluster.backup.reading import Backup, open_backup, unpack
-from cluster.backup.restoring import Item, RestoreError, Restorer, restore_phases
+from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, restore_phases
 from cluster.backup.storage import INDEX_SUFFIX
 from cluster.commands.backup import (
     TEMPORARY_FILES_ADVICE,
     completeness_fields,
     describe_completeness,
     explain_write_errors,
-    report_gaps,
+    warn_if_incomplete,
 )
 from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
@@ -40,7 +40,7 @@ from kvnode.views.backup import ENTRIES_MAX, BackupInfo, Entry, RestoreResult
 #: Standard input or output.
 STANDARD_STREAM: Final = Path("-")
 #: The fraction of the time for which ``--gently`` keeps a node busy.
-_THROTTLED_SHARE: Final = 0.25
+_THROTTLED_DUTY_CYCLE: Final = 0.25
 #: The labels for the counts in ``RestoreResult``.
 _COUNT_LABELS: Final = {
     "restored": "documents restored",
@@ -90,22 +90,22 @@ def restore(
     cluster stay deleted.
     """
     settings = call.settings
-    about = first_response(settings.node, fetch_about)
+    cluster_info = first_response(settings.node, fetch_backup_info)
     started_s = time.monotonic()
     with open_source(source) as backup:
         manifest = backup.manifest
-        _check_identity(about, manifest, secure=settings.secure, accepted=new_identity)
-        _check_format(about, manifest.version)
+        _check_identity(cluster_info, manifest, secure=settings.secure, accepted=new_identity)
+        _check_format(cluster_info, manifest.version)
         check_intact(backup)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
-        has_access = _restore_access(settings, manifest.access)
+        has_access = _restore_revocations_and_quotas(settings, manifest.access)
         phases, count = restore_phases(backup), manifest.documents + manifest.deletions
-        share = _THROTTLED_SHARE if gently else 1.0
+        share = _THROTTLED_DUTY_CYCLE if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
     _print_result(
         call, total, started_s, describe_completeness(manifest), **completeness_fields(manifest)
     )
-    if report_gaps(manifest.newest, call.console) or not has_access:
+    if warn_if_incomplete(manifest.newest_layers, call.console) or not has_access:
         raise typer.Exit(EXIT_DEGRADED)
 
 
@@ -116,8 +116,8 @@ def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: f
         versions = Counter(line.record_version for line in read_exported_lines(sources))
     except Unreadable as error:
         raise UsageError(f"{error}.") from error
-    _check_format(first_response(call.settings.node, fetch_about), max(versions, default=1))
-    items = (Item(line, 0) for line in read_exported_lines(sources))
+    _check_format(first_response(call.settings.node, fetch_backup_info), max(versions, default=1))
+    items = (RestoreItem(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
     _print_result(call, total, started_s)
     return EXIT_DEGRADED if total.held_back else 0
@@ -150,12 +150,12 @@ def check_intact(backup: Backup) -> None:
             )
 
 
-def _check_format(about: BackupInfo, record_version: int) -> None:
+def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
     """Raise CommandError if the cluster's format is too old for this record version.
 
     Nodes check this too, but nodes of older releases would silently drop unknown fields.
     """
-    if record_version > about.record_version:
+    if record_version > cluster_info.record_version:
         raise CommandError(
             "the input has erased, binary or large documents, or documents with attributes, and "
             "this cluster's format is too old for them; nothing was restored. Upgrade every node, "
@@ -163,9 +163,11 @@ def _check_format(about: BackupInfo, record_version: int) -> None:
         )
 
 
-def _check_identity(about: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool) -> None:
+def _check_identity(
+    cluster_info: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool
+) -> None:
     """Warn or fail if the cluster's id or secret differs from those of the backup."""
-    if about.secret_id != manifest.secret_id:
+    if cluster_info.secret_id != manifest.secret_id:
         problem = (
             "the cluster's secret differs from the backup's, so clients cannot find tenants' "
             "documents"
@@ -176,14 +178,16 @@ def _check_identity(about: BackupInfo, manifest: Manifest, *, secure: bool, acce
                 "OLD`), or pass --new-identity to restore anyway."
             )
         print_stderr(f"{problem}, if the backup has any.")
-    if about.cluster_id != manifest.cluster_id:
+    if cluster_info.cluster_id != manifest.cluster_id:
         print_stderr(
             "the cluster's id differs from the backup's, so it will not recognise the "
             "idempotency keys of restored documents."
         )
 
 
-def _restore_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> bool:
+def _restore_revocations_and_quotas(
+    settings: ClusterSettings, access: Sequence[Entry] | None
+) -> bool:
     """Restore token revocations and tenant quotas. Returns whether all were stored."""
     if access is None:
         if settings.secure:
@@ -208,7 +212,7 @@ def _restore_access(settings: ClusterSettings, access: Sequence[Entry] | None) -
 
 def send_documents(
     call: Invocation,
-    phases: Iterable[Iterable[Item]],
+    phases: Iterable[Iterable[RestoreItem]],
     count: int,
     *,
     retry_for_s: float,
@@ -223,7 +227,9 @@ def send_documents(
         progress_bars(call.console) as start_bar,
     ):
         advance = start_bar("restoring", count)
-        restorer = Restorer(owners, nodes.restore, advance, retry_for_s=retry_for_s, share=share)
+        restorer = Restorer(
+            owners, nodes.restore, advance, retry_for_s=retry_for_s, duty_cycle=share
+        )
         try:
             asyncio.run(restorer.run(*phases))
         except RestoreError as error:

@@ -18,12 +18,12 @@ from cluster.local import launch
 from cluster.local.supervisor import run_host
 from cluster.terminal import create_console
 
-DEFAULT_FILE: Final = Path("/etc/stele/node.stele")
+DEFAULT_NODE_FILE: Final = Path("/etc/stele/node.stele")
 #: The data directory of the systemd service.
 DATA_DIRECTORY: Final = Path("/var/lib/stele")
 _UNIT_TEMPLATE: Final = Path(members.__file__).with_name("stele.service")
 #: The program path in the unit's template, which ``unit_text`` replaces.
-_PROGRAM: Final = "/opt/stele/bin/stele"
+_TEMPLATE_PROGRAM_PATH: Final = "/opt/stele/bin/stele"
 
 
 def run(
@@ -60,16 +60,16 @@ def unit(
     call: Reporter,
     file: Annotated[
         Path, typer.Argument(metavar="[FILE]", help="Path of the node file on the host.")
-    ] = DEFAULT_FILE,
+    ] = DEFAULT_NODE_FILE,
 ) -> None:
     """Print a systemd unit that runs the nodes of this host.
 
     If the data directory is a mount point now, the service requires that mount at every start.
     """
-    if not file.is_absolute() or file.parent.name != DEFAULT_FILE.parent.name:
+    if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
         raise UsageError(
-            f"{file} must be an absolute path in a directory named stele, such as {DEFAULT_FILE}, "
-            "because the service takes ownership of that directory."
+            f"{file} must be an absolute path in a directory named stele, such as "
+            f"{DEFAULT_NODE_FILE}, because the service takes ownership of that directory."
         )
     disks = [
         path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()
@@ -78,12 +78,12 @@ def unit(
     call.write({"unit": text}, text)
 
 
-def unit_text(program: str, file: Path = DEFAULT_FILE, mounted: Sequence[Path] = ()) -> str:
+def unit_text(program: str, file: Path = DEFAULT_NODE_FILE, mounted: Sequence[Path] = ()) -> str:
     """Return the systemd unit. The service will not start without the ``mounted`` disks."""
     names = {
-        _PROGRAM: program,
-        str(DEFAULT_FILE): str(file),
-        str(DEFAULT_FILE.parent): str(file.parent),
+        _TEMPLATE_PROGRAM_PATH: program,
+        str(DEFAULT_NODE_FILE): str(file),
+        str(DEFAULT_NODE_FILE.parent): str(file.parent),
     }
     text = re.sub(
         "|".join(names), lambda name: names[name[0]], _UNIT_TEMPLATE.read_text(encoding="utf-8")

@@ -11,10 +11,10 @@ from rich.text import Text
 from cluster.admin import api, routes
 from cluster.admin.fanout import Responses, Unreachable
 from cluster.commands.options import (
-    AllOption,
     Invocation,
     NodeOption,
     RegionsOption,
+    ShowAllOption,
     WatchOption,
     ZonesOption,
 )
@@ -49,12 +49,12 @@ from kvnode.views.formatting import duration, format_list, size
 from kvnode.views.nodes import NodeStatus
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
-_WATCH_S: Final = 1.0
+_WATCH_INTERVAL_S: Final = 1.0
 #: This many findings fit on one screen below the table.
-_FINDINGS_MAX: Final = 10
+_SHOWN_FINDINGS_MAX: Final = 10
 #: With more pairs of regions than this, only lagging pairs are shown.
-_PAIRS_MAX: Final = 6
-_COLOURS: Final = {
+_SHOWN_REGION_PAIRS_MAX: Final = 6
+_STATE_COLOURS: Final = {
     NodeState.READY: "green",
     NodeState.OUTSIDE: "dim",
     NodeState.NOT_READY: "yellow",
@@ -70,7 +70,7 @@ class HealthSnapshot(NamedTuple):
     edge: EdgeView | None
     findings: Sequence[Finding]
     #: Nodes that the filter options may have excluded.
-    others: Container[str] = ()
+    configured_node_ids: Container[str] = ()
 
     @property
     def state(self) -> ClusterState:
@@ -80,7 +80,7 @@ class HealthSnapshot(NamedTuple):
 def show_status(
     call: Invocation,
     keep_watching: WatchOption = False,
-    show_all: AllOption = False,
+    show_all: ShowAllOption = False,
     region: RegionsOption = None,
     zone: ZonesOption = None,
     node: NodeOption = None,
@@ -93,17 +93,17 @@ def show_status(
     nodes = call.select_nodes(region, zone, node) if region or zone or node else None
     if keep_watching:
         raise typer.Exit(_watch(call, nodes, show_all=show_all).value)
-    snapshot = _survey_with_current_file(call) if nodes is None else survey_cluster(call, nodes)
+    snapshot = _sync_files_and_survey(call) if nodes is None else survey_cluster(call, nodes)
     output = format_status(call.var, snapshot, show_all=show_all)
     call.finish(status_json(call.var, snapshot), *output, exit_code=snapshot.state.value)
 
 
-def _survey_with_current_file(call: Invocation, *, full: bool = False) -> HealthSnapshot:
+def _sync_files_and_survey(call: Invocation, *, full: bool = False) -> HealthSnapshot:
     """Check the cluster's health. If the operator file is outdated, update it and check again."""
     snapshot = survey_cluster(call, full=full)
     answering = [view.node for view in snapshot.views if view.status]
     is_complete = len(answering) == len(snapshot.views) and not unlisted_members(snapshot.views)
-    if is_complete or not answering or not (call.var.remote and call.settings.secure):
+    if is_complete or not answering or not (call.var.is_remote and call.settings.secure):
         return snapshot
     is_newer = members.sync_files(call.var, answering, call.console)
     return survey_cluster(call, full=full) if is_newer else snapshot
@@ -119,14 +119,16 @@ def survey_cluster(
     )
     edge = balancer.edge_view(call.var, settings)
     if nodes is None:
-        extra_findings = [*_extra_findings(call.var, settings, views)] if full else []
+        extra_findings = (
+            [*_settings_and_certificate_findings(call.var, settings, views)] if full else []
+        )
         findings = survey.collect_findings(call.var, settings, views, edge, extra_findings)
         return HealthSnapshot(views, edge, findings)
     findings = diagnose_subset(views, [edge.trouble] if edge and edge.trouble else [])
     return HealthSnapshot(views, edge, findings, [node.id for node in settings.node])
 
 
-def _extra_findings(
+def _settings_and_certificate_findings(
     var: ClusterDirectory, settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
     if answering := [view.node for view in views if view.status]:
@@ -165,7 +167,7 @@ def _watch(
                 show(page, *format_status(call.var, snapshot, show_all=show_all))
             draw(Text.from_ansi(output.get()))
 
-        watch(refresh, _WATCH_S)
+        watch(refresh, _WATCH_INTERVAL_S)
     return state
 
 
@@ -175,7 +177,7 @@ def format_status(
     """Return the output of ``stele status``: a table of nodes or zones, and any problems."""
     views = snapshot.views
     output: list[Printable] = [_node_table(var, views, show_all=show_all)]
-    if not var.remote and all(view.state is NodeState.DOWN for view in views):
+    if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
         return [*output, f"\nno node is running; start the cluster with {var.command('stele up')}"]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.OUTSIDE for view in views)
@@ -187,16 +189,20 @@ def format_status(
     problems = group_findings(
         finding for finding in snapshot.findings if finding.severity is not Severity.NOTE
     )
-    output += [str(describe(finding, var)) for finding in problems[:_FINDINGS_MAX]]
-    if len(problems) > _FINDINGS_MAX:
-        output.append(f"and {len(problems) - _FINDINGS_MAX} more problems")
-    if newer := [name for name in unlisted_members(views) if name not in snapshot.others]:
+    output += [str(describe(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
+    if len(problems) > _SHOWN_FINDINGS_MAX:
+        output.append(f"and {len(problems) - _SHOWN_FINDINGS_MAX} more problems")
+    if newer := [
+        name for name in unlisted_members(views) if name not in snapshot.configured_node_ids
+    ]:
         advice = "get a newer copy from the operator who changed the cluster"
         output.append(
             f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"
         )
     pairs = region_pairs(views)
-    if behind := [pair for pair in pairs if pair.is_behind or len(pairs) <= _PAIRS_MAX]:
+    if behind := [
+        pair for pair in pairs if pair.is_behind or len(pairs) <= _SHOWN_REGION_PAIRS_MAX
+    ]:
         output += ["", tables.regions(behind)]
     if edge := snapshot.edge:
         activity = describe(edge.trouble).what if edge.trouble else "sends requests to"
@@ -208,7 +214,7 @@ def _node_table(
     var: ClusterDirectory, views: Sequence[NodeView], *, show_all: bool
 ) -> FittingTable:
     # Remote processes cannot be inspected. Their cells stay empty, so the columns are omitted.
-    placeholder = "" if var.remote else "-"
+    placeholder = "" if var.is_remote else "-"
 
     def status_cell(show: Callable[[list[NodeStatus]], str]) -> Callable[[Sequence[NodeView]], str]:
 
@@ -260,7 +266,7 @@ def _node_table(
 
 def _state_cell(group: Sequence[NodeView]) -> Text:
     if len(group) == 1:
-        return Text(group[0].state.value, style=_COLOURS[group[0].state])
+        return Text(group[0].state.value, style=_STATE_COLOURS[group[0].state])
     members = [view for view in group if view.state is not NodeState.OUTSIDE]
     ready = sum(view.state is NodeState.READY for view in members)
     return Text(f"{ready:,} ready", style="green" if ready == len(members) else "red")
@@ -288,7 +294,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
             "http_url": data_url(view.node),
             "ops_url": api.url(view.node, view.node.ops_port),
             "pid": view.process.pid if view.process else None,
-            "advice": _advice(var, view.trouble)
+            "advice": _format_advice(var, view.trouble)
             or ", ".join(view.status.warnings if view.status else ()),
             "status": view.status,
         }
@@ -299,7 +305,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "state": snapshot.edge.state.value,
         "pid": snapshot.edge.process.pid if snapshot.edge.process else None,
         "rotation": snapshot.edge.rotation,
-        "advice": _advice(var, snapshot.edge.trouble),
+        "advice": _format_advice(var, snapshot.edge.trouble),
     }
     return {
         "var": str(var.root),
@@ -311,7 +317,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
     }
 
 
-def _advice(var: ClusterDirectory, trouble: Finding | None) -> str:
+def _format_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
     description = describe(trouble, var)
@@ -324,7 +330,7 @@ def show_doctor(call: Invocation) -> None:
     Exit code 1: there is a warning or a critical finding. docs/troubleshooting.md explains every
     finding.
     """
-    findings = _survey_with_current_file(call, full=True).findings
+    findings = _sync_files_and_survey(call, full=True).findings
     if not call.is_json:
         print_findings(findings, call.var, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)

@@ -30,11 +30,11 @@ from kvnode.views.findings import Finding, Severity, describe, group_findings
 from kvnode.views.pasting import CommandStyle, wrap_text
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
-_REMARKS_WIDTH_MIN: Final = 24
+_LAST_COLUMN_WIDTH_MIN: Final = 24
 #: The number of spaces between columns.
-_GAP: Final = 2
+_COLUMN_GAP: Final = 2
 #: With more zones than this, the table has one row per region.
-_GROUPS_MAX: Final = 24
+_ZONE_ROWS_MAX: Final = 24
 
 _LEVEL_COLOURS: Final = {"error": "red", "warning": "yellow"}
 #: Event fields that are shown as the line's prefix or colour.
@@ -70,7 +70,7 @@ class FittingTable:
         spare: Sequence[str] = (),
         more: int = 0,
     ) -> None:
-        self._head, self._numbers, self._spare = head, numbers, spare
+        self._headings, self._numeric_columns, self._optional_columns = head, numbers, spare
         self._caption = f"and {more:,} more" if more else None
         self.rows: list[Sequence[Text]] = []
         for row in rows:
@@ -78,25 +78,25 @@ class FittingTable:
 
     def add_row(self, *cells: str | Text) -> None:
         """Add a row. Markup in strings is not interpreted."""
-        assert len(cells) == len(self._head), cells
+        assert len(cells) == len(self._headings), cells
         self.rows.append(
             [Text(printable(cell)) if isinstance(cell, str) else cell for cell in cells]
         )
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        cells = dict(zip(self._head, zip(*self.rows, strict=True), strict=False))
-        visible = [name for name in self._head if not cells or any(cells[name])]
-        remarks = {self._head[-1]} - {*self._numbers}
+        cells = dict(zip(self._headings, zip(*self.rows, strict=True), strict=False))
+        visible = [name for name in self._headings if not cells or any(cells[name])]
+        remarks = {self._headings[-1]} - {*self._numeric_columns}
 
         def fits() -> bool:
             widths = [
-                min(width, _REMARKS_WIDTH_MIN) if name in remarks else width
+                min(width, _LAST_COLUMN_WIDTH_MIN) if name in remarks else width
                 for name in visible
                 for width in [max(len(name), *(cell.cell_len for cell in cells.get(name, ())), 0)]
             ]
-            return sum(widths) + _GAP * (len(widths) - 1) <= options.max_width
+            return sum(widths) + _COLUMN_GAP * (len(widths) - 1) <= options.max_width
 
-        for name in self._spare:
+        for name in self._optional_columns:
             if fits():
                 break
             visible = [heading for heading in visible if heading != name]
@@ -114,7 +114,7 @@ class FittingTable:
                 name,
                 no_wrap=not (is_wrapped or name in remarks),
                 overflow="fold",
-                justify="right" if name in self._numbers else "left",
+                justify="right" if name in self._numeric_columns else "left",
             )
         for row in zip(*(cells.get(name, ()) for name in visible), strict=True):
             table.add_row(*row)
@@ -123,7 +123,7 @@ class FittingTable:
 
 def node_table(
     items: Sequence[_Item],
-    place: Callable[[_Item], tuple[str, str, str]],
+    locate: Callable[[_Item], tuple[str, str, str]],
     columns: Mapping[str, Callable[[Sequence[_Item]], str | Text]],
     *,
     show_all: bool,
@@ -133,32 +133,34 @@ def node_table(
     """Build a table with one row per node, or one row per zone if the cluster is large.
 
     Args:
-        place: Returns the id, region and zone of an item.
+        locate: Returns the id, region and zone of an item.
         columns: For each heading, a function that formats the cell for one or several nodes.
         text_columns: The headings of the text columns.
     """
     numbers = ["nodes", *(name for name in columns if name not in text_columns)]
     if show_all or len(items) <= LARGE_CLUSTER_NODES:
         head, spare = ["node", "zone"], [*spare, "zone"]
-        groups = [([place(item)[0], place(item)[2]], [item]) for item in items]
+        groups = [([locate(item)[0], locate(item)[2]], [item]) for item in items]
     else:
         head = ["region", "zone", "nodes"]
-        groups = [([*names, f"{len(group):,}"], group) for names, group in _by_zone(items, place)]
+        groups = [
+            ([*names, f"{len(group):,}"], group) for names, group in _group_by_zone(items, locate)
+        ]
     rows = [(*first, *(cell(group) for cell in columns.values())) for first, group in groups]
     return FittingTable([*head, *columns], rows, numbers, spare)
 
 
-def _by_zone(
-    items: Iterable[_Item], place: Callable[[_Item], tuple[str, str, str]]
+def _group_by_zone(
+    items: Iterable[_Item], locate: Callable[[_Item], tuple[str, str, str]]
 ) -> Iterator[tuple[tuple[str, str], list[_Item]]]:
     """Group items by region and zone, or by region only if there are too many zones."""
     groups: dict[tuple[str, str], list[_Item]] = {}
     regions: dict[tuple[str, str], list[_Item]] = {}
     for item in items:
-        _, region, zone = place(item)
+        _, region, zone = locate(item)
         groups.setdefault((region, zone), []).append(item)
         regions.setdefault((region, ""), []).append(item)
-    yield from (groups if len(groups) <= _GROUPS_MAX else regions).items()
+    yield from (groups if len(groups) <= _ZONE_ROWS_MAX else regions).items()
 
 
 def format_range(numbers: Iterable[float]) -> str:

@@ -18,7 +18,7 @@ from kvnode.security.identity import name_of_operator
 from kvnode.security.tokens import Scope
 from kvnode.views.nodes import AccessView, Quota
 
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 TokenArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="Token name, usually that of the application.")
 ]
@@ -99,7 +99,7 @@ def limit_tenant(
     _print_access(call, _send_access_request(call, routes.set_quota(tenant, quota)))
 
 
-def _send_access_request(call: Invocation, request: Request[_Answer]) -> _Answer:
+def _send_access_request(call: Invocation, request: Request[_Response]) -> _Response:
     """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
     settings = call.settings
     if not settings.secure:

@@ -14,7 +14,13 @@ import typer
 
 from cluster.admin.fanout import unreachable_error
 from cluster.admin.polling import poll_nodes
-from cluster.commands.options import AllOption, Invocation, NodeOption, RegionsOption, ZonesOption
+from cluster.commands.options import (
+    Invocation,
+    NodeOption,
+    RegionsOption,
+    ShowAllOption,
+    ZonesOption,
+)
 from cluster.commands.tables import FittingTable, node_table
 from cluster.terminal import live_display, print_json, watch
 from kvnode.views.poller import PolledNode, Poller
@@ -27,7 +33,7 @@ def show_top(
     interval_s: Annotated[
         float, typer.Option("--interval", min=0.1, help="Seconds between updates.")
     ] = 1.0,
-    show_all: AllOption = False,
+    show_all: ShowAllOption = False,
     region: RegionsOption = None,
     zone: ZonesOption = None,
     node: NodeOption = None,
@@ -43,16 +49,18 @@ def show_top(
     if once:
         time.sleep(interval_s)
         is_complete = _poll_or_fail(poller)
-        call.finish(_rates(poller), _table(poller, show_all=show_all), exit_code=not is_complete)
+        call.finish(
+            _rates_json(poller), _rates_table(poller, show_all=show_all), exit_code=not is_complete
+        )
         return
     with _key_reader() as wait_for_key, live_display() as draw:
 
         def refresh() -> None:
             poll_nodes(poller)
             if call.is_json:
-                print_json(_rates(poller), one_line=True)
+                print_json(_rates_json(poller), one_line=True)
             else:
-                draw(_table(poller, show_all=show_all))
+                draw(_rates_table(poller, show_all=show_all))
 
         with suppress(KeyboardInterrupt):
             if wait_for_key(interval_s) != "q":
@@ -68,7 +76,7 @@ def _poll_or_fail(poller: Poller) -> bool:
     return not errors
 
 
-def _rates(poller: Poller) -> dict[str, object]:
+def _rates_json(poller: Poller) -> dict[str, object]:
     rates = {name: polled.rates for name, polled in poller.nodes.items()}
     return {
         "nodes": [
@@ -77,11 +85,11 @@ def _rates(poller: Poller) -> dict[str, object]:
     }
 
 
-def _table(poller: Poller, *, show_all: bool) -> FittingTable:
+def _rates_table(poller: Poller, *, show_all: bool) -> FittingTable:
     columns = ("requests", "creates", "reads", "deletes", "errors", "p50", "p99", "docs", "hints")
 
     def cell(column: int) -> Callable[[Sequence[PolledNode]], str]:
-        return lambda group: _cells(group)[column]
+        return lambda group: _format_rate_cells(group)[column]
 
     return node_table(
         [*poller.nodes.values()],
@@ -93,7 +101,7 @@ def _table(poller: Poller, *, show_all: bool) -> FittingTable:
     )
 
 
-def _cells(group: Sequence[PolledNode]) -> list[str]:
+def _format_rate_cells(group: Sequence[PolledNode]) -> list[str]:
     measured = [polled for polled in group if polled.interval_traffic]
     if not measured:
         return ["-"] * 9

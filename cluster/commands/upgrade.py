@@ -29,7 +29,7 @@ def status(call: Invocation) -> None:
     if view.finalized:
         summary = f"The cluster uses format {view.format}, the newest. Nothing is left to finalize."
     else:
-        step = _obstacles(view) or "Every node is ready: run `stele upgrade finalize`."
+        step = _describe_blockers(view) or "Every node is ready: run `stele upgrade finalize`."
         summary = (
             f"The cluster uses format {view.format}, and this release supports "
             f"{view.newest_format}. Nodes can still be rolled back. {step}"
@@ -48,7 +48,9 @@ def finalize(call: Invocation) -> None:
     if view.finalized:
         summary = f"The upgrade is finalized: the cluster uses format {view.format}."
     else:
-        summary = f"Not finalized: the cluster stays at format {view.format}. {_obstacles(view)}"
+        summary = (
+            f"Not finalized: the cluster stays at format {view.format}. {_describe_blockers(view)}"
+        )
     call.finish(view, summary, exit_code=not view.finalized)
 
 
@@ -63,7 +65,7 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
     try:
         return first_response(reachable, lambda node, _: request(node, _TIMEOUT_S))
     except Unreachable:
-        if not all(map(_lacks_route, reachable)):
+        if not all(map(_lacks_upgrade_route, reachable)):
             raise
     outdated = [
         Participant(node.id, node.region, "outdated", OLDEST_FORMAT)
@@ -74,7 +76,7 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
     return UpgradeView(OLDEST_FORMAT, NEWEST_FORMAT, finalized=False, nodes=outdated)
 
 
-def _lacks_route(node: NodeSettings) -> bool:
+def _lacks_upgrade_route(node: NodeSettings) -> bool:
     """Return whether a node runs a release without ``/admin/upgrade``."""
 
     def is_missing(node: NodeSettings, timeout_s: float) -> bool:
@@ -84,7 +86,7 @@ def _lacks_route(node: NodeSettings) -> bool:
     return fanout.try_request(node, is_missing) is True
 
 
-def _obstacles(view: UpgradeView) -> str:
+def _describe_blockers(view: UpgradeView) -> str:
     """Return the steps that are needed before the upgrade can be finalized, or "" if none."""
     sentences = []
     if outdated := view.named("outdated"):

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.envoy_replies import Value, header_matcher, reply_mappers
+from cluster.edge.envoy_replies import JsonObject, header_matcher, reply_mappers
 from cluster.edge.policy import SecureEdge, is_dns_name
 from kvnode.config import ports
 from kvnode.config.ports import Listener
@@ -17,30 +17,30 @@ from kvnode.security.identity import ANY_NODE
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 
-_TYPES: Final = "type.googleapis.com/envoy"
+_TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
 #: A retry picks among all nodes. If it picks one that has already failed, it picks again, at most
 #: this many times.
-_PICKS_MAX: Final = 5
+_HOST_SELECTION_ATTEMPTS_MAX: Final = 5
 #: The limits on requests and bytes in flight on one HTTP/2 connection.
 _STREAMS_MAX: Final = 100
-_STREAM_BYTES: Final = 64 * 1024
-_CONNECTION_BYTES: Final = 1024 * 1024
+_STREAM_WINDOW_BYTES: Final = 64 * 1024
+_CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
 #: An address that is reserved for documentation (RFC 5737), so no client has it.
 _UNUSED_ADDRESS: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
 
 
-def _seconds(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.9g}s"
 
 
-_OUTLIER_DETECTION: Final[Value] = {
-    "consecutive_gateway_failure": policy.FAILURES_MAX,
+_OUTLIER_DETECTION: Final[JsonObject] = {
+    "consecutive_gateway_failure": policy.FAILURES_BEFORE_EJECTION,
     "enforcing_consecutive_gateway_failure": 100,
     "enforcing_consecutive_5xx": 0,
     "enforcing_success_rate": 0,
-    "interval": _seconds(policy.CHECK_INTERVAL_S),
-    "base_ejection_time": _seconds(policy.EJECTION_S),
-    "max_ejection_time": _seconds(policy.EJECTION_S),
+    "interval": _format_duration(policy.CHECK_INTERVAL_S),
+    "base_ejection_time": _format_duration(policy.EJECTION_S),
+    "max_ejection_time": _format_duration(policy.EJECTION_S),
     "max_ejection_percent": policy.EJECTED_PERCENT_MAX,
     # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
@@ -51,7 +51,7 @@ def envoy_configuration(
     settings: ClusterSettings,
     nodes_files: Mapping[str, str] | None = None,
     secure: SecureEdge | None = None,
-) -> Value:
+) -> JsonObject:
     """Return Envoy's bootstrap configuration for a cluster.
 
     ``nodes_files`` names a file for each region, with the content of ``envoy_nodes``. Envoy reloads
@@ -60,10 +60,10 @@ def envoy_configuration(
     host = policy.statistics_host(settings, secure)
     return {
         "node": {"id": EDGE, "cluster": "stele"},
-        "admin": {"address": _address(host, settings.edge.admin_port)},
+        "admin": {"address": _socket_address(host, settings.edge.admin_port)},
         "overload_manager": {
             "resource_monitors": [
-                _extension(
+                _typed_extension(
                     "envoy.resource_monitors.global_downstream_max_connections",
                     "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
                     # Twice the nodes' limit, because idle connections are cheap.
@@ -78,41 +78,44 @@ def envoy_configuration(
                 _listener(settings, listener, secure) for listener in ports.listeners(settings)
             ],
             "clusters": [
-                _cluster(settings, region, secure) | _discovery(settings, region, nodes_files)
+                _upstream_cluster(settings, region, secure)
+                | _discovery_config(settings, region, nodes_files)
                 for region in settings.region_names
             ],
         },
     }
 
 
-def envoy_nodes(settings: ClusterSettings, region: str) -> Value:
-    """Return the nodes behind a region's listener, as the content of an EDS file."""
-    kind = f"{_TYPES}.config.endpoint.v3.ClusterLoadAssignment"
-    return {"resources": [{"@type": kind, **_assignment(settings, region)}]}
+def envoy_nodes(settings: ClusterSettings, region: str) -> JsonObject:
+    """Return the endpoints for a region's listener, as an Envoy endpoint discovery (EDS) file."""
+    kind = f"{_TYPE_URL_PREFIX}.config.endpoint.v3.ClusterLoadAssignment"
+    return {"resources": [{"@type": kind, **_load_assignment(settings, region)}]}
 
 
-def _listener(settings: ClusterSettings, listener: Listener, secure: SecureEdge | None) -> Value:
-    chain: Value = {"filters": [_http(settings, listener)]}
+def _listener(
+    settings: ClusterSettings, listener: Listener, secure: SecureEdge | None
+) -> JsonObject:
+    chain: JsonObject = {"filters": [_http_connection_manager(settings, listener)]}
     if secure:
         certificate, key = ({"filename": path} for path in (secure.certificate, secure.key))
         presented = {"certificate_chain": certificate, "private_key": key}
-        chain |= _tls(
+        chain |= _tls_transport_socket(
             "DownstreamTlsContext", tls_certificates=[presented], alpn_protocols=["h2", "http/1.1"]
         )
     return {
         "name": listener.name,
-        "address": _address(settings.edge.host, listener.port),
+        "address": _socket_address(settings.edge.host, listener.port),
         "filter_chains": [chain],
     }
 
 
-def _tls(context: str, **common: object) -> Value:
+def _tls_transport_socket(context: str, **common: object) -> JsonObject:
     kind = f"transport_sockets.tls.v3.{context}"
-    socket = _extension("envoy.transport_sockets.tls", kind, common_tls_context=common)
+    socket = _typed_extension("envoy.transport_sockets.tls", kind, common_tls_context=common)
     return {"transport_socket": socket}
 
 
-def _http(settings: ClusterSettings, listener: Listener) -> Value:
+def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> JsonObject:
     http = settings.http
     config = {
         "stat_prefix": listener.name,
@@ -124,8 +127,8 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
         },
         "http2_protocol_options": {
             "max_concurrent_streams": _STREAMS_MAX,
-            "initial_stream_window_size": _STREAM_BYTES,
-            "initial_connection_window_size": _CONNECTION_BYTES,
+            "initial_stream_window_size": _STREAM_WINDOW_BYTES,
+            "initial_connection_window_size": _CONNECTION_WINDOW_BYTES,
         },
         # Nodes compare a target byte by byte, and write their own Server header.
         "normalize_path": False,
@@ -138,10 +141,12 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
         # treat every private address as internal.
         "use_remote_address": True,
         "internal_address_config": {"cidr_ranges": [_UNUSED_ADDRESS]},
-        "request_headers_timeout": _seconds(http.header_timeout_s),
-        "request_timeout": _seconds(http.header_timeout_s + http.body_timeout_s),
-        "stream_idle_timeout": _seconds(policy.response_timeout_s(settings) + http.body_timeout_s),
-        "common_http_protocol_options": {"idle_timeout": _seconds(http.idle_timeout_s)},
+        "request_headers_timeout": _format_duration(http.header_timeout_s),
+        "request_timeout": _format_duration(http.header_timeout_s + http.body_timeout_s),
+        "stream_idle_timeout": _format_duration(
+            policy.response_timeout_s(settings) + http.body_timeout_s
+        ),
+        "common_http_protocol_options": {"idle_timeout": _format_duration(http.idle_timeout_s)},
         "local_reply_config": {"mappers": reply_mappers(settings.http.cors_origins)},
         "route_config": {
             "virtual_hosts": [
@@ -153,14 +158,16 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
             ]
         },
         "http_filters": [
-            _extension(
+            _typed_extension(
                 "health_check",
                 "filters.http.health_check.v3.HealthCheck",
                 pass_through_mode=False,
-                cluster_min_healthy_percentages={policy.cluster_of(listener.region): {"value": 1}},
+                cluster_min_healthy_percentages={
+                    policy.backend_name(listener.region): {"value": 1}
+                },
                 headers=[header_matcher(":path", policy.READY_PATH)],
             ),
-            _extension(
+            _typed_extension(
                 "router",
                 "filters.http.router.v3.Router",
                 suppress_envoy_headers=True,
@@ -171,25 +178,25 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
         ],
     }
     kind = "filters.network.http_connection_manager.v3.HttpConnectionManager"
-    return _extension("http", kind, **config)
+    return _typed_extension("http", kind, **config)
 
 
-def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
-    """Yield a listener's routes, of which Envoy uses the first that matches.
+def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[JsonObject]:
+    """Yield a listener's routes in order of priority. Envoy uses the first route that matches.
 
-    Regions that a client names therefore come before the listener's own, and creates without a key
-    before idempotent requests.
+    Routes for the ``Stele-Region`` header come before those for the listener's own region. Within a
+    region, the route for creates without a key comes before the one for idempotent requests.
     """
     keyless = [
         header_matcher(":method", "POST"),
-        header_matcher(policy.KEY_HEADER, None) | {"invert_match": True},
+        header_matcher(policy.IDEMPOTENCY_KEY_HEADER, None) | {"invert_match": True},
     ]
-    once = {"retry_policy": _retries("connect-failure,reset-before-request")}
+    once = {"retry_policy": _retry_policy("connect-failure,reset-before-request")}
     repeatable = {
-        "retry_policy": _retries(
+        "retry_policy": _retry_policy(
             "connect-failure,reset,refused-stream,retriable-status-codes",
             retriable_status_codes=[policy.UNAVAILABLE["status"]],
-            per_try_timeout=_seconds(policy.HEDGE_AFTER_S),
+            per_try_timeout=_format_duration(policy.HEDGE_AFTER_S),
         ),
         "hedge_policy": {"hedge_on_per_try_timeout": True},
     }
@@ -199,42 +206,47 @@ def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
         region_header = [header_matcher(policy.REGION_HEADER, region)] if named else []
         for headers, retries in (([*region_header, *keyless], once), (region_header, repeatable)):
             route = {
-                "cluster": policy.cluster_of(region),
-                "timeout": _seconds(policy.response_timeout_s(settings)),
+                "cluster": policy.backend_name(region),
+                "timeout": _format_duration(policy.response_timeout_s(settings)),
             }
             yield {"match": {"prefix": "/", "headers": headers}, "route": route | retries}
 
 
-def _retries(on: str, **more: object) -> Value:
+def _retry_policy(on: str, **more: object) -> JsonObject:
     return {
         "retry_on": on,
         "num_retries": policy.RETRIES_MAX,
-        "retry_back_off": {"base_interval": _seconds(0.01), "max_interval": _seconds(0.1)},
+        "retry_back_off": {
+            "base_interval": _format_duration(0.01),
+            "max_interval": _format_duration(0.1),
+        },
         "retry_host_predicate": [
-            _extension(
+            _typed_extension(
                 "envoy.retry_host_predicates.previous_hosts",
                 "retry.host.previous_hosts.v3.PreviousHostsPredicate",
             )
         ],
         # The last attempt goes to another region, in case this region has no third node.
-        "retry_priority": _extension(
+        "retry_priority": _typed_extension(
             "envoy.retry_priorities.previous_priorities",
             "retry.priority.previous_priorities.v3.PreviousPrioritiesConfig",
             update_frequency=policy.RETRIES_MAX,
         ),
-        "host_selection_retry_max_attempts": _PICKS_MAX,
+        "host_selection_retry_max_attempts": _HOST_SELECTION_ATTEMPTS_MAX,
         **more,
     }
 
 
-def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) -> Value:
+def _upstream_cluster(
+    settings: ClusterSettings, region: str, secure: SecureEdge | None
+) -> JsonObject:
     """Return the Envoy cluster for a region: its nodes, with all other nodes as a fallback."""
     per_node = policy.connections_per_node(settings)
     limits = ("max_connections", "max_requests", "max_pending_requests")
-    thresholds: Value = dict.fromkeys(limits, len(settings.node) * per_node)
+    thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
     thresholds["retry_budget"] = {
         "budget_percent": {"value": policy.RETRY_SHARE_PERCENT},
-        "min_retry_concurrency": policy.RETRIES_ALLOWED_MIN,
+        "min_retry_concurrency": policy.CONCURRENT_RETRIES_MIN,
     }
     upstream_tls = {}
     if secure:
@@ -245,26 +257,26 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
                 {"san_type": "DNS", "matcher": {"exact": ANY_NODE}},
             ],
         }
-        upstream_tls = _tls("UpstreamTlsContext", validation_context=context)
+        upstream_tls = _tls_transport_socket("UpstreamTlsContext", validation_context=context)
     return {
         **upstream_tls,
-        "name": policy.cluster_of(region),
-        "connect_timeout": _seconds(policy.CONNECT_TIMEOUT_S),
+        "name": policy.backend_name(region),
+        "connect_timeout": _format_duration(policy.CONNECT_TIMEOUT_S),
         "lb_policy": "LEAST_REQUEST",
         "common_lb_config": {
             # Never send requests to a node whose check fails. A node that serves but is not ready
             # passes it as degraded, and gets requests only if no node is ready.
             "healthy_panic_threshold": {"value": 0},
             # Apply a change of health at once. Envoy would otherwise collect changes for a second.
-            "update_merge_window": _seconds(0),
+            "update_merge_window": _format_duration(0),
         },
         # A node is removed from the file only after it has left its region.
         "ignore_health_on_host_removal": True,
         "typed_extension_protocol_options": {
             "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
-                "@type": f"{_TYPES}.extensions.upstreams.http.v3.HttpProtocolOptions",
+                "@type": f"{_TYPE_URL_PREFIX}.extensions.upstreams.http.v3.HttpProtocolOptions",
                 "common_http_protocol_options": {
-                    "idle_timeout": _seconds(policy.idle_upstream_s(settings))
+                    "idle_timeout": _format_duration(policy.upstream_idle_timeout_s(settings))
                 },
                 "explicit_http_config": {"http_protocol_options": {}},
                 # No node sends this status, so responses never count against a node. Only
@@ -286,10 +298,12 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
         },
         "health_checks": [
             {
-                "interval": _seconds(policy.CHECK_INTERVAL_S),
-                "no_traffic_interval": _seconds(policy.CHECK_INTERVAL_S),
-                "no_traffic_healthy_interval": _seconds(policy.UNUSED_CHECK_INTERVAL_S),
-                "timeout": _seconds(policy.CHECK_TIMEOUT_S),
+                "interval": _format_duration(policy.CHECK_INTERVAL_S),
+                "no_traffic_interval": _format_duration(policy.CHECK_INTERVAL_S),
+                "no_traffic_healthy_interval": _format_duration(
+                    policy.IDLE_BACKEND_CHECK_INTERVAL_S
+                ),
+                "timeout": _format_duration(policy.CHECK_TIMEOUT_S),
                 "unhealthy_threshold": policy.CHECK_FAILURES_MAX,
                 "healthy_threshold": 1,
                 "http_health_check": {
@@ -305,10 +319,10 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
     }
 
 
-def _discovery(
+def _discovery_config(
     settings: ClusterSettings, region: str, nodes_files: Mapping[str, str] | None
-) -> Value:
-    nodes = {"load_assignment": _assignment(settings, region)}
+) -> JsonObject:
+    nodes = {"load_assignment": _load_assignment(settings, region)}
     if any(is_dns_name(node.host) for node in settings.node):
         # Only this type resolves DNS names, and it can't read the nodes from a file.
         return {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", **nodes}
@@ -318,10 +332,10 @@ def _discovery(
     return {"type": "EDS", "eds_cluster_config": {"eds_config": source}}
 
 
-def _assignment(settings: ClusterSettings, region: str) -> Value:
+def _load_assignment(settings: ClusterSettings, region: str) -> JsonObject:
     remote_nodes = [node for node in settings.node if node.region != region]
     return {
-        "cluster_name": policy.cluster_of(region),
+        "cluster_name": policy.backend_name(region),
         # Stay in this region as long as one of its nodes is available.
         "policy": {"overprovisioning_factor": 100 * len(settings.node)},
         "endpoints": [
@@ -332,22 +346,25 @@ def _assignment(settings: ClusterSettings, region: str) -> Value:
     }
 
 
-def _endpoint(node: NodeSettings) -> Value:
+def _endpoint(node: NodeSettings) -> JsonObject:
     return {
         "endpoint": {
             "hostname": node.id,
-            "address": _address(node.host, node.http_port),
+            "address": _socket_address(node.host, node.http_port),
             "health_check_config": {"port_value": node.ops_port},
         },
         "load_balancing_weight": max(1, round(node.weight)),
     }
 
 
-def _address(host: str, port: int) -> Value:
+def _socket_address(host: str, port: int) -> JsonObject:
     # Envoy resolves no names in listeners, nor in clusters of type STATIC or EDS.
     ip = "127.0.0.1" if host == "localhost" else host
     return {"socket_address": {"address": ip, "port_value": port}}
 
 
-def _extension(name: str, kind: str, **config: object) -> Value:
-    return {"name": name, "typed_config": {"@type": f"{_TYPES}.extensions.{kind}", **config}}
+def _typed_extension(name: str, kind: str, **config: object) -> JsonObject:
+    return {
+        "name": name,
+        "typed_config": {"@type": f"{_TYPE_URL_PREFIX}.extensions.{kind}", **config},
+    }

@@ -1,4 +1,4 @@
-"""The responses that Envoy sends itself when no node does, as mappers of local replies."""
+"""Configures the error responses that Envoy generates itself when no node responds."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -6,57 +6,64 @@ from typing import Any
 from cluster.edge import policy
 from docservice.http.problems import MEDIA_TYPE
 
-Value = dict[str, Any]
+JsonObject = dict[str, Any]
 
 
-def reply_mappers(cors_origins: Sequence[str]) -> list[Value]:
+def reply_mappers(cors_origins: Sequence[str]) -> list[JsonObject]:
     """Return the mappers for ``local_reply_config``. Envoy applies the first one that matches."""
-    problems = [_problem(when, problem, {}) for when, problem in _cases()]
+    problems = [_problem_mapper(when, problem, {}) for when, problem in _filters_and_problems()]
     return [*_cors_mappers(cors_origins), *problems] if cors_origins else problems
 
 
-def header_matcher(name: str, value: str | None) -> Value:
-    """Match a header with exactly this value; None matches any value."""
+def header_matcher(name: str, value: str | None) -> JsonObject:
+    """Return an Envoy matcher for a header with this exact value, or with any value if None."""
     return {"name": name} | (
         {"present_match": True} if value is None else {"string_match": {"exact": value}}
     )
 
 
-def _cases() -> Iterator[tuple[Value, policy.Problem]]:
-    """Yield a filter for each kind of failure, and the problem that reports it."""
-    unreachable = _flags("UH", "UF", "URX")
+def _filters_and_problems() -> Iterator[tuple[JsonObject, policy.Problem]]:
+    """Yield (Envoy filter, error response body) for each kind of failure."""
+    unreachable = _response_flag_filter("UH", "UF", "URX")
     is_retried_write = _any_of(
-        _header(":method", "DELETE"), _header(":method", "PUT"), _header(policy.KEY_HEADER)
+        _header_filter(":method", "DELETE"),
+        _header_filter(":method", "PUT"),
+        _header_filter(policy.IDEMPOTENCY_KEY_HEADER),
     )
-    yield _flags("UO"), policy.OVERLOADED
-    yield _flags("UT"), policy.NO_ANSWER
-    yield _flags("UC", "UR", "UPE"), policy.NODE_LOST
+    yield _response_flag_filter("UO"), policy.OVERLOADED
+    yield _response_flag_filter("UT"), policy.RESPONSE_TIMEOUT
+    yield _response_flag_filter("UC", "UR", "UPE"), policy.NODE_LOST
     yield _all_of(unreachable, is_retried_write), policy.UNAVAILABLE_AFTER_RETRY
     yield unreachable, policy.UNAVAILABLE
-    for problem in (policy.MALFORMED, policy.TOO_SLOW, policy.HEADERS_TOO_LARGE):
-        yield _status("EQ", problem["status"]), problem
+    for problem in (policy.MALFORMED_REQUEST, policy.REQUEST_TIMEOUT, policy.HEADERS_TOO_LARGE):
+        yield _status_filter("EQ", problem["status"]), problem
 
 
-def _cors_mappers(origins: Sequence[str]) -> Iterator[Value]:
+def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
     if policy.ANY_ORIGIN in origins:
         allowed, cors = [], {policy.ALLOW_ORIGIN_HEADER: policy.ANY_ORIGIN}
     else:
-        allowed = [_any_of(*(_header("origin", origin) for origin in origins))]
+        allowed = [_any_of(*(_header_filter("origin", origin) for origin in origins))]
         cors = {policy.ALLOW_ORIGIN_HEADER: "%REQ(origin)%", "vary": "Origin"}
-    preflight = _header(":method", "OPTIONS"), _header(policy.PREFLIGHT_HEADER)
+    preflight = _header_filter(":method", "OPTIONS"), _header_filter(policy.PREFLIGHT_HEADER)
     yield {
-        "filter": _all_of(*allowed, *preflight, _status("GE", 500)),
+        "filter": _all_of(*allowed, *preflight, _status_filter("GE", 500)),
         "status_code": policy.PREFLIGHT_STATUS,
-        "headers_to_add": _headers_to_add(cors | policy.PREFLIGHT_GRANTED),
+        "headers_to_add": _headers_to_add(cors | policy.PREFLIGHT_RESPONSE_HEADERS),
         "body": {"inline_string": ""},
     }
-    for when, problem in _cases():
-        yield _problem(_all_of(*allowed, when), problem, cors)
+    for when, problem in _filters_and_problems():
+        yield _problem_mapper(_all_of(*allowed, when), problem, cors)
     # Any other error keeps Envoy's own text.
-    yield {"filter": _all_of(*allowed, _status("GE", 400)), "headers_to_add": _headers_to_add(cors)}
+    yield {
+        "filter": _all_of(*allowed, _status_filter("GE", 400)),
+        "headers_to_add": _headers_to_add(cors),
+    }
 
 
-def _problem(when: Value, problem: policy.Problem, headers: Mapping[str, str]) -> Value:
+def _problem_mapper(
+    when: JsonObject, problem: policy.Problem, headers: Mapping[str, str]
+) -> JsonObject:
     return {
         "filter": when,
         "status_code": problem["status"],
@@ -65,31 +72,31 @@ def _problem(when: Value, problem: policy.Problem, headers: Mapping[str, str]) -
     }
 
 
-def _headers_to_add(headers: Mapping[str, str]) -> list[Value]:
+def _headers_to_add(headers: Mapping[str, str]) -> list[JsonObject]:
     return [
         {"header": {"key": name, "value": value}, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
         for name, value in headers.items()
     ]
 
 
-def _all_of(*filters: Value) -> Value:
+def _all_of(*filters: JsonObject) -> JsonObject:
     # Envoy rejects a combination of fewer than two filters.
     return {"and_filter": {"filters": list(filters)}} if len(filters) > 1 else filters[0]
 
 
-def _any_of(*filters: Value) -> Value:
+def _any_of(*filters: JsonObject) -> JsonObject:
     return {"or_filter": {"filters": list(filters)}} if len(filters) > 1 else filters[0]
 
 
-def _header(name: str, value: str | None = None) -> Value:
+def _header_filter(name: str, value: str | None = None) -> JsonObject:
     return {"header_filter": {"header": header_matcher(name, value)}}
 
 
-def _status(comparison: str, status: int) -> Value:
+def _status_filter(comparison: str, status: int) -> JsonObject:
     value = {"default_value": status, "runtime_key": "_"}
     return {"status_code_filter": {"comparison": {"op": comparison, "value": value}}}
 
 
-def _flags(*flags: str) -> Value:
-    """Match failures by the flags that Envoy logs as ``%RESPONSE_FLAGS%``."""
+def _response_flag_filter(*flags: str) -> JsonObject:
+    """Return an Envoy filter that matches any of these ``%RESPONSE_FLAGS%`` codes."""
     return {"response_flag_filter": {"flags": list(flags)}}

@@ -23,25 +23,25 @@ ATTEMPT_TIMEOUT_S: Final = 2.0
 _WEIGHT_MAX: Final = 256
 #: Holds the largest create with its headers.
 _REQUEST_BYTES_MAX: Final = 48 * 1024
-_OUTCOME: Final = "txn.outcome"
-_CREATE: Final = "{ method POST }"
-_KEYED: Final = f"{{ req.hdr({policy.KEY_HEADER}) -m found }}"
-_PROBLEMS: Final = (
+_OUTCOME_VARIABLE: Final = "txn.outcome"
+_IS_POST_ACL: Final = "{ method POST }"
+_HAS_KEY_ACL: Final = f"{{ req.hdr({policy.IDEMPOTENCY_KEY_HEADER}) -m found }}"
+_ERROR_RESPONSES: Final = (
     policy.UNAVAILABLE,
     policy.NODE_LOST,
-    policy.NO_ANSWER,
-    policy.MALFORMED,
-    policy.TOO_SLOW,
+    policy.RESPONSE_TIMEOUT,
+    policy.MALFORMED_REQUEST,
+    policy.REQUEST_TIMEOUT,
 )
 
 #: How long a resolved address is kept. HAProxy's timers are limited to 24 days.
-_DNS_HOLD: Final = "20d"
-_RESOLVERS: Final = (
+_DNS_HOLD_TIME: Final = "20d"
+_RESOLVERS_SECTION: Final = (
     "resolvers dns",
     [
         "parse-resolv-conf",
         "# A node keeps its address while DNS is unavailable.",
-        *(f"hold {status} {_DNS_HOLD}" for status in ("nx", "refused", "timeout", "other")),
+        *(f"hold {status} {_DNS_HOLD_TIME}" for status in ("nx", "refused", "timeout", "other")),
     ],
 )
 
@@ -66,15 +66,15 @@ def haproxy_configuration(settings: ClusterSettings, secure: SecureEdge | None =
     sections = [
         # There is no maxconn, because HAProxy derives it from its limit on open files.
         ("global", [f"tune.bufsize {_REQUEST_BYTES_MAX}", *key_lookup]),
-        *([_RESOLVERS] if any(is_dns_name(node.host) for node in settings.node) else []),
-        _defaults(settings, secure),
-        *(_frontend(settings, listener, secure) for listener in ports.listeners(settings)),
-        _statistics(settings, secure),
+        *([_RESOLVERS_SECTION] if any(is_dns_name(node.host) for node in settings.node) else []),
+        _defaults_section(settings, secure),
+        *(_frontend_section(settings, listener, secure) for listener in ports.listeners(settings)),
+        _statistics_section(settings, secure),
         *(
-            (f"backend {policy.cluster_of(region)}", _backend_lines(settings, region))
+            (f"backend {policy.backend_name(region)}", _backend_lines(settings, region))
             for region in settings.region_names
         ),
-        *(_unready_section(settings, region) for region in settings.region_names),
+        *(_fallback_backend_section(settings, region) for region in settings.region_names),
     ]
     return _PREAMBLE + "".join(
         f"\n{title}\n" + "".join(f"    {line}\n" for line in lines) for title, lines in sections
@@ -84,7 +84,7 @@ def haproxy_configuration(settings: ClusterSettings, secure: SecureEdge | None =
 Section = tuple[str, list[str]]
 
 
-def _defaults(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
+def _defaults_section(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
     http = settings.http
     verified = []
     if secure:
@@ -95,13 +95,13 @@ def _defaults(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
         verified = [f"default-server ssl check-ssl {verify} {sni}"]
     return "defaults", [
         "mode http",
-        f"timeout connect {_ms(policy.CONNECT_TIMEOUT_S)}",
-        f"timeout client {_ms(policy.response_timeout_s(settings) + http.body_timeout_s)}",
-        f"timeout http-request {_ms(http.header_timeout_s + http.body_timeout_s)}",
-        f"timeout http-keep-alive {_ms(http.idle_timeout_s)}",
-        f"timeout queue {_ms(policy.CONNECT_TIMEOUT_S)}",
+        f"timeout connect {_format_ms(policy.CONNECT_TIMEOUT_S)}",
+        f"timeout client {_format_ms(policy.response_timeout_s(settings) + http.body_timeout_s)}",
+        f"timeout http-request {_format_ms(http.header_timeout_s + http.body_timeout_s)}",
+        f"timeout http-keep-alive {_format_ms(http.idle_timeout_s)}",
+        f"timeout queue {_format_ms(policy.CONNECT_TIMEOUT_S)}",
         "# For creates without a key. The backends set a shorter timeout for other requests.",
-        f"timeout server {_ms(policy.response_timeout_s(settings))}",
+        f"timeout server {_format_ms(policy.response_timeout_s(settings))}",
         "# A request that can't be retried never uses a connection that may just be closing.",
         "http-reuse safe",
         "# A request can be retried only if HAProxy has buffered all of it.",
@@ -113,52 +113,60 @@ def _defaults(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
         "option redispatch 1",
         f"retries {policy.RETRIES_MAX}",
         f"retry-on conn-failure empty-response response-timeout {policy.UNAVAILABLE['status']}",
-        f"timeout check {_ms(policy.CHECK_TIMEOUT_S)}",
+        f"timeout check {_format_ms(policy.CHECK_TIMEOUT_S)}",
         "option httpchk",
         "# A node of another cluster on the same port rejects this check.",
-        *_check(settings, policy.READY_PATH),
+        *_health_check_lines(settings, policy.READY_PATH),
         " ".join(
             (
-                f"default-server check inter {_ms(policy.CHECK_INTERVAL_S)}",
-                f"fastinter {_ms(policy.CHECK_INTERVAL_S / 2)} fall {policy.CHECK_FAILURES_MAX}",
+                f"default-server check inter {_format_ms(policy.CHECK_INTERVAL_S)}",
+                f"fastinter {_format_ms(policy.CHECK_INTERVAL_S / 2)}",
+                f"fall {policy.CHECK_FAILURES_MAX}",
                 "rise 1 observe layer4 error-limit 1 on-error mark-down",
             )
         ),
         *verified,
-        *(_error_response(problem) for problem in _PROBLEMS),
+        *(_error_response(problem) for problem in _ERROR_RESPONSES),
     ]
 
 
-def _check(settings: ClusterSettings, path: str) -> list[str]:
+def _health_check_lines(settings: ClusterSettings, path: str) -> list[str]:
     cluster_header = f"hdr {CLUSTER_HEADER} {settings.cluster_id}"
     return [f"http-check send meth GET uri {path} {cluster_header}", "http-check expect status 200"]
 
 
-def _frontend(settings: ClusterSettings, listener: Listener, secure: SecureEdge | None) -> Section:
+def _frontend_section(
+    settings: ClusterSettings, listener: Listener, secure: SecureEdge | None
+) -> Section:
     tls = f" ssl crt {_quoted(secure.certificate)} alpn h2,http/1.1" if secure else ""
-    here = policy.cluster_of(listener.region)
+    here = policy.backend_name(listener.region)
     return f"frontend {listener.name}", [
         f"bind {host_and_port(settings.edge.host, listener.port)}{tls}",
-        *_cors(settings.http.cors_origins),
+        *_cors_rules(settings.http.cors_origins),
         f"monitor-uri {policy.READY_PATH}",
-        f"monitor fail if {_none_in(here)} {_none_in(_unready_backend(listener.region))}",
+        f"monitor fail if {_no_server_up_acl(here)}"
+        f" {_no_server_up_acl(_fallback_backend_name(listener.region))}",
         # The outcome for a 503 response, which `http-error status 503` in the defaults reads.
-        f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE['outcome']})",
-        f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE_AFTER_RETRY['outcome']})"
-        f" if {{ method DELETE PUT }} or {_KEYED}",
+        f"http-request set-var({_OUTCOME_VARIABLE}) str({policy.UNAVAILABLE['outcome']})",
+        f"http-request set-var({_OUTCOME_VARIABLE})"
+        f" str({policy.UNAVAILABLE_AFTER_RETRY['outcome']})"
+        f" if {{ method DELETE PUT }} or {_HAS_KEY_ACL}",
         *(
             f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}{unless}"
             for region in settings.region_names
-            for ready in [policy.cluster_of(region)]
-            for backend, unless in ((_unready_backend(region), f" {_none_in(ready)}"), (ready, ""))
+            for ready in [policy.backend_name(region)]
+            for backend, unless in (
+                (_fallback_backend_name(region), f" {_no_server_up_acl(ready)}"),
+                (ready, ""),
+            )
         ),
-        f"use_backend {_unready_backend(listener.region)} if {_none_in(here)}",
+        f"use_backend {_fallback_backend_name(listener.region)} if {_no_server_up_acl(here)}",
         f"default_backend {here}",
     ]
 
 
-def _cors(origins: Sequence[str]) -> Iterator[str]:
-    """Yield rules that let pages of these origins read the responses that HAProxy sends itself."""
+def _cors_rules(origins: Sequence[str]) -> Iterator[str]:
+    """Yield the CORS rules that let these origins read HAProxy's own error responses."""
     if not origins:
         return
     yield "# CORS headers for HAProxy's own responses. Rules of http-request would run too late"
@@ -179,19 +187,19 @@ def _cors(origins: Sequence[str]) -> Iterator[str]:
     yield f"http-after-response set-header vary Origin {own}"
     preflight = f"{own} {{ var(txn.preflight) -m found }}"
     yield f"http-after-response set-status {policy.PREFLIGHT_STATUS} {preflight}"
-    for name, value in policy.PREFLIGHT_GRANTED.items():
+    for name, value in policy.PREFLIGHT_RESPONSE_HEADERS.items():
         yield f"http-after-response set-header {name} {_quoted(value)} {preflight}"
 
 
-def _unready_backend(region: str) -> str:
-    return f"{policy.cluster_of(region)}-unready"
+def _fallback_backend_name(region: str) -> str:
+    return f"{policy.backend_name(region)}-unready"
 
 
-def _none_in(backend: str) -> str:
+def _no_server_up_acl(backend: str) -> str:
     return f"{{ nbsrv({backend}) lt 1 }}"
 
 
-def _statistics(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
+def _statistics_section(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
     return "frontend statistics", [
         f"bind {host_and_port(policy.statistics_host(settings, secure), settings.edge.admin_port)}",
         "http-request use-service prometheus-exporter if { path /metrics }",
@@ -200,19 +208,19 @@ def _statistics(settings: ClusterSettings, secure: SecureEdge | None) -> Section
     ]
 
 
-def _unready_section(settings: ClusterSettings, region: str) -> Section:
+def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section:
     """Return the backend that is used while no node is ready: all nodes that are still serving.
 
     A node with a DNS name is listed a second time, with the address that it had at start-up.
-    HAProxy drops a name that is only in ``/etc/hosts`` once ``_DNS_HOLD`` has passed.
+    HAProxy drops a name that is only in ``/etc/hosts`` once ``_DNS_HOLD_TIME`` has passed.
     """
-    return f"backend {_unready_backend(region)}", [
-        *_check(settings, policy.SERVING_PATH),
-        f"default-server inter {_ms(policy.UNUSED_CHECK_INTERVAL_S)}",
+    return f"backend {_fallback_backend_name(region)}", [
+        *_health_check_lines(settings, policy.SERVING_PATH),
+        f"default-server inter {_format_ms(policy.IDLE_BACKEND_CHECK_INTERVAL_S)}",
         *_backend_lines(settings, region),
         *(
-            _server(settings, node, region, f"{node.id}-as-started", _RESOLVE_AT_START)
-            for node in policy.nearest_first(settings, region)
+            _server_line(settings, node, region, f"{node.id}-as-started", _RESOLVE_AT_START)
+            for node in policy.nodes_local_region_first(settings, region)
             if is_dns_name(node.host)
         ),
     ]
@@ -223,22 +231,23 @@ def _backend_lines(settings: ClusterSettings, region: str) -> list[str]:
         "# Not leastconn: a node whose connections break would always have the fewest.",
         "balance roundrobin",
         "option allbackups",
-        f"http-request disable-l7-retry if {_CREATE} !{_KEYED}",
-        f"http-request set-timeout server {_ms(ATTEMPT_TIMEOUT_S)} if !{_CREATE} or {_KEYED}",
+        f"http-request disable-l7-retry if {_IS_POST_ACL} !{_HAS_KEY_ACL}",
+        f"http-request set-timeout server {_format_ms(ATTEMPT_TIMEOUT_S)}"
+        f" if !{_IS_POST_ACL} or {_HAS_KEY_ACL}",
         *(
-            _server(
+            _server_line(
                 settings,
                 node,
                 region,
                 node.id,
                 _RESOLVE_CONTINUOUSLY if is_dns_name(node.host) else "",
             )
-            for node in policy.nearest_first(settings, region)
+            for node in policy.nodes_local_region_first(settings, region)
         ),
     ]
 
 
-def _server(
+def _server_line(
     settings: ClusterSettings, node: NodeSettings, region: str, name: str, resolution: str
 ) -> str:
     weight = min(_WEIGHT_MAX, max(1, round(node.weight)))
@@ -250,14 +259,14 @@ def _server(
 
 
 def _error_response(problem: Problem) -> str:
-    """Return the ``http-error`` line for a problem.
+    """Return the ``http-error`` line that makes HAProxy send this JSON error body.
 
     HAProxy selects the response by status alone, so the outcome of a 503 comes from a variable.
     """
     kind = "string"
     if problem is policy.UNAVAILABLE:
         kind, detail = "lf-string", "No node could be reached. Send it again after a moment."
-        problem = problem | {"outcome": f"%[var({_OUTCOME})]", "detail": detail}
+        problem = problem | {"outcome": f"%[var({_OUTCOME_VARIABLE})]", "detail": detail}
     text = json.dumps(problem, separators=(",", ":"))
     return (
         f"http-error status {problem['status']} content-type {MEDIA_TYPE} "
@@ -269,5 +278,5 @@ def _quoted(path: str) -> str:
     return "'" + path.replace("'", "'\\''") + "'"
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{round(seconds * 1000)}ms"

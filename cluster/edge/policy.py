@@ -15,14 +15,14 @@ Rules
    retried on another node if the connection breaks, the node returns 503, or it is slow to respond.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
 5. Nodes enforce deadlines. The load balancer times out later than any node does.
-6. The load balancer's own error responses have the same form as a node's: a problem with an
-   outcome.
+6. The load balancer's own error responses have the same form as a node's: a JSON problem object
+   whose ``outcome`` field states whether a write may have been applied.
 7. In front of a secure cluster, the load balancer accepts HTTPS and forwards the clients' tokens.
    It sends requests only to nodes with a certificate from the cluster's authority. Its statistics
    need no token, so they are served only on loopback.
-8. Pages of the origins in ``http.cors_origins`` can read the load balancer's own error responses.
-   If no node responds to a preflight from such a page, the load balancer grants it, because the
-   browser would otherwise hide the error. Responses of nodes pass unchanged.
+8. Web pages from the origins in ``http.cors_origins`` can read the load balancer's own error
+   responses. If no node responds to a CORS preflight from such a page, the load balancer grants it,
+   because the browser would otherwise hide the error. Responses of nodes pass unchanged.
 """
 
 from collections.abc import Iterator
@@ -39,7 +39,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings, is_address, 
 CHECK_INTERVAL_S: Final = 0.5
 #: Each region's backend checks all nodes, so a backend without traffic checks ready nodes less
 #: often. That is still soon enough to notice a node that is draining.
-UNUSED_CHECK_INTERVAL_S: Final = 1.0
+IDLE_BACKEND_CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 0.3
 CHECK_FAILURES_MAX: Final = 2
 
@@ -51,9 +51,9 @@ RETRIES_MAX: Final = 2
 RETRY_SHARE_PERCENT: Final = 25
 #: This many concurrent retries are always allowed, because a share of low traffic would round to
 #: zero.
-RETRIES_ALLOWED_MIN: Final = 64
+CONCURRENT_RETRIES_MIN: Final = 64
 #: A node is ejected after this many consecutive connection failures, for EJECTION_S.
-FAILURES_MAX: Final = 5
+FAILURES_BEFORE_EJECTION: Final = 5
 EJECTION_S: Final = 3.0
 #: At most this share of nodes is ejected. If all are slow, ejecting most would make things worse.
 EJECTED_PERCENT_MAX: Final = 50
@@ -61,7 +61,7 @@ EJECTED_PERCENT_MAX: Final = 50
 TIMEOUT_MARGIN_S: Final = 1.0
 
 #: Request headers. The first makes a create safe to retry, and the second selects a region.
-KEY_HEADER: Final = "idempotency-key"
+IDEMPOTENCY_KEY_HEADER: Final = "idempotency-key"
 REGION_HEADER: Final = "stele-region"
 #: The load balancer serves this path itself, and reports whether any node can accept requests. DNS
 #: health checks or another load balancer can poll it.
@@ -79,7 +79,7 @@ PREFLIGHT_STATUS: Final = 204
 #: The headers with which the load balancer grants a preflight. The wildcard never covers
 #: Authorization. Browsers must not cache the permission, so that nodes decide again as soon as they
 #: are back.
-PREFLIGHT_GRANTED: Final = {
+PREFLIGHT_RESPONSE_HEADERS: Final = {
     "access-control-allow-methods": "GET, HEAD, POST, PUT, DELETE",
     "access-control-allow-headers": "Authorization, *",
     "access-control-max-age": "0",
@@ -117,7 +117,7 @@ def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
     }
 
 
-_OUTCOME_UNKNOWN: Final = (
+_UNKNOWN_OUTCOME_DETAIL: Final = (
     "A write may or may not have been applied. Retry a create with its idempotency key."
 )
 UNAVAILABLE: Final = _problem(
@@ -133,12 +133,12 @@ OVERLOADED: Final = _problem(
     "overloaded",
     "The nodes are at their request limit. Nothing was started; send it again later.",
 )
-NODE_LOST: Final = _problem("node-lost", _OUTCOME_UNKNOWN)
-NO_ANSWER: Final = _problem("no-answer", _OUTCOME_UNKNOWN)
-MALFORMED: Final = _problem(
+NODE_LOST: Final = _problem("node-lost", _UNKNOWN_OUTCOME_DETAIL)
+RESPONSE_TIMEOUT: Final = _problem("no-answer", _UNKNOWN_OUTCOME_DETAIL)
+MALFORMED_REQUEST: Final = _problem(
     "malformed-request", "The request is not valid HTTP/1.1 (RFC 9112). Nothing was done."
 )
-TOO_SLOW: Final = _problem(
+REQUEST_TIMEOUT: Final = _problem(
     "request-timeout", "The headers or the body did not arrive in time. Nothing was done."
 )
 HEADERS_TOO_LARGE: Final = _problem(
@@ -146,12 +146,12 @@ HEADERS_TOO_LARGE: Final = _problem(
 )
 
 
-def cluster_of(region: str) -> str:
+def backend_name(region: str) -> str:
     """Return the name of the backend (in Envoy, the cluster) for requests from a region."""
     return f"from-{region}"
 
 
-def nearest_first(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
+def nodes_local_region_first(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
     """Yield the nodes of a region, and then the nodes of all other regions."""
     yield from settings.region_nodes(region)
     yield from (node for node in settings.node if node.region != region)
@@ -172,7 +172,7 @@ def response_timeout_s(settings: ClusterSettings) -> float:
     return settings.http.request_timeout_ms / 1000 + TIMEOUT_MARGIN_S
 
 
-def idle_upstream_s(settings: ClusterSettings) -> float:
+def upstream_idle_timeout_s(settings: ClusterSettings) -> float:
     """Return how long the load balancer keeps an idle connection to a node.
 
     It must close the connection before the node does. Otherwise a create without a key, which can't
@@ -182,5 +182,5 @@ def idle_upstream_s(settings: ClusterSettings) -> float:
 
 
 def connections_per_node(settings: ClusterSettings) -> int:
-    """Return the load balancer's connection limit per node. The rest is for direct clients."""
+    """Return the load balancer's connection limit per node, leaving a tenth for direct clients."""
     return max(1, settings.http.connections_max * 9 // 10)

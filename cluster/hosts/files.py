@@ -45,10 +45,10 @@ from kvnode.views.expiry import CertificateWarning, expiry_warning
 if TYPE_CHECKING:
     from kvnode.security.authority import Authority
 
-KEY_FILE: Final = "ca.key"
-CERTIFICATE_FILE: Final = "ca.crt"
+CA_KEY_FILE: Final = "ca.key"
+CA_CERTIFICATE_FILE: Final = "ca.crt"
 FILE_SUFFIX: Final = ".stele"
-_OPERATOR: Final = "operator"
+_DEFAULT_OPERATOR_NAME: Final = "operator"
 #: How long before an operator's certificate expires ``stele doctor`` starts to warn.
 _EXPIRY_WARNING_S: Final = 30 * 86_400
 
@@ -61,7 +61,7 @@ class SigningKey(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     #: 64 hexadecimal digits.
     secret: str
 
-    def node(
+    def issue_node_credentials(
         self, settings: ClusterSettings, node: NodeSettings, listen: str, names: Iterable[str]
     ) -> Credentials:
         """Issue a node's credentials. ``names`` are extra host names for its certificate."""
@@ -70,7 +70,7 @@ class SigningKey(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
             "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
         )
 
-    def operator(self, settings: ClusterSettings, name: str) -> TrustBundle:
+    def issue_operator_bundle(self, settings: ClusterSettings, name: str) -> TrustBundle:
         """Issue an operator's credentials, and return them with the CA certificate."""
         cluster_id, now_s = settings.cluster_id, time.time()
         host_credentials = self._authority.credentials("operator", cluster_id, name, now_s=now_s)
@@ -125,24 +125,26 @@ def create(
             f'certificate = """\n{signing.certificate}"""\n'
             f'key = """\n{signing.key}"""\nsecret = "{secret}"\n'
         )
-        replace_file(draft / KEY_FILE, text, private=True)
-        (draft / CERTIFICATE_FILE).write_text(signing.certificate, encoding="ascii")
+        replace_file(draft / CA_KEY_FILE, text, private=True)
+        (draft / CA_CERTIFICATE_FILE).write_text(signing.certificate, encoding="ascii")
         write_credentials_file(
-            draft / OPERATOR_FILE, settings, signing.operator(settings, _OPERATOR)
+            draft / OPERATOR_FILE,
+            settings,
+            signing.issue_operator_bundle(settings, _DEFAULT_OPERATOR_NAME),
         )
         for host in hosts:
-            _write_host(draft, settings, signing, host, names)
+            _write_node_file(draft, settings, signing, host, names)
         draft.rename(root)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return [root / f"{host.name}{FILE_SUFFIX}" for host in hosts]
 
 
-def _write_host(
+def _write_node_file(
     root: Path, settings: ClusterSettings, signing: SigningKey, host: Host, names: Iterable[str]
 ) -> Path:
     host_credentials = tuple(
-        signing.node(settings, node, host.listen, names) for node in host.nodes
+        signing.issue_node_credentials(settings, node, host.listen, names) for node in host.nodes
     )
     path = root / f"{host.name}{FILE_SUFFIX}"
     write_credentials_file(
@@ -160,22 +162,24 @@ class ClusterFiles:
                 f"{var.root} is not a secure cluster, so it has no certificates. Convert a local "
                 f"cluster with `{stele_program()} cluster new NAME --from VAR`."
             )
-        self._var = var
+        self._directory = var
         self.root = var.cluster_file.parent
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
         """Return a list with a warning if the operator's certificate expires soon, or else []."""
         from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
 
-        bundle = read_trust_bundle(self._var.cluster_file)
+        bundle = read_trust_bundle(self._directory.cluster_file)
         assert bundle is not None
         left_s = expires_s(bundle.credentials[0].certificate) - now_s
-        expiring = expiry_warning(_OPERATOR, "has a certificate", left_s, _EXPIRY_WARNING_S)
+        expiring = expiry_warning(
+            _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _EXPIRY_WARNING_S
+        )
         return [] if expiring is None else [expiring]
 
     def signing_key(self) -> SigningKey:
         """Read ``ca.key``. Raises UsageError if it is missing or corrupt."""
-        path = self.root / KEY_FILE
+        path = self.root / CA_KEY_FILE
         if not path.exists():
             raise UsageError(
                 f"{path} is missing, and is needed to sign certificates. Copy it there, or run "
@@ -186,14 +190,14 @@ class ClusterFiles:
         except msgspec.ValidationError as error:
             raise UsageError(f"{path} is corrupt ({error}). Restore it from a copy.") from error
 
-    def hosts(self) -> list[tuple[Path, TrustBundle]]:
+    def node_files(self) -> list[tuple[Path, TrustBundle]]:
         """Return the path and credentials of each node file in the directory."""
-        files = self._files()
+        files = self._read_files()
         return [(path, bundle) for path, _, bundle in files if bundle.credentials[0].kind == "node"]
 
-    def _files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
+    def _read_files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
         """Yield the path, settings and credentials of each file that belongs to this cluster."""
-        cluster_id = read_tables_and_bundle(self._var.cluster_file)[0].get("cluster_id")
+        cluster_id = read_tables_and_bundle(self._directory.cluster_file)[0].get("cluster_id")
         for path in sorted(self.root.glob(f"*{FILE_SUFFIX}")):
             settings, bundle = read_tables_and_bundle(path)
             if bundle is not None and settings.get("cluster_id") == cluster_id:
@@ -204,7 +208,7 @@ class ClusterFiles:
 
         If there is no file for it, the name is assumed to be a host with a single node.
         """
-        for path, bundle in self.hosts():
+        for path, bundle in self.node_files():
             nodes = [credentials.name for credentials in bundle.credentials]
             if name in (path.stem, *nodes):
                 return path.stem, nodes
@@ -215,11 +219,11 @@ class ClusterFiles:
 
         Returns the files that were deleted because none of their nodes is left.
         """
-        before, names, gone = self._var.settings(), {node.id for node in settings.node}, []
-        own_file = self._var.cluster_file
+        before, names, gone = self._directory.settings(), {node.id for node in settings.node}, []
+        own_file = self._directory.cluster_file
         # Write the operator's own file last, so that an interrupted command can be repeated.
         for path, own_tables, bundle in sorted(
-            self._files(), key=lambda entry: entry[0] == own_file
+            self._read_files(), key=lambda entry: entry[0] == own_file
         ):
             remaining = [
                 credentials
@@ -234,21 +238,23 @@ class ClusterFiles:
                 gone.append(path)
         return gone
 
-    def admit(self, settings: ClusterSettings, host: Host) -> Path:
+    def write_node_file(self, settings: ClusterSettings, host: Host) -> Path:
         """Write the node file for a new or replaced host, and return its path."""
-        return _write_host(self.root, settings, self.signing_key(), host, self.names())
+        return _write_node_file(
+            self.root, settings, self.signing_key(), host, self.shared_host_names()
+        )
 
-    def names(self) -> set[str]:
+    def shared_host_names(self) -> set[str]:
         """Return the host names that are in every node's certificate, such as a load balancer's."""
         from kvnode.security.authority import hosts_in  # noqa: PLC0415 (as above)
 
         name_sets = [
             hosts_in(credentials.certificate)
-            for _, bundle in self.hosts()
+            for _, bundle in self.node_files()
             for credentials in bundle.credentials
         ]
         return set[str]().union(*name_sets[:1]).intersection(*name_sets) - {
-            node.host for node in self._var.settings().node
+            node.host for node in self._directory.settings().node
         }
 
     def renew(
@@ -258,16 +264,18 @@ class ClusterFiles:
 
         ``names`` are the extra host names for the certificates. None keeps the current ones.
         """
-        signing, settings = self.signing_key(), self._var.settings()
-        names = self.names() if names is None else names
-        files = self.hosts()
+        signing, settings = self.signing_key(), self._directory.settings()
+        names = self.shared_host_names() if names is None else names
+        files = self.node_files()
         listen_addresses = {
             credentials.name: credentials.listen
             for _, bundle in files
             for credentials in bundle.credentials
         }
         renewed = {
-            node.id: signing.node(settings, node, listen_addresses.get(node.id, ""), names)
+            node.id: signing.issue_node_credentials(
+                settings, node, listen_addresses.get(node.id, ""), names
+            )
             for node in nodes
         }
         for path, bundle in files:
@@ -281,11 +289,13 @@ class ClusterFiles:
 
     def renew_operator(self) -> None:
         """Replace the certificate in the operator's own file."""
-        path = self._var.cluster_file
+        path = self._directory.cluster_file
         bundle, settings = read_trust_bundle(path), read_cluster_file(path)
         assert bundle is not None
         write_credentials_file(
-            path, settings, self.signing_key().operator(settings, bundle.credentials[0].name)
+            path,
+            settings,
+            self.signing_key().issue_operator_bundle(settings, bundle.credentials[0].name),
         )
 
     def new_operator(self, name: str) -> Path:
@@ -294,9 +304,11 @@ class ClusterFiles:
             raise UsageError(
                 f"{name!r} is not a valid operator name. Use letters, digits and ._@- only."
             )
-        path = self.root / f"{_OPERATOR}-{name}{FILE_SUFFIX}"
+        path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{FILE_SUFFIX}"
         if path.exists():
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
-        settings = read_cluster_file(self._var.cluster_file)
-        write_credentials_file(path, settings, self.signing_key().operator(settings, name))
+        settings = read_cluster_file(self._directory.cluster_file)
+        write_credentials_file(
+            path, settings, self.signing_key().issue_operator_bundle(settings, name)
+        )
         return path

@@ -41,7 +41,7 @@ from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 #: The first member retries its connection to a new node at least every 2 s.
 _CONNECT_TIMEOUT_S: Final = 15.0
-_POLL_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 
 
 def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
@@ -83,7 +83,9 @@ def add_local_nodes(
             with launch.starting(var, stopped, console) as starting:
                 startup.wait_until_ready(starting, launch.START_TIMEOUT_S, console)
                 if unresponsive := [
-                    process.id for process in starting if process.unready == startup.NO_RESPONSE_YET
+                    process.id
+                    for process in starting
+                    if process.unready_reason == startup.NO_RESPONSE_YET
                 ]:
                     raise CommandError(
                         f"no response from {', '.join(unresponsive)} after starting. Check `stele "
@@ -122,7 +124,7 @@ def add_host(
     path = files.root / f"{host.name}{FILE_SUFFIX}"
     if added:
         updated = replace(settings, node=(*settings.node, *added))
-        path = files.admit(updated, host)
+        path = files.write_node_file(updated, host)
         files.rewrite(updated)
         print_text(console, f"created {path}, and staged {spec.name} to join region {region}")
     return path, [node.id for node in host.nodes]
@@ -142,7 +144,7 @@ def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -
             # The first member may not have connected to the new node yet.
             if time.monotonic() >= deadline_s:
                 raise
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         else:
             return jobs.follow_layout_change(settings, region, epoch, console)
 
@@ -160,7 +162,7 @@ def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tup
             f"{name} is still running on {address}. If its data may be discarded, run `stele stop "
             f"{name}` first."
         )
-    path = files.admit(updated, host)
+    path = files.write_node_file(updated, host)
     moved = [node for node in host.nodes if node not in settings.node]
     _announce_addresses([node for node in settings.node if node.id not in names], moved)
     for node in moved:
@@ -288,7 +290,7 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
     """
     gone, names = gone_regions(settings), [node.id for node in nodes]
     regions = [region for region in settings.region_names if region not in gone]
-    views = {region: _views(settings, region) for region in regions}
+    views = {region: _require_layout_views(settings, region) for region in regions}
     members = {
         name for region_views in views.values() for name in newest_view(region_views).own.ids
     }
@@ -312,7 +314,7 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
     return members
 
 
-def _views(settings: ClusterSettings, region: str) -> list[LayoutView]:
+def _require_layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     try:
         return layout_views(settings, region)
     except Unreachable as error:

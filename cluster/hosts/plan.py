@@ -35,18 +35,20 @@ from kvnode.topology.settings import (
 )
 
 PORT_BASE_DEFAULT: Final = 8000
-PER_HOST_MAX: Final = 64
+NODES_PER_HOST_MAX: Final = 64
 #: The offsets of the RPC port and the operations port from the HTTP port.
 _RPC_PORT_OFFSET, _OPS_PORT_OFFSET = 1000, 2000
 #: Leaves enough ports for further nodes on the same host.
 _PORT_BASE_MAX: Final = PORT_MAX - _OPS_PORT_OFFSET - 99
-_OPERATOR: Final = "operator"
+_RESERVED_OPERATOR_PREFIX: Final = "operator"
 _DEFAULT_REGION: Final = "a"
 _DEFAULT_ZONE: Final = "z1"
 _OPTION_NAMES: Final = ("region", "zone", "weight", "advertise")
-_LABEL: Final = "[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
+_DNS_LABEL_PATTERN: Final = "[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 #: Docker allows underscores in host names. A name that ends in a number is a mistyped address.
-_HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}\Z)(?!.*\.\d+\Z){_LABEL}(\.{_LABEL})*")
+_HOST_NAME_PATTERN: Final = re.compile(
+    rf"(?=.{{1,253}}\Z)(?!.*\.\d+\Z){_DNS_LABEL_PATTERN}(\.{_DNS_LABEL_PATTERN})*"
+)
 
 
 class HostSpec(NamedTuple):
@@ -78,7 +80,7 @@ def parse_host_spec(argument: str) -> HostSpec:
     address, *pairs = rest.split(",")
     if not (name and equals and address):
         raise UsageError(f"{argument!r} is not of the form NODE=HOST, such as a1=10.0.0.1.")
-    if name.partition("-")[0] == _OPERATOR:
+    if name.partition("-")[0] == _RESERVED_OPERATOR_PREFIX:
         raise UsageError(
             f"{argument}: this name is reserved for operator files. Choose another node name."
         )
@@ -112,7 +114,7 @@ def parse_host_spec(argument: str) -> HostSpec:
 def _parse_address(argument: str, text: str) -> str:
     # A fully qualified DNS name may end in a dot, but names in certificates do not.
     bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
-    if is_address(bare) or _HOST_NAME.fullmatch(bare):
+    if is_address(bare) or _HOST_NAME_PATTERN.fullmatch(bare):
         return bare
     ports = (
         " Do not include a port: all hosts use the same ports, set with --port-base."
@@ -145,8 +147,8 @@ def plan(
     config: Path | None = None,
 ) -> tuple[ClusterSettings, list[Host]]:
     """Return the settings of a new secure cluster, and the nodes of each host."""
-    if not 1 <= per_host <= PER_HOST_MAX:
-        raise UsageError(f"--per-host {per_host}: a host runs 1 to {PER_HOST_MAX} nodes.")
+    if not 1 <= per_host <= NODES_PER_HOST_MAX:
+        raise UsageError(f"--per-host {per_host}: a host runs 1 to {NODES_PER_HOST_MAX} nodes.")
     if not 1 <= port_base <= _PORT_BASE_MAX:
         raise UsageError(f"--port-base {port_base}: it must be from 1 to {_PORT_BASE_MAX}.")
     used: Counter[str] = Counter()
@@ -154,7 +156,7 @@ def plan(
     for spec in specs:
         nodes = []
         for name in _node_ids(spec.name, per_host):
-            nodes.append(_node(name, spec, port_base + used[spec.host]))
+            nodes.append(_node_settings(name, spec, port_base + used[spec.host]))
             used[spec.host] += 1
         hosts.append(Host(spec.name, tuple(nodes), spec.listen))
     all_nodes = tuple(node for host in hosts for node in host.nodes)
@@ -232,7 +234,7 @@ def _node_ids(name: str, per_host: int) -> list[str]:
     return [f"{name}-{n}" for n in range(1, per_host + 1)] if per_host > 1 else [name]
 
 
-def _node(name: str, spec: HostSpec, port: int) -> NodeSettings:
+def _node_settings(name: str, spec: HostSpec, port: int) -> NodeSettings:
     return NodeSettings(
         id=name,
         region=spec.region or _DEFAULT_REGION,

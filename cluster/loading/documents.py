@@ -21,12 +21,12 @@ import msgspec
 from cluster.encodings import format_value
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 
-FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
+DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 #: Alternative field names, as used in dumps of other key-value stores.
-ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
+FIELD_ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
 #: Some stores use "ttl" for the expiry time. As a duration, this would be more than 31 years.
 _UNIX_TIME_MIN: Final = 10**9
-_WHOLE_NUMBER: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
+_WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
 class Position(NamedTuple):
@@ -105,7 +105,7 @@ class Skipped(msgspec.Struct, frozen=True, gc=False):
     description: str
 
 
-Item = Document | Rejection | Skipped
+ParsedItem = Document | Rejection | Skipped
 
 
 def derive_key(
@@ -182,11 +182,11 @@ class Columns(NamedTuple):
         """Find the key and TTL among a file's column names. Full names win over aliases."""
         key, ttl = (
             alias if alias in names and alias != content and field not in names else field
-            for alias, field in ALIASES.items()
+            for alias, field in FIELD_ALIASES.items()
         )
         return cls(key, ttl, [name for name in names if name not in (content, key, ttl)])
 
-    def document(
+    def to_document(
         self,
         position: Position,
         content: bytes,
@@ -198,7 +198,7 @@ class Columns(NamedTuple):
         attributes: dict[str, Any] | None = None,
     ) -> Document | Rejection:
         """Build a document or a rejection from the values in these columns."""
-        if self.ttl in ALIASES and (parse_ttl(ttl) or 0) >= _UNIX_TIME_MIN:
+        if self.ttl in FIELD_ALIASES and (parse_ttl(ttl) or 0) >= _UNIX_TIME_MIN:
             return Rejection(
                 position,
                 f"{self.ttl} is {format_value(ttl)}, which looks like a Unix time; convert it to "
@@ -231,7 +231,7 @@ def parse_ttl(value: object) -> int | None:
     thousand.
     """
     if isinstance(value, str):
-        digits = _WHOLE_NUMBER.fullmatch(value.strip())
+        digits = _WHOLE_NUMBER_PATTERN.fullmatch(value.strip())
         value = int(digits[1]) if digits else None
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None

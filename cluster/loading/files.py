@@ -33,7 +33,7 @@ from cluster.loading import formats
 from cluster.loading.documents import (
     Document,
     Duplicate,
-    Item,
+    ParsedItem,
     Position,
     Rejection,
     Skipped,
@@ -49,15 +49,15 @@ STANDARD_INPUT: Final = "-"
 _BLOCK_BYTES: Final = 64 * 1024
 DIGEST_BYTES: Final = 12
 #: The first document with a given key: its content's digest, and its source, line and item.
-_FIRST_OCCURRENCE: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
-_GZIP: Final = b"\x1f\x8b"
+_FIRST_OCCURRENCE_STRUCT: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 #: The limit on how much of a pipe is spooled to disk.
 _SPOOL_BYTES_MAX: Final = 8 * 1024**3
 #: The highest compression ratio that is accepted.
-_EXPANSION_MAX: Final = 200
+_COMPRESSION_RATIO_MAX: Final = 200
 #: Up to this decompressed size, any compression ratio is accepted.
-_EXPANSION_FREE_BYTES: Final = 256 * 1024**2
-_ZSTD: Final = b"\x28\xb5\x2f\xfd"
+_RATIO_CHECK_THRESHOLD_BYTES: Final = 256 * 1024**2
+_ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
 class SourceError(CommandError):
@@ -197,15 +197,15 @@ def _is_strfile_index(file: Path) -> bool:
         return False
 
 
-def read_items(sources: Iterable[Source], options: InputOptions) -> Iterator[Item]:
+def read_items(sources: Iterable[Source], options: InputOptions) -> Iterator[ParsedItem]:
     """Yield the documents, rejections and skipped parts of all sources, including duplicates."""
     items = chain.from_iterable(_read_source(source, options) for source in sources)
-    return _number_duplicates(items) if options.keep_equal else items
+    return _make_duplicate_keys_unique(items) if options.keep_equal else items
 
 
 def read_documents(
     sources: Sequence[Source], options: InputOptions, seen: dict[bytes, bytes]
-) -> Iterator[Item | Duplicate]:
+) -> Iterator[ParsedItem | Duplicate]:
     """Read all sources, and yield only the first document for each idempotency key.
 
     A later document with that key becomes a Duplicate if it is equal, and is rejected otherwise.
@@ -221,9 +221,9 @@ def read_documents(
             continue
         (file, *where), key = item.position, item.idempotency_key
         body = digest(derive_key(item.data, item.ttl_seconds, attributes=item.attributes))
-        occurrence = _FIRST_OCCURRENCE.pack(body, numbers[file], *where)
+        occurrence = _FIRST_OCCURRENCE_STRUCT.pack(body, numbers[file], *where)
         first = seen.setdefault(digest(key), occurrence)
-        first_body, number, *where = _FIRST_OCCURRENCE.unpack(first)
+        first_body, number, *where = _FIRST_OCCURRENCE_STRUCT.unpack(first)
         if first == occurrence:
             yield item
         elif first_body == body:
@@ -235,7 +235,7 @@ def read_documents(
             )
 
 
-def _number_duplicates(items: Iterable[Item]) -> Iterator[Item]:
+def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedItem]:
     """Append a counter to the derived keys of equal documents, so that each of them is stored."""
     seen: Counter[bytes] = Counter()
     for item in items:
@@ -250,7 +250,7 @@ def _number_duplicates(items: Iterable[Item]) -> Iterator[Item]:
         yield item
 
 
-def _read_source(source: Source, options: InputOptions) -> Iterator[Item]:
+def _read_source(source: Source, options: InputOptions) -> Iterator[ParsedItem]:
     """Read one source. Errors become rejections, so that the other sources are still read."""
     if isinstance(source, SkippedSource):
         yield source.reason
@@ -281,21 +281,21 @@ def read_lines(source: Source) -> Iterator[Line]:
 
 def _decompress(stream: BufferedReader) -> Iterator[bytes]:
     """Yield a file's content in blocks, decompressed if necessary. Raises Unreadable, OSError."""
-    first = stream.peek(len(_ZSTD))
+    first = stream.peek(len(_ZSTD_MAGIC))
     unpacked: BinaryIO | GzipFile | zstd.ZstdFile = stream
-    if first.startswith(_GZIP):
+    if first.startswith(_GZIP_MAGIC):
         unpacked = GzipFile(fileobj=stream)
-    elif first.startswith(_ZSTD):
+    elif first.startswith(_ZSTD_MAGIC):
         unpacked = zstd.ZstdFile(stream)
     length = 0
     try:
         while block := unpacked.read(_BLOCK_BYTES):
             length += len(block)
-            allowed = max(_EXPANSION_FREE_BYTES, _EXPANSION_MAX * stream.tell())
+            allowed = max(_RATIO_CHECK_THRESHOLD_BYTES, _COMPRESSION_RATIO_MAX * stream.tell())
             if unpacked is not stream and length > allowed:
                 raise Unreadable(
-                    f"the file expands to more than {_EXPANSION_MAX} times its size, which is "
-                    "implausible for text; to load it anyway, decompress it first"
+                    f"the file expands to more than {_COMPRESSION_RATIO_MAX} times its size, "
+                    "which is implausible for text; to load it anyway, decompress it first"
                 )
             yield block
     except (EOFError, BadGzipFile, zlib.error, zstd.ZstdError) as error:

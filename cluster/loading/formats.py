@@ -21,10 +21,10 @@ import msgspec
 from cluster.encodings import Line, entry_bytes_max, split_lines, to_utf_8
 from cluster.loading import jsonfiles, tables
 from cluster.loading.documents import (
-    ALIASES,
-    FIELDS,
+    DOCUMENT_FIELDS,
+    FIELD_ALIASES,
     Document,
-    Item,
+    ParsedItem,
     Position,
     Rejection,
     Skipped,
@@ -78,25 +78,27 @@ COMPRESSED_EXTENSIONS: Final = (".gz", ".gzip", ".zst", ".zstd")
 _FORTUNE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
 #: The start of an object, or of an array that is empty or starts with an object. Plain text rarely
 #: starts like that.
-_JSON_START: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
+_JSON_START_PATTERN: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
 #: A comment of TeX, Erlang, MATLAB, Prolog or PostScript.
-_COMMENT: Final = re.compile(rb"%(?:%|[ \t]+\S)")
-_ARRAY_START: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
+_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
+_ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 
-def read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[Item]:
+def read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[ParsedItem]:
     """Yield the documents of one file, in any encoding and format. Raises Unreadable."""
     limit = options.content_bytes_max
-    for item in _read(name, blocks, options):
+    for item in _read_any_format(name, blocks, options):
         if isinstance(item, Document) and (size := len(item.data)) > limit:
             yield Rejection(item.position, f"{size:,} bytes, more than the limit of {limit:,}")
         else:
             yield item
 
 
-def _read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[Item]:
+def _read_any_format(
+    name: str, blocks: Iterator[bytes], options: InputOptions
+) -> Iterator[ParsedItem]:
     if options.file_format is InputFormat.BINARY:
-        yield _read_whole(name, blocks, options)
+        yield _read_as_one_document(name, blocks, options)
         return
     first = next(blocks, b"")
     encoding, mark_length = detect_encoding(first, options.encoding)
@@ -111,7 +113,7 @@ def _read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator
     all_blocks, limit = chain([head], text), entry_bytes_max(options.content_bytes_max)
     lines = split_lines(all_blocks, limit)
     match file_format:
-        case InputFormat.JSON | InputFormat.JSONL if has_object_lines(head):
+        case InputFormat.JSON | InputFormat.JSONL if is_json_lines(head):
             yield from jsonfiles.read_lines(name, lines, options.column, limit)
         case InputFormat.JSON | InputFormat.JSONL:
             yield from jsonfiles.read_objects(name, all_blocks, options.column, limit)
@@ -123,9 +125,11 @@ def _read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator
             header = tables.find_header(head.splitlines(), candidates, options.column)
             yield from tables.read_table(name, lines, header, limit)
         case InputFormat.FORTUNE | InputFormat.LINES:
-            yield from _read_texts(name, lines, limit, per_line=file_format is InputFormat.LINES)
+            yield from _read_lines_or_fortunes(
+                name, lines, limit, per_line=file_format is InputFormat.LINES
+            )
         case InputFormat.TEXT:
-            yield _read_whole(name, all_blocks, options)
+            yield _read_as_one_document(name, all_blocks, options)
 
 
 def detect_format(name: str, head: bytes) -> InputFormat:
@@ -133,7 +137,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     by_extension = _FORMATS_BY_EXTENSION.get(_extension(name))
     lines = head.splitlines()
     body = _without_comments(lines)
-    is_json = _JSON_START.match(body) is not None
+    is_json = _JSON_START_PATTERN.match(body) is not None
     if is_json and by_extension in (InputFormat.CSV, InputFormat.TSV):
         raise Unreadable(
             f"the file has a {_extension(name)} extension but looks like JSON; pass --format json "
@@ -141,7 +145,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
         )
     if by_extension is not None:
         return by_extension
-    has_separator = any(map(_is_separator, lines))
+    has_separator = any(map(_is_fortune_separator, lines))
     first = next((line for line in lines if line.strip()), b"")
     if is_json and has_separator and not jsonfiles.is_complete_object(first):
         raise Unreadable(
@@ -152,7 +156,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     if (
         has_separator
         and _extension(name) in _FORTUNE_EXTENSIONS
-        and not any(map(_COMMENT.match, lines))
+        and not any(map(_PERCENT_COMMENT_PATTERN.match, lines))
     ):
         return InputFormat.FORTUNE
     if _starts_with_header(body):
@@ -163,10 +167,10 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     )
 
 
-def has_object_lines(head: bytes) -> bool:
+def is_json_lines(head: bytes) -> bool:
     """Return whether a JSON file has one object per line, without an enclosing array."""
     lines = _without_comments(head.splitlines()).splitlines()
-    is_array = _ARRAY_START.match(b"\n".join(lines[:2])) is not None
+    is_array = _ARRAY_START_PATTERN.match(b"\n".join(lines[:2])) is not None
     return not is_array and any(map(jsonfiles.is_complete_object, lines))
 
 
@@ -180,7 +184,7 @@ def _extension(name: str) -> str:
 
 def _without_comments(lines: list[bytes]) -> bytes:
     for number, line in enumerate(lines):
-        if line.strip() and not line.strip().startswith(jsonfiles.COMMENTS):
+        if line.strip() and not line.strip().startswith(jsonfiles.COMMENT_PREFIXES):
             return b"\n".join(lines[number:]).lstrip()
     return b""
 
@@ -189,21 +193,21 @@ def _starts_with_header(body: bytes) -> bool:
     """Return whether the first line is a CSV header: ``content`` and other supported columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
     by_extension = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
-    known = {*FIELDS, *ALIASES}
+    known = {*DOCUMENT_FIELDS, *FIELD_ALIASES}
     return any("content" in names and len(names) > 1 and names <= known for names in by_extension)
 
 
-def _is_separator(line: bytes) -> bool:
+def _is_fortune_separator(line: bytes) -> bool:
     return line.rstrip() == b"%"
 
 
-def _read_texts(
+def _read_lines_or_fortunes(
     file: str, lines: Iterable[Line], limit: int, *, per_line: bool
 ) -> Iterator[Document | Rejection]:
     """Yield a document for each line if ``per_line`` is set, or else for each %-separated text."""
     first, text = 1, bytearray()
     for number, line in lines:
-        separates = not per_line and _is_separator(line)
+        separates = not per_line and _is_fortune_separator(line)
         if not separates and len(text) <= limit:
             text += line
         if separates or per_line:
@@ -221,7 +225,9 @@ def _parse_text(position: Position, text: bytearray, limit: int) -> Iterator[Doc
         )
 
 
-def _read_whole(file: str, blocks: Iterable[bytes], options: InputOptions) -> Document | Rejection:
+def _read_as_one_document(
+    file: str, blocks: Iterable[bytes], options: InputOptions
+) -> Document | Rejection:
     """Read a whole file as one document, including its final line break. Raises Unreadable."""
     content, limit, binary = (
         b"",

@@ -34,10 +34,10 @@ from cluster.encodings import (
     keep_crlf_together,
 )
 from cluster.loading.documents import (
-    FIELDS,
+    DOCUMENT_FIELDS,
     Columns,
     Document,
-    Item,
+    ParsedItem,
     Position,
     Rejection,
     Skipped,
@@ -46,13 +46,13 @@ from cluster.loading.documents import (
 from kvnode.attributes import Attributes
 from kvnode.config.encodings import Unreadable
 
-COMMENTS: Final = (b"#", b"//")
-_TOO_LONG: Final = "longer than {:,} bytes, more than the cluster accepts"
+COMMENT_PREFIXES: Final = (b"#", b"//")
+_TOO_LONG_MESSAGE: Final = "longer than {:,} bytes, more than the cluster accepts"
 #: To find the end of an object that is too long, up to this multiple of the limit is read.
-_LOOKAHEAD: Final = 4
+_LOOKAHEAD_FACTOR: Final = 4
 _EXCERPT_CHARS: Final = 20
 #: The limit on ignored fields that are reported per file. Every object could have new ones.
-_REPORTED_MAX: Final = 100
+_REPORTED_FIELDS_MAX: Final = 100
 _LEADING_COMMENTS: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
 _TRAILING_COMMA: Final = re.compile(r",\s*}")
 #: The characters allowed between objects. Concatenated files may have a byte-order mark there.
@@ -69,7 +69,7 @@ def is_complete_object(line: bytes) -> bool:
 
 def read_lines(
     file: str, lines: Iterable[Line], field: str | None = None, limit: int = ENTRY_BYTES_MAX
-) -> Iterator[Item]:
+) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each line of a JSON lines file.
 
     Args:
@@ -78,12 +78,12 @@ def read_lines(
     has_started, reported = False, set[str]()
     for number, line in lines:
         text = line.strip().removeprefix(codecs.BOM_UTF8)
-        if not text or (not has_started and text.startswith(COMMENTS)):
+        if not text or (not has_started and text.startswith(COMMENT_PREFIXES)):
             continue
         has_started = True
         position = Position(file, number)
         if len(line) > limit:
-            yield Rejection(position, f"the line is {_TOO_LONG.format(limit)}")
+            yield Rejection(position, f"the line is {_TOO_LONG_MESSAGE.format(limit)}")
             continue
         decoded = text.decode(errors="surrogateescape")
         try:
@@ -93,20 +93,20 @@ def read_lines(
         except (ValueError, RecursionError) as error:
             yield Rejection(position, _describe_syntax_error(error))
         else:
-            yield from _items(position, value, field, reported)
+            yield from _items_from_value(position, value, field, reported)
 
 
 def read_objects(
     file: str, blocks: Iterable[bytes], field: str | None = None, limit: int = ENTRY_BYTES_MAX
-) -> Iterator[Item]:
+) -> Iterator[ParsedItem]:
     """Yield the documents of a JSON file that is not one object per line. Raises Unreadable."""
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
-    offset = _end_of(_LEADING_COMMENTS, text, 0)
+    offset = _skip_pattern(_LEADING_COMMENTS, text, 0)
     line += count_line_breaks(text[:offset])
     reported: set[str] = set()
     while True:
-        start = _end_of(_BETWEEN_OBJECTS, text, offset)
+        start = _skip_pattern(_BETWEEN_OBJECTS, text, offset)
         gap, problem = text[offset:start], ""
         line += count_line_breaks(gap)
         arrays += gap.count("[") - gap.count("]")
@@ -122,13 +122,13 @@ def read_objects(
                 item += 1
                 position = Position(file, line, item)
                 if offset - start > limit:
-                    yield Rejection(position, f"the object is {_TOO_LONG.format(limit)}")
+                    yield Rejection(position, f"the object is {_TOO_LONG_MESSAGE.format(limit)}")
                 else:
-                    yield from _items(position, value, field, reported)
+                    yield from _items_from_value(position, value, field, reported)
                 line += count_line_breaks(text[start:offset])
                 continue
         # The rest of the object may be in the next piece.
-        piece = next(pieces, "") if len(text) - start <= _LOOKAHEAD * limit else ""
+        piece = next(pieces, "") if len(text) - start <= _LOOKAHEAD_FACTOR * limit else ""
         if not piece:
             break
         text, offset = text[start:] + piece, 0
@@ -138,7 +138,7 @@ def read_objects(
         raise Unreadable("an array's bracket is missing; check whether the file is truncated", line)
 
 
-def _end_of(pattern: re.Pattern[str], text: str, offset: int) -> int:
+def _skip_pattern(pattern: re.Pattern[str], text: str, offset: int) -> int:
     match = pattern.match(text, offset)
     return match.end() if match else offset
 
@@ -149,7 +149,9 @@ class _RepeatedField(NamedTuple):
     field: str
 
 
-def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object] | _RepeatedField:
+def _build_object_without_repeats(
+    pairs: list[tuple[str, object]],
+) -> dict[str, object] | _RepeatedField:
     fields = dict(pairs)
     if len(fields) == len(pairs):
         return fields
@@ -157,7 +159,7 @@ def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object] | _Repe
     return _RepeatedField(next(name for name in names if names.count(name) > 1))
 
 
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_unique_fields)
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_object_without_repeats)
 
 
 def _decode_value(text: str, offset: int) -> tuple[object, int]:
@@ -184,9 +186,9 @@ def _describe_syntax_error(error: Exception, start: int = 0) -> str:
     return f"not valid JSON at character {error.pos - start + 1}: {format_value(rest)}"
 
 
-def _items(
+def _items_from_value(
     position: Position, value: object, field: str | None, reported: set[str]
-) -> Iterator[Item]:
+) -> Iterator[ParsedItem]:
     """Yield the document or rejection for one JSON value.
 
     Before a document, yield a ``Skipped`` notice for each ignored field that is not in ``reported``
@@ -204,16 +206,16 @@ def _items(
     has_attributes = field is None and isinstance(value.get("attributes"), dict)
     attributes = value.pop("attributes") if has_attributes else None
     columns = Columns.from_names(value, field or "content")
-    item = _document(position, value, field, columns, attributes, is_base64=is_base64)
+    item = _document_from_object(position, value, field, columns, attributes, is_base64=is_base64)
     for name in columns.ignored if isinstance(item, Document) else ():
-        if name not in reported and len(reported) <= _REPORTED_MAX:
+        if name not in reported and len(reported) <= _REPORTED_FIELDS_MAX:
             reported.add(name)
-            more = ", and perhaps others," * (len(reported) > _REPORTED_MAX)
+            more = ", and perhaps others," * (len(reported) > _REPORTED_FIELDS_MAX)
             yield Skipped(position, f"the field {format_value(name)}{more} is not stored")
     yield item
 
 
-def _document(
+def _document_from_object(
     position: Position,
     value: dict[str, object],
     field: str | None,
@@ -225,7 +227,7 @@ def _document(
     """Build a document or a rejection from a decoded object."""
     others = columns.ignored
     if others and field is None:
-        suggestions = difflib.get_close_matches(others[0], FIELDS, n=1)
+        suggestions = difflib.get_close_matches(others[0], DOCUMENT_FIELDS, n=1)
         hint = (
             f"did you mean {suggestions[0]}?"
             if suggestions
@@ -259,7 +261,7 @@ def _document(
         reason = f"{field} is not valid Base64"
     else:
         key, ttl = value.get(columns.key), value.get(columns.ttl)
-        return columns.document(
+        return columns.to_document(
             position, encoded, key, ttl, binary=is_base64, attributes=attributes
         )
     return Rejection(position, reason)

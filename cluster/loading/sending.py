@@ -35,7 +35,7 @@ from cluster.loading.formats import InputOptions
 from docservice.client import Options
 
 #: The number of concurrent requests. More would only queue in the nodes.
-_CONCURRENCY: Final = 4
+_CONCURRENT_REQUESTS: Final = 4
 #: The number of documents per request.
 _BATCH_DOCUMENTS: Final = 200
 #: A batch also ends once its content reaches this size.
@@ -86,36 +86,36 @@ class InputScan:
     sources: Sequence[Source]
     options: InputOptions
     report: Callable[[str], None]
-    _seen: dict[bytes, bytes] = field(default_factory=dict)
-    documents: int = 0
+    _first_occurrence_by_key: dict[bytes, bytes] = field(default_factory=dict)
+    document_count: int = 0
     #: The number of documents that equal an earlier one.
-    duplicates: int = 0
-    refused: Rejections = field(default_factory=Rejections)
+    duplicate_count: int = 0
+    rejections: Rejections = field(default_factory=Rejections)
     #: The number of rejections that concern a whole file, or the rest of one.
-    unread: int = 0
+    unreadable_file_count: int = 0
 
     def first_pass(self) -> Iterator[Document]:
         """Yield each document, count duplicates and rejections, and report skipped input."""
-        for item in read_documents(self.sources, self.options, self._seen):
+        for item in read_documents(self.sources, self.options, self._first_occurrence_by_key):
             match item:
                 case Document():
-                    self.documents += 1
+                    self.document_count += 1
                     yield item
                 case Duplicate():
-                    self.duplicates += 1
+                    self.duplicate_count += 1
                 case Rejection():
-                    self.refused.add(item)
-                    self.unread += isinstance(item, UnreadableFile)
+                    self.rejections.add(item)
+                    self.unreadable_file_count += isinstance(item, UnreadableFile)
                 case Skipped():
                     self.report(f"skipped {item.position}: {item.description}")
 
     def read(self) -> Iterator[Document]:
         """Read the files again, and yield the same documents as the first pass."""
-        return (item for item in self.read_all() if isinstance(item, Document))
+        return (item for item in self.read_with_duplicates() if isinstance(item, Document))
 
-    def read_all(self) -> Iterator[Document | Duplicate]:
+    def read_with_duplicates(self) -> Iterator[Document | Duplicate]:
         """Read the files again, and yield their documents and duplicates."""
-        items = read_documents(self.sources, self.options, self._seen)
+        items = read_documents(self.sources, self.options, self._first_occurrence_by_key)
         return (item for item in items if isinstance(item, Document | Duplicate))
 
 
@@ -124,20 +124,20 @@ class Loader:
     """Creates documents, reads them back, and counts the results."""
 
     #: The consistency level for creates.
-    how: stele.How
+    consistency: stele.How
     #: How long a read is retried while a document is missing.
     retry_for_s: float
-    created: int = 0
-    replayed: int = 0
-    verified: int = 0
+    created_count: int = 0
+    already_stored_count: int = 0
+    verified_count: int = 0
     #: Documents whose TTL has passed, before or during this load.
-    expired: int = 0
+    expired_count: int = 0
     #: Documents that the cluster rejects permanently.
-    refused: Rejections = field(default_factory=Rejections)
+    rejections: Rejections = field(default_factory=Rejections)
     #: Documents that were stored, but could not be read back with the same content.
-    lost: Rejections = field(default_factory=Rejections)
+    read_back_failures: Rejections = field(default_factory=Rejections)
     #: The ids of stored documents, by the digest of their key.
-    _ids: dict[bytes, str] = field(default_factory=dict)
+    _id_by_key_digest: dict[bytes, str] = field(default_factory=dict)
 
     async def store(
         self, clients: Clients, documents: Iterable[Document], advance: Callable[[int], None]
@@ -149,15 +149,15 @@ class Loader:
         rotation = cycle(clients)
 
         async def store(batch: Sequence[Document]) -> None:
-            await self._store(next(rotation), batch)
+            await self._store_batch(next(rotation), batch)
             advance(len(batch))
 
         async with AsyncExitStack() as opened:
             for client in clients:
                 await opened.enter_async_context(client)
-            await for_each_concurrently(store, _batches(documents), _CONCURRENCY)
+            await for_each_concurrently(store, _batches(documents), _CONCURRENT_REQUESTS)
 
-    async def _store(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
+    async def _store_batch(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
         new_documents = [
             stele.NewDocument(
                 document.content,
@@ -167,20 +167,20 @@ class Loader:
             )
             for document in batch
         ]
-        results = await client.create_many(new_documents, concurrency=1, how=self.how)
+        results = await client.create_many(new_documents, concurrency=1, how=self.consistency)
         stored: dict[str, tuple[Document, stele.CreatedDocument]] = {}
         for document, result in zip(batch, results, strict=True):
             if isinstance(result, stele.SteleError):
                 self._count_rejection(document, result)
                 continue
             stored[result.id] = document, result
-            self._ids[digest(document.idempotency_key)] = result.id
-            self.replayed += result.replayed
-            self.created += not result.replayed
-        for document_id, found in (await self._get(client, [*stored])).items():
-            self._compare(*stored[document_id], found)
+            self._id_by_key_digest[digest(document.idempotency_key)] = result.id
+            self.already_stored_count += result.replayed
+            self.created_count += not result.replayed
+        for document_id, found in (await self._read_back(client, [*stored])).items():
+            self._verify_read_back(*stored[document_id], found)
 
-    async def _get(
+    async def _read_back(
         self, client: stele.AsyncClient, ids: list[str]
     ) -> dict[str, stele.Document | stele.SteleError]:
         """Read documents, retrying missing ones because their replicas may be restarting."""
@@ -188,7 +188,11 @@ class Loader:
         results: dict[str, stele.Document | stele.SteleError] = {}
         while ids:
             results |= zip(ids, await client.get_many(ids, concurrency=1), strict=True)
-            ids = [document_id for document_id in ids if _code(results[document_id]) == "not-found"]
+            ids = [
+                document_id
+                for document_id in ids
+                if _problem_code(results[document_id]) == "not-found"
+            ]
             if time.monotonic() > deadline_s:
                 break
             if ids:
@@ -196,15 +200,15 @@ class Loader:
         return results
 
     def _count_rejection(self, document: Document, error: stele.SteleError) -> None:
-        if _code(error) == "deleted" and document.ttl_seconds is not None:
+        if _problem_code(error) == "deleted" and document.ttl_seconds is not None:
             # An earlier run stored it. The response does not distinguish expiry from a delete.
-            self.expired += 1
-        elif reason := _REJECTION_MESSAGES.get(_code(error)):
-            self.refused.add(Rejection(document.position, reason))
+            self.expired_count += 1
+        elif reason := _REJECTION_MESSAGES.get(_problem_code(error)):
+            self.rejections.add(Rejection(document.position, reason))
         else:
             raise self._fatal_error(error)
 
-    def _compare(
+    def _verify_read_back(
         self,
         document: Document,
         created: stele.CreatedDocument,
@@ -212,22 +216,24 @@ class Loader:
     ) -> None:
         if isinstance(result, stele.Document):
             if result.data == document.data:
-                self.verified += 1
+                self.verified_count += 1
                 return
             problem = "the content differs"
-        elif _code(result) not in _READ_BACK_ERRORS:
+        elif _problem_code(result) not in _READ_BACK_ERRORS:
             raise self._fatal_error(result)
         else:
             expires_at = created.delete_at
             if expires_at is not None and expires_at.timestamp() <= time.time() + _CLOCK_SKEW_S:
-                self.expired += 1
+                self.expired_count += 1
                 return
-            problem = _READ_BACK_ERRORS[_code(result)]
-        self.lost.add(Rejection(document.position, f"{created.id} read back: {problem}"))
+            problem = _READ_BACK_ERRORS[_problem_code(result)]
+        self.read_back_failures.add(
+            Rejection(document.position, f"{created.id} read back: {problem}")
+        )
 
     def id_of(self, idempotency_key: str) -> str | None:
         """Return the id of the document that was stored with this key, if any."""
-        return self._ids.get(digest(idempotency_key))
+        return self._id_by_key_digest.get(digest(idempotency_key))
 
     def _fatal_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
@@ -251,5 +257,5 @@ def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
         yield batch
 
 
-def _code(result: object) -> str:
+def _problem_code(result: object) -> str:
     return result.problem.code if isinstance(result, stele.ProblemError) else ""

@@ -22,11 +22,11 @@ import msgspec
 
 from cluster.encodings import ENTRY_BYTES_MAX, Line, format_value
 from cluster.loading.documents import (
-    ALIASES,
-    FIELDS,
+    DOCUMENT_FIELDS,
+    FIELD_ALIASES,
     Columns,
     Document,
-    Item,
+    ParsedItem,
     Position,
     Rejection,
     Skipped,
@@ -52,7 +52,7 @@ class Header(msgspec.Struct, frozen=True):
     #: The name of the column that holds the content.
     content: str
     #: Whether each separator is followed by a space that is not part of the cell.
-    is_spaced: bool = False
+    has_space_after_separator: bool = False
 
     @property
     def columns(self) -> Columns:
@@ -83,7 +83,7 @@ def find_header(
                 rows.append(Header(number, separator, names, content_name, is_spaced))
     if not rows:
         raise Unreadable("the table has no header row; add one with a column named content")
-    known = {*FIELDS, *ALIASES, content_name}
+    known = {*DOCUMENT_FIELDS, *FIELD_ALIASES, content_name}
     # A comma inside a value splits only that line, whereas the real separator splits most lines.
     split_counts = Counter(row.separator for row in rows if len(row.names) > 1)
     best = max(
@@ -114,7 +114,7 @@ def find_header(
             "to choose "
             f'one, or add a header line "{content_name}" if the first line is a document'
         )
-    _check_names(best, has_column_option=column is not None)
+    _check_column_names(best, has_column_option=column is not None)
     return best
 
 
@@ -128,7 +128,7 @@ def column_names(line: str, separator: str) -> tuple[str, ...]:
 
 def read_table(
     file: str, lines: Iterable[Line], header: Header, limit: int = ENTRY_BYTES_MAX
-) -> Iterator[Item]:
+) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each row of a table. Raises Unreadable."""
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line))][:-1]
@@ -153,7 +153,7 @@ def read_table(
                 )
             yield line.decode(errors="surrogateescape")
 
-    spaced = header.is_spaced
+    spaced = header.has_space_after_separator
     csv.field_size_limit(max(csv.field_size_limit(), limit))
     rows = csv.reader(feed(), delimiter=header.separator, strict=True, skipinitialspace=spaced)
     while True:
@@ -181,7 +181,7 @@ def _parse_row(
     nameless = [cell for name, cell in zip(names, cells, strict=False) if not name and cell.strip()]
     reason = ""
     if any(extra_cells) or (extra_cells and names[-1] == header.content):
-        reason = _too_many_cells(len(cells), len(names), header.separator)
+        reason = _too_many_cells_message(len(cells), len(names), header.separator)
     elif nameless:
         reason = f"{format_value(nameless[0])} is in a column without a name"
     elif not content.strip():
@@ -192,10 +192,12 @@ def _parse_row(
         return Rejection(position, reason)
     key = by_name.get(columns.key) or None
     ttl = by_name.get(columns.ttl, "").strip() or None
-    return columns.document(position, content.encode(errors="surrogateescape"), key, ttl, raw=True)
+    return columns.to_document(
+        position, content.encode(errors="surrogateescape"), key, ttl, raw=True
+    )
 
 
-def _too_many_cells(count: int, columns: int, separator: str) -> str:
+def _too_many_cells_message(count: int, columns: int, separator: str) -> str:
     character = "tab" if separator == "\t" else f'"{separator}"'
     advice = f"quote any value that contains a {character}"
     if columns == 1:
@@ -203,15 +205,15 @@ def _too_many_cells(count: int, columns: int, separator: str) -> str:
     return f"the row has {count} cells, but the header has {columns}; {advice}"
 
 
-def _check_names(header: Header, *, has_column_option: bool) -> None:
+def _check_column_names(header: Header, *, has_column_option: bool) -> None:
     key, ttl, others = header.columns
-    for name in (header.content, *FIELDS, key, ttl):
+    for name in (header.content, *DOCUMENT_FIELDS, key, ttl):
         if header.names.count(name) > 1:
             raise Unreadable(f"two columns are named {name}; rename one", header.line)
     if others and not has_column_option:
         raise Unreadable(
-            f"unknown column {format_value(others[0])}: only {', '.join(FIELDS)} can be stored; "
-            "pass --column content to ignore it",
+            f"unknown column {format_value(others[0])}: only {', '.join(DOCUMENT_FIELDS)} can "
+            "be stored; pass --column content to ignore it",
             header.line,
         )
 

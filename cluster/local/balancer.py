@@ -15,7 +15,7 @@ from typing import Any, Final
 from cluster.admin.api import NoResponse, get, open_response
 from cluster.directory import ClusterDirectory
 from cluster.edge.envoy import envoy_configuration, envoy_nodes
-from cluster.edge.policy import READY_PATH, cluster_of
+from cluster.edge.policy import READY_PATH, backend_name
 from cluster.local import processes
 from kvnode.config.commands import quote_path
 from kvnode.config.ports import listeners
@@ -26,12 +26,12 @@ from kvnode.views.findings import make_finding
 from kvnode.views.nodes import Readiness
 
 #: Envoy's flag for a node that serves but is not ready. It is used only while no node is ready.
-_DEGRADED: Final = "failed_active_degraded_check"
+_DEGRADED_HEALTH_FLAG: Final = "failed_active_degraded_check"
 #: Envoy's worker threads. There are few, because a local cluster shares its machine.
-_CONCURRENCY: Final = 2
-_TIMEOUT_S: Final = 2.0
+_WORKER_THREADS: Final = 2
+_ADMIN_TIMEOUT_S: Final = 2.0
 #: How long Envoy may keep a line before it writes it to the log.
-_FLUSH_MS: Final = "200"
+_LOG_FLUSH_INTERVAL_MS: Final = "200"
 
 
 def find_envoy() -> Path | None:
@@ -90,10 +90,14 @@ def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]
     return [
         str(envoy),
         *("--config-path", str(file.resolve())),
-        *("--concurrency", str(_CONCURRENCY)),
+        *("--concurrency", str(_WORKER_THREADS)),
         *("--log-level", "warning", "--log-format", "%Y-%m-%dT%T.%eZ %l %v"),
         "--disable-hot-restart",
-        *(("--log-path", str(log), "--file-flush-interval-msec", _FLUSH_MS) if log else ()),
+        *(
+            ("--log-path", str(log), "--file-flush-interval-msec", _LOG_FLUSH_INTERVAL_MS)
+            if log
+            else ()
+        ),
     ]
 
 
@@ -118,29 +122,31 @@ def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> EdgeView | No
 
 def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
     """Return the nodes that Envoy routes to, in the cluster file's order. Raises NoResponse."""
-    edge = _as_node(settings, settings.edge.admin_port)
+    edge = _edge_as_node_settings(settings, settings.edge.admin_port)
     request = get("/clusters?format=json", dict[str, list[dict[str, Any]]])
-    first = cluster_of(settings.region_names[0])
+    first = backend_name(settings.region_names[0])
     # Envoy sets a flag for each reason not to use a node.
     health_flags = {
         node["hostname"]: {name for name, is_set in node["health_status"].items() if is_set is True}
-        for cluster in request(edge, _TIMEOUT_S)["cluster_statuses"]
+        for cluster in request(edge, _ADMIN_TIMEOUT_S)["cluster_statuses"]
         if cluster["name"] == first
         for node in cluster.get("host_statuses", ())
     }
     ready = [name for name, reasons in health_flags.items() if not reasons]
-    return ready or [name for name, reasons in health_flags.items() if reasons == {_DEGRADED}]
+    return ready or [
+        name for name, reasons in health_flags.items() if reasons == {_DEGRADED_HEALTH_FLAG}
+    ]
 
 
 def edge_readiness(settings: ClusterSettings, timeout_s: float) -> Readiness:
     """Query whether the load balancer can serve requests. Raises NoResponse."""
-    edge = _as_node(settings, listeners(settings)[0].port)
+    edge = _edge_as_node_settings(settings, listeners(settings)[0].port)
     with open_response(edge, READY_PATH, timeout_s) as response:
         ready = response.status == http.HTTPStatus.OK
     return Readiness(ready=ready, reasons=[] if ready else ["no node accepts requests"])
 
 
-def _as_node(settings: ClusterSettings, port: int) -> NodeSettings:
+def _edge_as_node_settings(settings: ClusterSettings, port: int) -> NodeSettings:
     host = settings.edge.host
     return NodeSettings(
         id=EDGE, region="", zone="", host=host, http_port=port, rpc_port=port, ops_port=port

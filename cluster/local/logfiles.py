@@ -16,7 +16,7 @@ from typing import Final
 
 _BLOCK_BYTES: Final = 65_536
 #: How many bytes are compared for rule 4. They span at least one timestamp of a typical log.
-_COMPARED_BYTES: Final = 4_096
+_TRUNCATION_CHECK_BYTES: Final = 4_096
 
 
 class _OpenFile:
@@ -24,7 +24,7 @@ class _OpenFile:
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("rb", buffering=0)
-        self._last_read = b""
+        self._last_read_bytes = b""
         self._partial_line = b""
 
     def close(self) -> None:
@@ -46,19 +46,24 @@ class _OpenFile:
     def read(self) -> list[str]:
         """Return the lines that were completed since the last call."""
         lines = []
-        start = self._file.tell() - len(self._last_read)
-        if os.pread(self._file.fileno(), len(self._last_read), start) != self._last_read:
+        start = self._file.tell() - len(self._last_read_bytes)
+        if (
+            os.pread(self._file.fileno(), len(self._last_read_bytes), start)
+            != self._last_read_bytes
+        ):
             lines = self.take_partial_line()
             self._file.seek(0)
-            self._last_read = b""
+            self._last_read_bytes = b""
         added = self._file.readall()
-        self._last_read = (self._last_read + added[-_COMPARED_BYTES:])[-_COMPARED_BYTES:]
+        self._last_read_bytes = (self._last_read_bytes + added[-_TRUNCATION_CHECK_BYTES:])[
+            -_TRUNCATION_CHECK_BYTES:
+        ]
         *complete, self._partial_line = (self._partial_line + added).split(b"\n")
-        return lines + [_decoded(line) for line in complete]
+        return lines + [_decode_line(line) for line in complete]
 
     def take_partial_line(self) -> list[str]:
         line, self._partial_line = self._partial_line, b""
-        return [_decoded(line)] if line else []
+        return [_decode_line(line)] if line else []
 
 
 class LogFile:
@@ -66,13 +71,13 @@ class LogFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._current = _OpenFile(path)
-        self._rotated: _OpenFile | None = None
+        self._current_file = _OpenFile(path)
+        self._rotated_file: _OpenFile | None = None
 
     def close(self) -> None:
-        self._current.close()
-        if self._rotated is not None:
-            self._rotated.close()
+        self._current_file.close()
+        if self._rotated_file is not None:
+            self._rotated_file.close()
 
     def tail(self, count: int, *, partial: bool = False, start_min: int = 0) -> list[str]:
         """Return the last ``count`` lines. Call it once, before ``read_new``.
@@ -81,37 +86,37 @@ class LogFile:
             partial: Include a last line without a line break, as a killed process may leave.
             start_min: Ignore the bytes before this offset, unless the file is shorter than that.
         """
-        self._current.seek_last_lines(count, start_min)
-        lines = self._current.read()
+        self._current_file.seek_last_lines(count, start_min)
+        lines = self._current_file.read()
         if partial:
-            lines += self._current.take_partial_line()
+            lines += self._current_file.take_partial_line()
         return lines[max(0, len(lines) - count) :]
 
     def read_new(self) -> list[str]:
         """Return the lines that were written since the last call, oldest first."""
         lines = []
         replacement = self._open_replacement()
-        if self._rotated is not None:
-            is_finished = replacement is not None or self._rotated.stat().st_nlink == 0
-            lines += self._rotated.read()
+        if self._rotated_file is not None:
+            is_finished = replacement is not None or self._rotated_file.stat().st_nlink == 0
+            lines += self._rotated_file.read()
             if is_finished:
-                lines += self._rotated.take_partial_line()
-                self._rotated.close()
-                self._rotated = None
+                lines += self._rotated_file.take_partial_line()
+                self._rotated_file.close()
+                self._rotated_file = None
         if replacement is not None:
-            lines += self._current.read()
-            self._rotated, self._current = self._current, replacement
-        return lines + self._current.read()
+            lines += self._current_file.read()
+            self._rotated_file, self._current_file = self._current_file, replacement
+        return lines + self._current_file.read()
 
     def _open_replacement(self) -> _OpenFile | None:
         """Open the new file at the log's path if the log was rotated. Otherwise return None."""
         try:
-            is_same = os.path.samestat(self._path.stat(), self._current.stat())
+            is_same = os.path.samestat(self._path.stat(), self._current_file.stat())
             return None if is_same else _OpenFile(self._path)
         except FileNotFoundError:
             # The log was renamed, and its process has not created the new file yet.
             return None
 
 
-def _decoded(line: bytes) -> str:
+def _decode_line(line: bytes) -> str:
     return line.decode(errors="replace").rstrip("\r")

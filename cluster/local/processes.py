@@ -38,8 +38,8 @@ from cluster.local.logfiles import LogFile
 from kvnode.config.ports import PortUse
 
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
-_FLOCK: Final = struct.Struct("hhqqi0q")
-_POLL_S: Final = 0.02
+_FLOCK_STRUCT: Final = struct.Struct("hhqqi0q")
+_POLL_INTERVAL_S: Final = 0.02
 #: A killed process releases its resources immediately, unless a disk hangs.
 _KILL_TIMEOUT_S: Final = 5.0
 _EXEC_TIMEOUT_S: Final = 5.0
@@ -49,7 +49,7 @@ _LOG_TAIL_LINES: Final = 100
 _INSPECT_TIMEOUT_S: Final = 60.0
 
 
-class OutOfReach(CommandError):
+class ProcessInaccessible(CommandError):
     """A process cannot be inspected or signalled by this user from this machine."""
 
 
@@ -96,11 +96,11 @@ class Process:
         return None if self.is_alive() else 0
 
     def age_s(self) -> float:
-        started_ticks = int((_stat(self.pid) or [b"0"] * 20)[19])
+        started_ticks = int((_read_proc_stat(self.pid) or [b"0"] * 20)[19])
         return time.clock_gettime(time.CLOCK_BOOTTIME) - started_ticks / os.sysconf("SC_CLK_TCK")
 
     def cpu_s(self) -> float:
-        return sum(map(int, _stat(self.pid)[11:13])) / os.sysconf("SC_CLK_TCK")
+        return sum(map(int, _read_proc_stat(self.pid)[11:13])) / os.sysconf("SC_CLK_TCK")
 
     def send_signal(self, number: int) -> None:
         if self.is_alive():
@@ -109,7 +109,7 @@ class Process:
             except ProcessLookupError:
                 return
             except PermissionError as error:
-                raise OutOfReach(
+                raise ProcessInaccessible(
                     f"process {self.pid} belongs to another user. Run this command as that user."
                 ) from error
 
@@ -136,7 +136,7 @@ def _read_proc_file(pid: int, name: str) -> bytes:
         return b""
 
 
-def _stat(pid: int) -> list[bytes]:
+def _read_proc_stat(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat from the third on, or [] if the process is gone."""
     # The second field is the program's name in parentheses, and may contain any character.
     return _read_proc_file(pid, "stat").rpartition(b")")[2].split()
@@ -150,27 +150,29 @@ def command_line(pid: int) -> list[bytes]:
     """
     deadline_s = time.monotonic() + _EXEC_TIMEOUT_S
     while not (command := _read_proc_file(pid, "cmdline")):
-        if _stat(pid)[20:21] in ([], [b"0"]) or time.monotonic() >= deadline_s:
+        if _read_proc_stat(pid)[20:21] in ([], [b"0"]) or time.monotonic() >= deadline_s:
             return []
-        time.sleep(_POLL_S / 100)
+        time.sleep(_POLL_INTERVAL_S / 100)
     return command.split(b"\0")
 
 
 def lock_holder(file: Path) -> int | None:
-    """Return the pid of the process that has locked a file, or None. Raises OutOfReach."""
+    """Return the pid that holds a file's lock, or None. Raises ProcessInaccessible."""
     try:
         with file.open("rb") as opened:
-            query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-            kind, *_, pid = map(int, _FLOCK.unpack(fcntl.fcntl(opened, fcntl.F_GETLK, query)))
+            query = _FLOCK_STRUCT.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+            kind, *_, pid = map(
+                int, _FLOCK_STRUCT.unpack(fcntl.fcntl(opened, fcntl.F_GETLK, query))
+            )
     except (FileNotFoundError, NotADirectoryError):
         return None
     except PermissionError as error:
-        raise OutOfReach(
+        raise ProcessInaccessible(
             f"cannot check what is running, because {file} belongs to another user. Run this "
             "command as that user."
         ) from error
     if kind != fcntl.F_UNLCK and pid <= 0:
-        raise OutOfReach(
+        raise ProcessInaccessible(
             f"{file} is locked by a process in another container or on another machine. Run this "
             "command there."
         )
@@ -178,7 +180,7 @@ def lock_holder(file: Path) -> int | None:
 
 
 def find(var: ClusterDirectory, name: str) -> Process | None:
-    """Return the local process of a node or the load balancer, or None. Raises OutOfReach."""
+    """Return a node's or the load balancer's local process, or None. Raises ProcessInaccessible."""
     place = var.process_path(name)
     for pid in (lock_holder(place / "LOCK"), read_pid_file(var, name)):
         if pid is not None and os.fsencode(place) in command_line(pid):
@@ -195,7 +197,7 @@ def read_pid_file(var: ClusterDirectory, name: str) -> int | None:
 
 
 def supervisor_pid(var: ClusterDirectory) -> int | None:
-    """Return the supervisor's pid, or None if there is none. Raises OutOfReach.
+    """Return the supervisor's pid, or None if there is none. Raises ProcessInaccessible.
 
     A background supervisor from another installation is killed, so that nodes started from now on
     run this installation's code. Its nodes keep running.
@@ -212,7 +214,7 @@ def supervisor_pid(var: ClusterDirectory) -> int | None:
 
 def running(var: ClusterDirectory) -> dict[str, Process]:
     """Return the cluster's processes by name, including nodes no longer in the cluster file."""
-    names = sorted({*var.wanted_processes(), *var.node_names()})
+    names = sorted({*var.names_with_pid_file(), *var.node_names()})
     return {name: process for name in names if (process := find(var, name)) is not None}
 
 
@@ -310,7 +312,7 @@ def _wait_for_exit(processes: Iterable[Process], timeout_s: float) -> list[Proce
     while survivors := [process for process in processes if process.is_alive()]:
         if time.monotonic() >= deadline_s:
             break
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     return survivors
 
 

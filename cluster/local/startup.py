@@ -37,7 +37,7 @@ from kvnode.views.nodes import Readiness
 
 #: The reason shown for a process that has not responded yet.
 NO_RESPONSE_YET: Final = "no response yet"
-_POLL_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 #: On a busy machine, Python can take many seconds to start.
 _SPAWN_TIMEOUT_S: Final = 60.0
 #: A busy machine may respond this slowly. A node that is not listening yet fails at once.
@@ -46,15 +46,15 @@ _PROBE_TIMEOUT_S: Final = 2.0
 _REPORT_EVERY_S: Final = 10.0
 #: Before a process first responds, each step of CPU time counts as progress. Beyond the maximum,
 #: the process is assumed to be in an endless loop.
-_CPU_STEP_S: Final = 0.25
-_CPU_TO_START_MAX_S: Final = 120.0
+_CPU_PROGRESS_STEP_S: Final = 0.25
+_STARTUP_CPU_MAX_S: Final = 120.0
 #: The spinner and the space after it.
 _SPINNER_WIDTH: Final = 2
-_NUMBERS: Final = re.compile(r"[\d.:TZ-]+")
+_NUMBER_OR_TIME_PATTERN: Final = re.compile(r"[\d.:TZ-]+")
 #: How long an operator has to run the printed commands on another host.
-_REMOTE_START_S: Final = 3600.0
+_REMOTE_START_TIMEOUT_S: Final = 3600.0
 #: The interval between checks for nodes that can never become ready.
-_DEADLOCK_CHECK_S: Final = 3.0
+_DEADLOCK_CHECK_INTERVAL_S: Final = 3.0
 
 
 @dataclass(slots=True)
@@ -66,36 +66,40 @@ class StartingProcess:
     process: Process | None
     log: Path
     #: Length of the log before this start.
-    logged_bytes: int
+    log_start_offset: int
     #: Queries the process's readiness, with a timeout in seconds. Raises NoResponse.
     probe: Callable[[float], Readiness]
     #: Why the process does not serve yet; None once it does.
-    unready: str | None = NO_RESPONSE_YET
+    unready_reason: str | None = NO_RESPONSE_YET
     #: Whether the node responds but is not a member of its region.
-    is_outside: bool = False
+    is_non_member: bool = False
 
-    def signs(self) -> set[str]:
+    def progress_markers(self) -> set[str]:
         """Return strings that describe the startup state. A new string means progress."""
         if self.process is None:
-            return {f"{self.id} {self.unready}"}
-        line = _NUMBERS.sub("", processes.last_log_message(self.log, self.logged_bytes))
-        signs = {f"{self.id} {self.unready}", f"{self.id} logs {line}"}
-        if self.unready == NO_RESPONSE_YET:
-            used_s = min(self.process.cpu_s(), _CPU_TO_START_MAX_S)
-            signs.add(f"{self.id} has used {used_s // _CPU_STEP_S}")
+            return {f"{self.id} {self.unready_reason}"}
+        line = _NUMBER_OR_TIME_PATTERN.sub(
+            "", processes.last_log_message(self.log, self.log_start_offset)
+        )
+        signs = {f"{self.id} {self.unready_reason}", f"{self.id} logs {line}"}
+        if self.unready_reason == NO_RESPONSE_YET:
+            used_s = min(self.process.cpu_s(), _STARTUP_CPU_MAX_S)
+            signs.add(f"{self.id} has used {used_s // _CPU_PROGRESS_STEP_S}")
         return signs
 
-    def observe(self) -> None:
+    def poll_readiness(self) -> None:
         """Poll the process's readiness, and store it. Raises CommandError if it has exited."""
         if self.process and not self.process.is_alive():
-            reason = processes.exit_reason(self.log, self.logged_bytes, "it logged nothing")
+            reason = processes.exit_reason(self.log, self.log_start_offset, "it logged nothing")
             raise CommandError(f"{self.id} exited during startup: {reason} (log {self.log})")
         try:
             readiness = self.probe(_PROBE_TIMEOUT_S)
         except NoResponse:
             return
-        self.is_outside = not readiness.takes_part
-        self.unready = None if readiness.ready else ", ".join(readiness.reasons) or "not ready"
+        self.is_non_member = not readiness.takes_part
+        self.unready_reason = (
+            None if readiness.ready else ", ".join(readiness.reasons) or "not ready"
+        )
 
 
 def initialise_nodes(
@@ -137,9 +141,9 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
         running = processes.running(var)
-        for name in {*var.wanted_processes()} - {*running}:
+        for name in {*var.names_with_pid_file()} - {*running}:
             var.pid_file(name).unlink()
-        for name in {*running} - {*var.wanted_processes()}:
+        for name in {*running} - {*var.names_with_pid_file()}:
             var.pid_file(name).write_text(f"{running[name].pid}\n", encoding="ascii")
     waiting, started = list(names), dict[str, Process]()
     for name in waiting:
@@ -159,7 +163,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             how = f"exited with code {code}" if code is not None else "did not respond in time"
             reason = processes.exit_reason(log, 0, f"the supervisor {how}")
             raise CommandError(f"nothing could be started: {reason} ({log})")
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
         for name in waiting:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
             recorded_pid = processes.read_pid_file(var, name)
@@ -184,7 +188,7 @@ def describe_pending(pending: Sequence[StartingProcess]) -> str:
     """Summarise the processes that are not ready, grouped by reason, in one short line."""
     names: dict[str | None, list[str]] = {}
     for process in pending:
-        names.setdefault(process.unready, []).append(process.id)
+        names.setdefault(process.unready_reason, []).append(process.id)
     most_first = sorted(names.items(), key=lambda reason: -len(reason[1]))
     return format_list([f"{format_list(ids)} ({reason})" for reason, ids in most_first])
 
@@ -210,20 +214,20 @@ def wait_until_ready(
     deadline_s, report_at_s, check_at_s = (
         now_s + timeout_s,
         now_s + _REPORT_EVERY_S,
-        now_s + _DEADLOCK_CHECK_S,
+        now_s + _DEADLOCK_CHECK_INTERVAL_S,
     )
     with console.status("starting") as line:
         while True:
             for process in pending:
-                process.observe()
+                process.poll_readiness()
             pending = [
                 process
                 for process in pending
-                if process.unready and (wait_for_membership or not process.is_outside)
+                if process.unready_reason and (wait_for_membership or not process.is_non_member)
             ]
             now_s = time.monotonic()
             if extend_on_progress and (
-                new := {sign for process in pending for sign in process.signs()} - seen
+                new := {sign for process in pending for sign in process.progress_markers()} - seen
             ):
                 seen |= new
                 deadline_s = now_s + timeout_s
@@ -240,14 +244,14 @@ def wait_until_ready(
                 report_at_s = now_s + _REPORT_EVERY_S
                 console.print(message, markup=False, highlight=False, soft_wrap=True)
             if now_s >= check_at_s and all(
-                process.unready != NO_RESPONSE_YET for process in pending
+                process.unready_reason != NO_RESPONSE_YET for process in pending
             ):
-                check_at_s = now_s + _DEADLOCK_CHECK_S
+                check_at_s = now_s + _DEADLOCK_CHECK_INTERVAL_S
                 if reason := check_deadlock():
                     raise CommandError(
                         f"{reason}. The processes that this command had started were stopped."
                     )
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def wait_for_remote_nodes(
@@ -265,7 +269,7 @@ def wait_for_remote_nodes(
     with interruptible(advice):
         pending = wait_until_ready(
             remote,
-            _REMOTE_START_S,
+            _REMOTE_START_TIMEOUT_S,
             console,
             wait_for_membership=wait_for_membership,
             extend_on_progress=True,

@@ -47,11 +47,11 @@ from kvnode.topology.settings import EDGE
 _RESTART_DELAY_MIN_S: Final = 2.0
 _RESTART_DELAY_MAX_S: Final = 60.0
 #: The polling interval for adopted processes, whose exit causes no SIGCHLD here.
-_POLL_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _FORWARDED_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
-_NODE_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_SIGNALS_BLOCKED_AT_START: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 #: A child process, or an adopted one.
@@ -64,7 +64,7 @@ def node_signals_blocked() -> Iterator[None]:
 
     These signals would kill a node that has no handlers yet. ``kvnode.process`` unblocks them.
     """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _NODE_SIGNALS)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS_BLOCKED_AT_START)
     try:
         yield
     finally:
@@ -76,19 +76,19 @@ class Supervisor:
     """Keeps processes running."""
 
     #: Returns the names of the processes that should run now.
-    wanted: Callable[[], Collection[str]]
+    names_to_run: Callable[[], Collection[str]]
     #: Starts or adopts a process, given its name and how its predecessor exited.
     start: Callable[[str, str], SupervisedProcess]
     #: Whether the supervisor keeps running when no process is wanted.
     keep_alive: bool = True
     _running: dict[str, SupervisedProcess] = field(default_factory=dict)
     #: By process: how it exited, when it is due to restart, and its current restart delay.
-    _last_exit: dict[str, str] = field(default_factory=dict)
-    _due_s: dict[str, float] = field(default_factory=dict)
-    _delay_s: dict[str, float] = field(default_factory=dict)
-    _stopping: bool = False
-    _failed: bool = False
-    _changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _last_exit_status: dict[str, str] = field(default_factory=dict)
+    _restart_at_s: dict[str, float] = field(default_factory=dict)
+    _restart_delay_s: dict[str, float] = field(default_factory=dict)
+    _is_stopping: bool = False
+    _has_failed_stop: bool = False
+    _wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def run(self, ready: Callable[[], None] = lambda: None) -> int:
         """Keep the processes running until a stop signal arrives, and return the exit code.
@@ -101,44 +101,44 @@ class Supervisor:
         for number in (*_STOP_SIGNALS, *_FORWARDED_SIGNALS):
             stops = number in _STOP_SIGNALS or (stops_on_hangup and number == signal.SIGHUP)
             loop.add_signal_handler(number, self._forward_signal, number, stops)
-        loop.add_signal_handler(signal.SIGCHLD, self._changed.set)
+        loop.add_signal_handler(signal.SIGCHLD, self._wakeup.set)
         loop.add_signal_handler(signal.SIGUSR2, self._skip_restart_delays)
         ready()
         while True:
-            self._changed.clear()
+            self._wakeup.clear()
             self._reap()
-            wanted = () if self._stopping else self.wanted()
-            self._start_due(wanted)
-            if not self._running and (self._stopping or not (wanted or self.keep_alive)):
-                return int(self._failed)
+            wanted = () if self._is_stopping else self.names_to_run()
+            self._start_due_processes(wanted)
+            if not self._running and (self._is_stopping or not (wanted or self.keep_alive)):
+                return int(self._has_failed_stop)
             if not wanted and not self.keep_alive and list(self._running) == [EDGE]:
                 # All nodes have exited and the load balancer's pid file is gone, perhaps with
                 # VAR/run.
                 self._running[EDGE].send_signal(signal.SIGTERM)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), self._next_timeout(wanted))
+                await asyncio.wait_for(self._wakeup.wait(), self._next_timeout_s(wanted))
 
     def _forward_signal(self, number: int, stops: bool) -> None:
-        self._stopping |= stops
+        self._is_stopping |= stops
         # Send SIGINT instead, because SIGHUP only makes a node reopen its log file.
         hangs_up = stops and number == signal.SIGHUP
         for process in self._running.values():
             process.send_signal(signal.SIGINT if hangs_up else number)
-        self._changed.set()
+        self._wakeup.set()
 
     def _skip_restart_delays(self) -> None:
         """Cancel all restart backoff, because a command is waiting for processes to start."""
         self._reap()
-        self._due_s.clear()
-        self._delay_s.clear()
-        self._last_exit.clear()
-        self._changed.set()
+        self._restart_at_s.clear()
+        self._restart_delay_s.clear()
+        self._last_exit_status.clear()
+        self._wakeup.set()
 
     def _reap(self) -> None:
         for name, process in list(self._running.items()):
             if (code := process.poll()) is not None:
                 del self._running[name]
-                self._failed = self._stopping and (self._failed or code != 0)
+                self._has_failed_stop = self._is_stopping and (self._has_failed_stop or code != 0)
                 exit_status = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
                 if isinstance(process, processes.Process):
                     # Only a process's parent learns its exit status.
@@ -146,30 +146,30 @@ class Supervisor:
                 self._schedule_restart(name, exit_status)
 
     def _schedule_restart(self, name: str, exit_status: str) -> None:
-        now_s, delay_s = time.monotonic(), 2 * self._delay_s.get(name, 0.0)
-        if now_s - self._due_s.get(name, now_s) > _RESTART_DELAY_MAX_S:
+        now_s, delay_s = time.monotonic(), 2 * self._restart_delay_s.get(name, 0.0)
+        if now_s - self._restart_at_s.get(name, now_s) > _RESTART_DELAY_MAX_S:
             delay_s = 0.0
-        self._delay_s[name] = min(max(_RESTART_DELAY_MIN_S, delay_s), _RESTART_DELAY_MAX_S)
-        self._due_s[name] = now_s + self._delay_s[name]
-        self._last_exit[name] = exit_status
+        self._restart_delay_s[name] = min(max(_RESTART_DELAY_MIN_S, delay_s), _RESTART_DELAY_MAX_S)
+        self._restart_at_s[name] = now_s + self._restart_delay_s[name]
+        self._last_exit_status[name] = exit_status
 
-    def _start_due(self, wanted: Collection[str]) -> None:
+    def _start_due_processes(self, wanted: Collection[str]) -> None:
         for name in wanted:
-            if name in self._running or self._due_s.get(name, 0.0) > time.monotonic():
+            if name in self._running or self._restart_at_s.get(name, 0.0) > time.monotonic():
                 continue
             try:
-                self._running[name] = self.start(name, self._last_exit.get(name, ""))
+                self._running[name] = self.start(name, self._last_exit_status.get(name, ""))
             except (OSError, CommandError, ConfigError) as error:
                 # Retry: memory or a disk may become available.
                 print(f"cannot start {name}: {error}", file=sys.stderr, flush=True)
                 self._schedule_restart(name, str(error))
 
-    def _next_timeout(self, wanted: Collection[str]) -> float | None:
+    def _next_timeout_s(self, wanted: Collection[str]) -> float | None:
         """Return how long to wait for a signal, or None to wait indefinitely."""
-        due_s = [self._due_s[name] for name in wanted if name not in self._running]
+        due_s = [self._restart_at_s[name] for name in wanted if name not in self._running]
         delays_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
         if any(isinstance(process, processes.Process) for process in self._running.values()):
-            delays_s.append(_POLL_S)
+            delays_s.append(_POLL_INTERVAL_S)
         return min(delays_s, default=None)
 
 
@@ -184,7 +184,7 @@ def restart_log_line(name: str, exit_status: str) -> str:
     return f"{json.dumps(event)}\n"
 
 
-def _start(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
+def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
     """Start a process of a local cluster and write its pid file, or return it if it is running."""
     if (existing := processes.find(var, name)) is not None:
         return existing
@@ -213,10 +213,10 @@ def _start(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProces
     return child
 
 
-def supervise(var: ClusterDirectory, *, stays: bool) -> int:
+def supervise(var: ClusterDirectory, *, keep_alive: bool) -> int:
     """Supervise a local cluster, and return the exit code.
 
-    With ``stays``, the supervisor keeps running even when there is no process to supervise.
+    With ``keep_alive``, the supervisor keeps running even when there is no process to supervise.
     """
     with var.supervisor_lock.open("ab") as lock:
 
@@ -227,9 +227,9 @@ def supervise(var: ClusterDirectory, *, stays: bool) -> int:
                 raise UsageError(f"{lock.name} is locked by another supervisor.") from error
 
         return asyncio.run(
-            Supervisor(var.wanted_processes, partial(_start, var), keep_alive=stays).run(
-                acquire_lock
-            )
+            Supervisor(
+                var.names_with_pid_file, partial(_start_or_adopt, var), keep_alive=keep_alive
+            ).run(acquire_lock)
         )
 
 
@@ -285,6 +285,6 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), stays=False))
-    except (CommandError, ConfigError) as told:
-        sys.exit(str(told))
+        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), keep_alive=False))
+    except (CommandError, ConfigError) as error:
+        sys.exit(str(error))

@@ -23,7 +23,7 @@ from cluster.admin.routes import node_status
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError
 from cluster.local import processes
-from cluster.local.processes import OutOfReach
+from cluster.local.processes import ProcessInaccessible
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, gone_regions, view_from_status
@@ -32,7 +32,7 @@ from kvnode.views.findings import Finding, Severity, describe, make_finding
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
-_TIMEOUT_S: Final = 2.0
+_STATUS_TIMEOUT_S: Final = 2.0
 
 
 def query_nodes(
@@ -75,10 +75,10 @@ def _query_node(
     process, process_error = None, ""
     try:
         process = processes.find(var, node.id)
-    except OutOfReach as error:
+    except ProcessInaccessible as error:
         process_error = str(error).rstrip(".")
     try:
-        status = request(node, _TIMEOUT_S)
+        status = request(node, _STATUS_TIMEOUT_S)
     except NoResponse as error:
         reasons.append(error)
         name, reason = node.id, str(error)
@@ -213,8 +213,8 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
         if view.state is NodeState.DOWN and not has_database(var.node_directory(view.node.id))
     }
     if lost and len(lost) == len(views):
-        places = list(lost.values())
-        yield make_finding("no-databases", *lost, directory=places, root=quote_path(var.root))
+        directories = list(lost.values())
+        yield make_finding("no-databases", *lost, directory=directories, root=quote_path(var.root))
     else:
         yield from (make_finding("no-database", name, directory=at) for name, at in lost.items())
     is_served = any(view.state is NodeState.READY for view in views)
@@ -236,7 +236,9 @@ def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""
     # Recovery comes first, because `stele trust` would abandon the recoverable data.
-    return _first_message(var, findings, "recoverable") or _first_message(var, findings, "copies-")
+    return _first_finding_message(var, findings, "recoverable") or _first_finding_message(
+        var, findings, "copies-"
+    )
 
 
 def check_databases_exist(
@@ -245,11 +247,11 @@ def check_databases_exist(
     """Raise CommandError if a named node has no database, or another cluster uses the ports."""
     missing = _disk_findings(var, query_nodes(var, settings.node))
     relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
-    if reason := _first_message(var, relevant, "no-database"):
+    if reason := _first_finding_message(var, relevant, "no-database"):
         raise CommandError(f"{reason}.")
 
 
-def _first_message(var: ClusterDirectory, findings: Iterable[Finding], code: str) -> str:
+def _first_finding_message(var: ClusterDirectory, findings: Iterable[Finding], code: str) -> str:
     return next(
         (str(describe(finding, var)) for finding in findings if finding.code.startswith(code)), ""
     )

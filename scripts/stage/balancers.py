@@ -16,7 +16,7 @@ import msgspec
 from cluster.admin.api import NoResponse
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
-from cluster.edge.policy import READY_PATH, SecureEdge, cluster_of
+from cluster.edge.policy import READY_PATH, SecureEdge, backend_name
 from cluster.local.balancer import edge_url, envoy_command, find_envoy, nodes_in_rotation
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
@@ -125,7 +125,7 @@ def _haproxy_rotation(settings: ClusterSettings) -> list[str]:
     url = f"http://{settings.edge.host}:{settings.edge.admin_port}/;csv"
     with urllib.request.urlopen(url, timeout=1) as response:
         rows = csv.DictReader(response.read().decode().removeprefix("# ").splitlines())
-    backend, nodes = cluster_of(settings.region_names[0]), [node.id for node in settings.node]
+    backend, nodes = backend_name(settings.region_names[0]), [node.id for node in settings.node]
     return [
         row["svname"]
         for row in rows

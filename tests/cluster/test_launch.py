@@ -86,7 +86,7 @@ def test_down_keeps_the_documents_and_up_serves_them_again(single):
     """After a reboot the pid in a file may be anyone's, who is left alone: here this test's own."""
     created = call("POST", f"{single.http_url('a1')}/documents?w=all", {"content": "kept"})
     single.stele("down")
-    assert (single.running(), single.var.wanted_processes()) == ({}, [])
+    assert (single.running(), single.var.names_with_pid_file()) == ({}, [])
     assert "no node is running" in single.stele("down").stdout
     single.var.pid_file("a1").write_text(f"{os.getpid()}\n")
     single.up()

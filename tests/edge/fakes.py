@@ -11,7 +11,7 @@ from math import inf
 
 import msgspec
 
-from cluster.edge.policy import KEY_HEADER, READY_PATH, SERVING_PATH
+from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_PATH
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 from kvnode.views.nodes import DEGRADED_HEADER
 from scripts.stage.cluster import claim_edge_ports, edge_ports
@@ -103,7 +103,7 @@ def _handler(node):
                 serves = node.serves and self.path == SERVING_PATH
                 self.say(200 if node.ready or serves else 503, degraded=not node.ready)
                 return
-            node.received[self.command, KEY_HEADER in self.headers] += 1
+            node.received[self.command, IDEMPOTENCY_KEY_HEADER in self.headers] += 1
             if node.behaviour == "hangs":
                 node.released.wait(_HANGS_S)
             if node.behaviour in {"hangs", "breaks"}:

@@ -15,11 +15,11 @@ import pytest
 from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S
 from cluster.edge.policy import (
     CHECK_TIMEOUT_S,
-    FAILURES_MAX,
+    FAILURES_BEFORE_EJECTION,
     HEDGE_AFTER_S,
+    IDLE_BACKEND_CHECK_INTERVAL_S,
     READY_PATH,
     RETRIES_MAX,
-    UNUSED_CHECK_INTERVAL_S,
     SecureEdge,
     response_timeout_s,
 )
@@ -144,7 +144,7 @@ def test_fails_over_to_next_region_only_when_no_local_node_is_ready(balancer, no
     """
     nodes["a1"].ready, said_s = False, time.monotonic()
     balancer.wait_for(["a2", "b1", "b2"])
-    assert balancer.settings.edge.drain_s > UNUSED_CHECK_INTERVAL_S + CHECK_TIMEOUT_S
+    assert balancer.settings.edge.drain_s > IDLE_BACKEND_CHECK_INTERVAL_S + CHECK_TIMEOUT_S
     assert time.monotonic() - said_s < balancer.settings.edge.drain_s + LENIENCE_S
     assert answering(balancer) == {"a2"}
     leave(balancer, nodes, "a1", "a2")
@@ -254,7 +254,7 @@ def test_error_responses_do_not_eject_a_node(balancer, nodes):
     With half of a region out, some requests go to the next one, as above.
     """
     behave(nodes, "refuses", "a1")
-    while nodes["a1"].received.total() < 2 * FAILURES_MAX:
+    while nodes["a1"].received.total() < 2 * FAILURES_BEFORE_EJECTION:
         assert send(balancer, "GET").json["node"] != "a1"
     assert balancer.rotation() == list(nodes)
 

@@ -143,7 +143,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(taking, "_GROUPS_MIN", 8)
     monkeypatch.setattr(taking, "TREES_MAX", 3)
     monkeypatch.setattr(writing, "LAYERS_MAX", 2)
-    monkeypatch.setattr(comparing, "_PLACES_MAX", 3)
+    monkeypatch.setattr(comparing, "_RANGES_PER_REQUEST_MAX", 3)
     monkeypatch.setattr(comparing, "IDS_MAX", 4)
     monkeypatch.setattr(reading, "PAGE_RECORDS", 5)
     monkeypatch.setattr(os, "fsync", lambda _: None)
@@ -203,7 +203,7 @@ async def test_incremental_backups_together_equal_the_cluster_state(cluster):
         assert [line for line in others if line.deleted_at_ms is None] == []
         alive = [line for line in disks.values() if line.deleted_at_ms is None]
         assert taken.manifest.documents == len(alive) > 0
-        assert (await backed_up(cluster, directory)).lines == 0
+        assert (await backed_up(cluster, directory)).line_count == 0
 
 
 @simulated(settings_of(5), seeds=2)
@@ -306,7 +306,7 @@ async def test_interrupted_backup_resumes_with_the_unread_partitions(
             assert (found.complete_to_ms > 0) is (number > 0)
             before_s = cluster.loop.time()
             taken = await backed_up(cluster, directory)
-            assert 0 < taken.lines <= len(cluster.history) - written
+            assert 0 < taken.line_count <= len(cluster.history) - written
             assert taken.layer.is_complete
             assert missing(cluster, states(directory), before_s) == []
         assert states(directory) == on_disks(cluster)
@@ -353,7 +353,7 @@ def deletions_left_out(document_id, encoded):
 
 @instead(
     Comparison,
-    "_hinted",
+    "_fetch_hinted_records",
     "only a fallback node has it",
     partial(test_backup_includes_documents_stored_only_as_hints, 0),
 )

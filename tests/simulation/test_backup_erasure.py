@@ -79,7 +79,7 @@ async def test_content_is_removed_when_the_cluster_drops_it(
     await create(cluster, "<new>", key="replaced")
     assert (await run(leaving={"kept"})).documents == 2
     again = await backed_up(cluster, tmp_path)
-    assert (again.lines, again.erased) == (0, 0)
+    assert (again.line_count, again.erased_count) == (0, 0)
     # The history checker does not know that a key may be reused after the purge.
     cluster.history.clear()
 

@@ -123,7 +123,7 @@ async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
             *("long", "long", "stays")
         ]
         again = await backed_up(cluster, Path(place))
-        assert (again.lines, again.layer.parts, again.manifest.documents) == (0, [], 2)
+        assert (again.line_count, again.layer.parts, again.manifest.documents) == (0, [], 2)
 
 
 @simulated(ending())
@@ -204,7 +204,7 @@ def test_lost_document_is_kept_even_if_no_earlier_backup_run_was_complete(tmp_pa
 def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
     """It is delivered after the trees were read, so whoever asked for hints later would miss it."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
-    is_ready, trees, deliver = Handoff._should_process_target, Comparison._trees, []
+    is_ready, trees, deliver = Handoff._should_process_target, Comparison._fetch_trees, []
     monkeypatch.setattr(
         Handoff,
         "_should_process_target",
@@ -224,7 +224,7 @@ def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
             await cluster.create(DOCS, str(number), write=3)
         with TemporaryDirectory() as place:
             await backed_up(cluster, Path(place))
-            monkeypatch.setattr(Comparison, "_trees", then_delivered)
+            monkeypatch.setattr(Comparison, "_fetch_trees", then_delivered)
             owners = cluster.owners(bytes(16))
             await cluster.lose(*owners)
             made = [await cluster.create(DOCS, "hinted", write=2) for _ in range(30)]

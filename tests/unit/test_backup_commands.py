@@ -146,7 +146,7 @@ def brought(monkeypatch):
     told = []
 
     def first_answer(nodes, ask):
-        if ask is restore.fetch_about:
+        if ask is restore.fetch_backup_info:
             return SimpleNamespace(secret_id="", cluster_id="5e" * 16, record_version=1)
         told.append(ask)
         return None
@@ -222,7 +222,7 @@ def test_restore_sends_documents_even_if_nodes_reject_revocations(
     answer = restore.first_response
 
     def first_answer(nodes, ask):
-        if ask is restore.fetch_about:
+        if ask is restore.fetch_backup_info:
             return answer(nodes, ask)
         raise refusal
 

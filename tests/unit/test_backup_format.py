@@ -26,7 +26,7 @@ from cluster.backup.manifest import (
 )
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
-from cluster.backup.writing import LAYERS_MAX, Group, LayerWriter, merge, mergeable
+from cluster.backup.writing import LAYERS_MAX, LayerWriter, PartitionGroup, layers_to_merge, merge
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.backup import Line, TreeRange
 
@@ -65,7 +65,7 @@ def add_layer(directory, manifest, found, places=None):
     number = len(manifest.layers)
     with LayerWriter(Directory(directory), f"{number}.records", Layer(number, number)) as writer:
         for first in range(0, PARTITIONS, 2):
-            group = Group(directory, first + 2, places or {} if first == 0 else {})
+            group = PartitionGroup(directory, first + 2, places or {} if first == 0 else {})
             for line in found:
                 if partition(line) in (first, first + 1):
                     group.write(partition(line), msgspec.json.encode(line))
@@ -137,7 +137,7 @@ def test_layer_count_stays_bounded_over_a_thousand_runs(grows):
     layers, written = [sized(1_000_000, 0)], 0
     for number in range(1, 1000):
         layers.append(sized(100 + grows * number, number))
-        if chosen := mergeable(layers):
+        if chosen := layers_to_merge(layers):
             size = sum(one.parts[0].data.bytes for one in chosen)
             written += size
             layers = [*layers[: -len(chosen)], sized(size, number)]
@@ -156,7 +156,7 @@ def test_merging_layers_keeps_the_time_of_the_last_complete_backup(doubt):
     layers = [sized(1, number) for number in range(1, LAYERS_MAX)]
     for number in range(LAYERS_MAX, 20 * LAYERS_MAX):
         layers.append(replace(sized(1, number), **doubt))
-        if chosen := mergeable(layers):
+        if chosen := layers_to_merge(layers):
             at = layers.index(chosen[0])
             layers[at : at + len(chosen)] = [replace(chosen[-1], parts=[])]
         assert replace(EMPTY, layers=layers).complete_to_ms >= LAYERS_MAX - 1
@@ -231,11 +231,15 @@ def test_latest_index_entry_wins_across_layers(layers):
         digests = {**index.digests(0), **index.digests(1)}
         assert digests == {key: digest_of(found) for key, found in held.items()}
         assert {key: index.records(key) for key in held} == held
-        assert sum(index.counts()) == sum(map(len, held.values()))
+        assert sum(index.count_documents_and_tombstones()) == sum(map(len, held.values()))
         if layers:
             merged = [merge(Directory(directory), manifest, manifest.layers, "merged.records")]
             again = Index(Directory(directory), merged)
-            assert again.places(range(PARTITIONS)) == index.places(range(PARTITIONS)) == known
+            assert (
+                again.records_by_range(range(PARTITIONS))
+                == index.records_by_range(range(PARTITIONS))
+                == known
+            )
 
 
 def test_truncated_index_prevents_incremental_backup(tmp_path):
@@ -273,7 +277,9 @@ def test_reader_continues_when_a_run_replaces_files(tmp_path, monkeypatch, alrea
     reader = open_backup(tmp_path)
     lines = reader.newest()
     found = [next(lines) for _ in range(already_read)]
-    taking._commit(storage, manifest, [merge(storage, manifest, manifest.layers, "merged.records")])
+    taking._commit_layers(
+        storage, manifest, [merge(storage, manifest, manifest.layers, "merged.records")]
+    )
     assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
     assert [*found, *lines] == [Line(one, "new", 1) for one in IDS]
     assert {fault for _, fault in reader.faults()} == {""}

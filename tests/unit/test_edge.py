@@ -80,7 +80,7 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
     ports = [one["address"]["socket_address"]["port_value"] for one in named["listeners"]]
     assert ports == list(range(8080, 8081 + len(files)))
     for region, cluster, dynamic in clusters:
-        assert cluster["name"] == policy.cluster_of(region)
+        assert cluster["name"] == policy.backend_name(region)
         (for_each,) = cluster["circuit_breakers"]["per_host_thresholds"]
         # A node would close more, and a create without a key on its way there can be lost.
         assert for_each["max_connections"] <= settings.http.connections_max
@@ -109,7 +109,7 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
         assert of_file.pop("@type").endswith("ClusterLoadAssignment")
         assert of_file == assignment
     # Or a create without a key could be sent into one that is just being closed, and be lost.
-    assert policy.idle_upstream_s(settings) < settings.http.idle_timeout_s
+    assert policy.upstream_idle_timeout_s(settings) < settings.http.idle_timeout_s
 
 
 def test_envoy_node_list_is_replaced_atomically(tmp_path):
@@ -163,7 +163,7 @@ def test_haproxy_example_matches_the_generated_config():
     From 3.3 on HAProxy would send the host of the client's request as SNI, and expect that.
     """
     assert EXAMPLE.read_text(encoding="utf-8") == haproxy_configuration(planned({"a": 3, "b": 3}))
-    for problem in haproxy._PROBLEMS:
+    for problem in haproxy._ERROR_RESPONSES:
         assert not set("'%\\") & set(problem["title"] + problem["detail"])
     text = haproxy_configuration(planned({"a": 1}), policy.SecureEdge("ca", "crt", "key"))
     (line,) = (line for line in text.splitlines() if "verifyhost" in line)

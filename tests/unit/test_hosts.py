@@ -15,7 +15,7 @@ from cluster.errors import UsageError
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles, create, read_identity
 from cluster.hosts.plan import (
-    PER_HOST_MAX,
+    NODES_PER_HOST_MAX,
     HostSpec,
     parse_certificate_names,
     parse_host_spec,
@@ -104,7 +104,7 @@ def test_plan_rejects_invalid_names_and_out_of_range_numbers():
     """A mistyped number makes no files, nor does a name that no node can have."""
     with pytest.raises(ConfigError, match="id must be 1 to 32 lower-case letters"):
         plan(ID, [parse_host_spec("A1=10.0.0.1")])
-    for wrong in ({"per_host": 0}, {"per_host": PER_HOST_MAX + 1}, {"port_base": 65_000}):
+    for wrong in ({"per_host": 0}, {"per_host": NODES_PER_HOST_MAX + 1}, {"port_base": 65_000}):
         with pytest.raises((ConfigError, UsageError), match=r"must be|runs 1 to"):
             plan(ID, THREE, **wrong)
 
@@ -157,7 +157,7 @@ def test_node_certificates_include_the_cluster_hostnames(tmp_path):
     create(tmp_path / "prod", settings, hosts, SECRET, names)
     files = ClusterFiles(ClusterDirectory(tmp_path / "prod"))
     a4 = plan_new_host(settings, parse_host_spec(f"a4={ANY_IPV4},advertise=10.0.0.4"))
-    files.admit(settings, a4)
+    files.write_node_file(settings, a4)
     given = {"stele.example", "*.stele.svc", "fd00::9"}
     (new,) = read_trust_bundle(files.root / "a4.stele").credentials
     assert hosts_in(new.certificate) == {"10.0.0.4", *given}
@@ -199,10 +199,10 @@ def test_a_new_host_is_written_into_every_file(prod):
     (node,) = host.nodes
     assert (node.joins, node.region, node.ports) == (True, "a", (8000, 9000, 10000))
     wanted = msgspec.structs.replace(prod.settings(), node=(*prod.settings().node, node))
-    files.admit(wanted, host)
+    files.write_node_file(wanted, host)
     files.rewrite(wanted)
-    assert len(list(files.hosts())) == 4
-    assert all(read_cluster_file(path) == wanted for path, _ in files.hosts())
+    assert len(list(files.node_files())) == 4
+    assert all(read_cluster_file(path) == wanted for path, _ in files.node_files())
     with pytest.raises(UsageError, match=r"`stele replace a4=10\.0\.0\.5`"):
         plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.5"))
 
@@ -329,7 +329,7 @@ def test_rewrite_skips_files_of_other_clusters_in_the_directory(prod, tmp_path):
     files = ClusterFiles(prod)
     files.rewrite(prod.settings())
     assert other.read_text() == before
-    assert len(list(files.hosts())) == 3
+    assert len(list(files.node_files())) == 3
 
 
 def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys):

@@ -19,7 +19,7 @@ import docservice.client as stele
 from cluster.backup import restoring
 from cluster.backup.manifest import VERSION, Layer, Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import Item, RestoreError, Restorer, batches, restore_phases
+from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, batches, restore_phases
 from cluster.backup.storage import BackupError
 from cluster.commands.restore import check_intact, open_source
 from cluster.errors import UsageError
@@ -94,15 +94,15 @@ def load(cluster, found=None, patience_s=0.0):
 def test_verification_failure_reports_the_input_line(monkeypatch):
     cluster = Cluster(read={3: "text 3 ", 299: MISSING, COUNT - 1: GONE})
     loaded = load(cluster)
-    assert (loaded.created, loaded.verified) == (COUNT, COUNT - 3)
-    assert {one.position.line: one.reason for one in loaded.lost.first} == {
+    assert (loaded.created_count, loaded.verified_count) == (COUNT, COUNT - 3)
+    assert {one.position.line: one.reason for one in loaded.read_back_failures.first} == {
         4: f"{id_of(3)} read back: the content differs",
         300: f"{id_of(299)} read back: not found",
         COUNT: f"{id_of(COUNT - 1)} read back: deleted in the meantime",
     }
     monkeypatch.setattr(Rejections, "LISTED_MAX", 2)
     loaded = load(cluster)
-    assert (loaded.lost.count, len(loaded.lost.first)) == (3, 2)
+    assert (loaded.read_back_failures.count, len(loaded.read_back_failures.first)) == (3, 2)
 
 
 def test_verification_retries_a_temporarily_missing_document(monkeypatch):
@@ -110,23 +110,27 @@ def test_verification_retries_a_temporarily_missing_document(monkeypatch):
     monkeypatch.setattr(sending, "_RETRY_DELAY_S", 0.0)
     cluster = Cluster()
     cluster.read = SimpleNamespace(get={3: MISSING}.pop)
-    assert load(cluster, patience_s=60.0).verified == COUNT
+    assert load(cluster, patience_s=60.0).verified_count == COUNT
 
 
 def test_document_expiring_during_a_load_is_not_reported_as_lost():
     """Only what had a time to live that is over by now; a second run meets it as deleted."""
     ends = {3: MADE, 4: datetime(2999, 1, 1, tzinfo=UTC)}
     loaded = load(Cluster(read=dict.fromkeys((3, 4, 5), GONE), ends=ends))
-    assert (loaded.expired, loaded.lost.count, loaded.verified) == (1, 2, COUNT - 3)
+    assert (loaded.expired_count, loaded.read_back_failures.count, loaded.verified_count) == (
+        1,
+        2,
+        COUNT - 3,
+    )
     again = load(Cluster(refused={3: GONE, 5: GONE}), documents({3: 1}))
-    assert (again.expired, again.refused.count, again.verified) == (1, 1, COUNT - 2)
+    assert (again.expired_count, again.rejections.count, again.verified_count) == (1, 1, COUNT - 2)
 
 
 def test_load_reports_the_id_of_each_stored_document():
     found = documents()
     loaded = load(Cluster(refused={1: GONE}), found)
     assert [loaded.id_of(one.idempotency_key) for one in found[:3]] == [id_of(0), None, id_of(2)]
-    (refused,) = loaded.refused.first
+    (refused,) = loaded.rejections.first
     assert refused.reason.startswith("this document was deleted and stays deleted")
 
 
@@ -171,7 +175,7 @@ def test_restore_delivers_each_document_once_despite_rejections(count, refusals)
     """With the time until which the backup is sure of it, which its neighbours need not share."""
     nodes, advanced = Nodes(refusals), []
     sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
-    found = [Item(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
+    found = [RestoreItem(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
     asyncio.run(sending.run(found))
     assert nodes.taken == Counter((one.line.id, one.complete_to_ms) for one in found)
     assert sending.total == RestoreResult(restored=count)
@@ -185,7 +189,7 @@ def test_stalled_restore_fails_with_the_reason():
         sending = Restorer(OWNERS, nodes.send, print, retry_for_s=patience_s)
         reason = "a1 is low on disk" + ": free some space" * is_full
         with pytest.raises(RestoreError, match=reason):
-            asyncio.run(sending.run(Item(line, 0) for line in lines_of(3)))
+            asyncio.run(sending.run(RestoreItem(line, 0) for line in lines_of(3)))
 
 
 def test_restore_sends_live_documents_first_with_last_complete_backup_time():
@@ -213,7 +217,7 @@ def test_a_batch_is_never_longer_than_a_node_accepts():
     import msgspec
 
     line = Line(format_document_id(bytes(16)), "\x01" * 2048, 1)
-    made = [batch for _, batch in batches([Item(line, 0)] * 500, [["a1"]])]
+    made = [batch for _, batch in batches([RestoreItem(line, 0)] * 500, [["a1"]])]
     assert sum(len(batch.lines) for batch in made) == 500
     assert max(len(msgspec.json.encode(batch)) for batch in made) < 1024 * 1024
 

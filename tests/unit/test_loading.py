@@ -518,7 +518,7 @@ def test_gzip_bomb_and_endless_pipe_are_rejected_at_the_size_limit(monkeypatch):
     """Refused with a sentence as soon as the bound is met."""
     bomb = gzip.compress(b"\n%\na" * 100_000)
     monkeypatch.setattr(files, "_SPOOL_BYTES_MAX", 1_000_000)
-    monkeypatch.setattr(files, "_EXPANSION_FREE_BYTES", 100_000)
+    monkeypatch.setattr(files, "_RATIO_CHECK_THRESHOLD_BYTES", 100_000)
     with closing(spool_pipe("bomb", io.BytesIO(bomb))) as pipe:
         *_, last = _read_all([pipe])
     assert isinstance(last, UnreadableFile)

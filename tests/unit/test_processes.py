@@ -20,7 +20,7 @@ from cluster.admin.api import NoResponse
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local import launch, processes, startup, supervisor
-from cluster.local.processes import OutOfReach
+from cluster.local.processes import ProcessInaccessible
 from cluster.local.startup import StartingProcess, wait_until_ready
 from cluster.local.supervisor import Supervisor
 from kvnode.views.nodes import Readiness
@@ -133,9 +133,9 @@ def test_detects_a_database_restored_under_a_running_node(var, started, tmp_path
 def test_node_running_in_another_container_is_not_reported_as_stopped(var, monkeypatch):
     """In another container: what would follow is a directory taken away from it."""
     (var.node_directory("a1") / "LOCK").touch()
-    locked = processes._FLOCK.pack(1, 0, 0, 0, 0)
+    locked = processes._FLOCK_STRUCT.pack(1, 0, 0, 0, 0)
     monkeypatch.setattr("cluster.local.processes.fcntl.fcntl", lambda *_: locked)
-    with pytest.raises(OutOfReach, match="Run this command there"):
+    with pytest.raises(ProcessInaccessible, match="Run this command there"):
         processes.find(var, "a1")
 
 
@@ -155,7 +155,7 @@ def test_zombie_process_counts_as_stopped(var, started):
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     assert Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
     assert _pid(var) is None
-    assert var.wanted_processes() == []
+    assert var.names_with_pid_file() == []
 
 
 def test_a_process_that_ignores_the_request_to_stop_is_killed_and_named(var, started):
@@ -291,8 +291,8 @@ def test_process_stopped_while_starting_is_killed(var, monkeypatch):
     ended = []
     child = SimpleNamespace(pid=1, kill=lambda: ended.append("a1"))
     monkeypatch.setattr(processes, "spawn", lambda *_: child)
-    assert supervisor._start(var, "a1", "") is child
-    assert (ended, var.wanted_processes()) == (["a1"], [])
+    assert supervisor._start_or_adopt(var, "a1", "") is child
+    assert (ended, var.names_with_pid_file()) == (["a1"], [])
 
 
 def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
@@ -304,7 +304,7 @@ def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
     monkeypatch.setattr(processes, "find", lambda _, name: name == "a1" or None)
     monkeypatch.setattr(processes, "stop", lambda _, names, *__: stopped.extend(names))
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SimpleNamespace(node=[]))
-    monkeypatch.setattr(launch, "_prepare", lambda *_: None)
+    monkeypatch.setattr(launch, "_prepare_start", lambda *_: None)
     monkeypatch.setattr(startup, "start", fail)
     with (
         pytest.raises(CommandError, match="no room"),
@@ -462,7 +462,7 @@ def test_waiting_message_is_short_for_many_nodes(tmp_path):
 
     def late(name, reason):
         one = StartingProcess(name, None, tmp_path, 0, None)
-        one.unready = reason
+        one.unready_reason = reason
         return one
 
     silent = [late(f"a{number}", startup.NO_RESPONSE_YET) for number in range(20)]

@@ -34,15 +34,15 @@ demands = st.builds(
 def test_planned_size_is_sufficient_and_minimal(demand):
     """So is one cluster less, however many nodes the others have."""
     found = plan(demand)
-    part = demand.divided(found.clusters)
+    part = demand.per_cluster(found.clusters)
     assert found.usage == node_usage(part, found.nodes)
-    assert found.usage.fits
+    assert found.usage.is_within_limits
     most = NODES_MAX // demand.regions
     assert demand.copies <= found.nodes <= most
     if found.nodes > demand.copies:
-        assert not node_usage(part, found.nodes - 1).fits
+        assert not node_usage(part, found.nodes - 1).is_within_limits
     if found.clusters > 1:
-        assert not node_usage(demand.divided(found.clusters - 1), most).fits
+        assert not node_usage(demand.per_cluster(found.clusters - 1), most).is_within_limits
 
 
 @given(demands, st.sampled_from(["reads_per_s", "writes_per_s", "documents"]))

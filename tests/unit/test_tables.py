@@ -201,10 +201,10 @@ def test_the_traffic_of_many_nodes_is_shown_by_zone():
             polled.record(snapshot, 1.0)
         polled.record(msgspec.structs.replace(snapshot, traffic=now), 3.0)
     by_zone, by_node = (
-        printed(top._table(poller, show_all=every), width=200).splitlines()
+        printed(top._rates_table(poller, show_all=every), width=200).splitlines()
         for every in (False, True)
     )
     assert (len(by_zone), len(by_node)) == (5, 42)
     assert by_node[3].split()[:6] == ["a2", "z2", "100", "30", "50", "20"]
     assert by_zone[2].split()[:6] == ["a", "z1", "14", "1,300", "390", "650"]
-    assert top._rates(poller)["nodes"][0] == {"node": "a1"}
+    assert top._rates_json(poller)["nodes"][0] == {"node": "a1"}

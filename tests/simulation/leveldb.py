@@ -122,7 +122,9 @@ class LevelDBDisk(SimDisk):
         log, before_bytes = self._end_of_log()
         write_batch()
         _, after_bytes = self._end_of_log()
-        os.truncate(self.directory / log, chance.randrange(before_bytes, after_bytes))
+        # A log that is written on after an earlier overflow is damaged, and its end is not found.
+        if before_bytes < after_bytes:
+            os.truncate(self.directory / log, chance.randrange(before_bytes, after_bytes))
         # The engine must open the database again, which moves all that is in the log to a table.
         self._synced = None
         raise self._error(errno.ENOSPC)

@@ -88,5 +88,5 @@ async def purged_before_promises(self, original, proposal):
 )
 def incarnations_compared_by_number_only(self, original, peer, incarnation, known):
     """Peers compare only start counts, so a wiped disk can catch up by restarting."""
-    later = [one for one in self._stored(peer) if one.number < incarnation.number]
+    later = [one for one in self._stored_incarnations(peer) if one.number < incarnation.number]
     return original(self, peer, incarnation, [*known, *later])

@@ -88,7 +88,7 @@ class ClusterDirectory:
         except ConfigError:
             return ()
 
-    def adapt_commands_in(self, sentence: str) -> str:
+    def add_cluster_option_to_commands(self, sentence: str) -> str:
         return adapt_commands(sentence, self)
 
     @property
@@ -281,7 +281,7 @@ class ClusterDirectory:
             )
 
     def remove(self) -> list[Path]:
-        """Delete the cluster's files, and return the unrelated files and link targets it kept."""
+        """Delete the cluster's files. Returns what was kept: unrelated files, symlink targets."""
         if not self.has_cluster() and not (self.root / _UNFINISHED_CLUSTER_FILE).exists():
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."

@@ -19,9 +19,9 @@ def clocks(
 ) -> None:
     """Show each node's clock, or confirm a jump of all clocks.
 
-    After the clocks jump ahead, nodes wait for up to a day before they remove documents by the new
-    time. --confirm ends the wait. Check the date first: documents whose TTL has passed by the new
-    time are removed permanently.
+    If all clocks jump ahead, nodes wait for up to a day before they trust the new time for removing
+    documents. --confirm ends the wait. Check the date first: documents that have expired according
+    to the new time are removed permanently.
     """
     nodes = call.select_nodes(names=None)
     responses = Responses(nodes, api.get("/admin/clock", ClockView))

@@ -275,8 +275,9 @@ def renew(
 ) -> None:
     """Rotate the nodes' TLS certificates without a restart.
 
-    Works even if they have expired. Without NODE, renews all nodes and this operator file. --name
-    replaces the previous extra names. Exit code 1: a node could not be reached.
+    Works even if they have expired. Without NODE, renews the certificates of all nodes, and the one
+    in your operator file. --name replaces the certificates' extra host names. Exit code 1: a node
+    could not be reached.
     """
     cluster_files = ClusterFiles(call.var)
     if nodes and name:

@@ -62,7 +62,7 @@ class Reporter:
 
     def report(self, text: str) -> None:
         """Print a progress message."""
-        print_text(self.console, self.var.adapt_commands_in(text))
+        print_text(self.console, self.var.add_cluster_option_to_commands(text))
 
     def finish(self, value: object, *output_parts: "Printable", exit_code: int = 0) -> None:
         """Print the result, and exit if ``exit_code`` is not 0.
@@ -75,7 +75,7 @@ class Reporter:
             from cluster.commands.tables import show
 
             parts = (
-                self.var.adapt_commands_in(part) if isinstance(part, str) else part
+                self.var.add_cluster_option_to_commands(part) if isinstance(part, str) else part
                 for part in output_parts
             )
             show(self.console, *parts)
@@ -175,7 +175,7 @@ def with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
         try:
             command(result, **arguments)
         except (CommandError, ConfigError) as error:
-            error.args = tuple(map(result.var.adapt_commands_in, error.args))
+            error.args = tuple(map(result.var.add_cluster_option_to_commands, error.args))
             raise
 
     parameters = [

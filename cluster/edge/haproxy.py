@@ -261,7 +261,8 @@ def _server_line(
 def _error_response(problem: Problem) -> str:
     """Return the ``http-error`` line that makes HAProxy send this JSON error body.
 
-    HAProxy selects the response by status alone, so the outcome of a 503 comes from a variable.
+    HAProxy allows one error response per status, so the 503 reads its JSON field ``outcome`` from
+    an HAProxy variable.
     """
     kind = "string"
     if problem is policy.UNAVAILABLE:

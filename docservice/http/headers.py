@@ -326,6 +326,7 @@ def parse_consistency(query: str) -> dict[str, Any]:
     if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and given.get("sloppy")):
         raise rejection(
             "invalid-query",
-            "consistency can't be combined with r or w, nor each_quorum with sloppy=true",
+            "consistency can't be combined with r or w, and consistency=each_quorum can't be "
+            "combined with sloppy=true",
         )
     return given

@@ -24,7 +24,7 @@ def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
 
 
 def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
-    """Return a read's result if it is valid whatever the time is, or raise ClockWrong."""
+    """Return a read's result if it does not depend on this node's clock, or raise ClockWrong."""
     record, seen = fetched.record, options.seen
     if record is None or options.each_region or not (seen is None or seen.is_in(record)):
         raise wrong_clock_error(guard)

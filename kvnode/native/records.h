@@ -12,7 +12,7 @@ namespace stele {
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
 // be stored, by its key. HashForest gets `rows` by toggle_lasting, and each of `deleted` by
-// toggle_in. `expiring` has (partition, bucket, digest, count) for new documents with a TTL.
+// toggle_in_bucket. `expiring` has (partition, bucket, digest, count) for new documents with a TTL.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 
 }  // namespace stele

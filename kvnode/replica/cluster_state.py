@@ -76,10 +76,14 @@ class Incarnation(NamedTuple):
 def incarnation_from_wire(field: object) -> Incarnation:
     """Decode an incarnation from a message field: [number, id]. Raises TypeError or ValueError."""
     if not isinstance(field, list):
-        raise TypeError("an incarnation must be a number and an id")
+        raise TypeError(
+            "an incarnation (one run of a node) must be a list of its number and its id"
+        )
     number, incarnation_id = field
     if not (isinstance(number, int) and isinstance(incarnation_id, bytes)):
-        raise TypeError("an incarnation must be a number and an id")
+        raise TypeError(
+            "an incarnation (one run of a node) must be a list of its number and its id"
+        )
     if not (0 <= number < 1 << 64 and len(incarnation_id) == INCARNATION_ID_BYTES):
         raise ValueError("an incarnation's number or id is out of range")
     return Incarnation(number, incarnation_id)

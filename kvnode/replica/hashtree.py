@@ -140,9 +140,9 @@ class HashForest:
         if lifetime.family is LASTING:
             self.toggle_lasting([document_id + encoded[:HEADER_BYTES]])
             return
-        self.toggle_in(self.bucket(document_id, lifetime), digest_of(document_id, encoded))
+        self.toggle_in_bucket(self.bucket(document_id, lifetime), digest_of(document_id, encoded))
 
-    def toggle_in(self, bucket: Bucket, digest: int) -> None:
+    def toggle_in_bucket(self, bucket: Bucket, digest: int) -> None:
         """Add a record's digest to a bucket, or remove it if it is already there."""
         self.restore_bucket(bucket, digest)
         self._changed_buckets[bucket] = None

@@ -140,11 +140,11 @@ class RecordStore:
             self.deleted_count += len(deleted)
             self.forest.toggle_lasting(rows)
             for partition, number, digest in deleted:
-                self.forest.toggle_in(Bucket(DELETED, partition, number), digest)
+                self.forest.toggle_in_bucket(Bucket(DELETED, partition, number), digest)
             for partition, number, digest, count in expiring:
                 self._changed_record_count += count
                 self.count += count
-                self.forest.toggle_in(Bucket(EXPIRING, partition, number), digest)
+                self.forest.toggle_in_bucket(Bucket(EXPIRING, partition, number), digest)
             self._engine.put_all(changes)
         return cast("Sequence[int]", others)
 
@@ -208,7 +208,7 @@ class RecordStore:
         change = self.forest.digest_of_bucket(bucket) ^ digest
         if not self._engine.settled() or not change:
             return False
-        self.forest.toggle_in(bucket, change)
+        self.forest.toggle_in_bucket(bucket, change)
         self._changed_record_count += 1
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return True
@@ -266,7 +266,7 @@ class RecordStore:
         """
         self.deleted_count -= bucket.family is DELETED
         self.delete_expiry_entry(document_id, bucket)
-        self.forest.toggle_in(bucket, digest_of(document_id, b""))
+        self.forest.toggle_in_bucket(bucket, digest_of(document_id, b""))
 
     def _add_to_indexes(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
         self.forest.toggle(document_id, encoded, lifetime)

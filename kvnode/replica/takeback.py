@@ -101,7 +101,8 @@ def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> 
             needed_bytes = sum(path.stat().st_size for path in aside.iterdir())
             if shutil.disk_usage(directory).free < needed_bytes:
                 raise CannotStart(
-                    f"to take back {aside}, its disk needs {needed_bytes >> 20:,} MiB of free space"
+                    f"recovering the database in {aside} needs {needed_bytes >> 20:,} MiB of free "
+                    "space on its disk"
                 )
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
             shutil.copytree(aside, copy, copy_function=_copy, ignore=ignored)

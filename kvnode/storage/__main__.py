@@ -46,7 +46,8 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
         action="store_const",
         const=_find_aside,
         dest="act",
-        help="Instead of creating a database, list the recoverable set-aside ones as JSON.",
+        help="Do not create a database. List, as JSON, the databases that were set aside as "
+        "corrupt and that --take-back can recover.",
     )
     mode.add_argument(
         "--take-back",

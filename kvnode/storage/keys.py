@@ -61,7 +61,7 @@ def record_key(document_id: bytes) -> bytes:
 
 
 def vote_key(document_id: bytes) -> bytes:
-    """Return the key of this replica's vote on which body wins a document's idempotency key."""
+    """Return the storage key of this replica's vote on the content of a keyed document."""
     return VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 

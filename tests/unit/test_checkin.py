@@ -301,7 +301,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 
 
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
-def test_no_majority_can_purge_without_this_node_during_its_lease(heard_s, kept_s):
+def test_lease_ends_before_a_majority_can_purge_without_this_node(heard_s, kept_s):
     """Whoever heard it within the time for which tombstones are kept does not purge without it."""
     end_s = lease_end_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:

@@ -69,7 +69,7 @@ async def test_peer_confirmation_is_ignored_if_the_local_record_has_changed():
 
 
 @virtually
-async def test_read_keeps_its_deadline_while_a_peer_confirmation_is_pending():
+async def test_read_times_out_at_its_own_deadline_while_waiting_for_a_peer_confirmation():
     region = Region(A1)
     await region.hold(LIVE, LIVE, LIVE)
     region.wire.fates |= dict.fromkeys((A2, A3), Fate.HANGS)

@@ -853,7 +853,7 @@ async def test_read_tries_another_replica_when_read_repair_fails(here):
 
 
 @virtually
-async def test_read_repair_rejected_by_a_low_local_disk_does_not_count():
+async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the_quorum():
     """It is low on space: the next read finds the difference again, and no read waits for it."""
     region = Region(A1)
     await region.hold(None, LIVE, None)

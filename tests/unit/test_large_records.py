@@ -197,7 +197,7 @@ async def test_scrub_checks_a_bucket_of_large_records_in_several_steps(monkeypat
         disks.here.join(document_id, large(LATER_MS))
     (bucket,) = records.forest.all_buckets()
     right = records.forest.digest_of_bucket(bucket)
-    records.forest.toggle_in(bucket, 1)
+    records.forest.toggle_in_bucket(bucket, 1)
     await disks.here.replica.durable()
     units, durable, run_once = [], records.durable, disks.scrub.run_once
     records.durable = lambda one: units[-1].append(one) or durable(one)

@@ -148,7 +148,7 @@ async def test_corrupt_record_is_removed_with_its_bucket():
     forest = disk.replica.records.forest
     empty = next(one for one in forest.all_buckets() if one.number == 0)
     await disk.all_units()
-    forest.toggle_in(empty, 12345)
+    forest.toggle_in_bucket(empty, 12345)
     await disk.all_units()
     assert disk.held([damaged]) == 0
     assert forest.digest_of_bucket(empty) == 0

@@ -201,10 +201,10 @@ def test_printed_commands_name_the_cluster_directory():
     assert ClusterDirectory(Path("var")).command("stele down") == "`stele down`"
     assert ClusterDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"
     told = "a2 is down; `stele start a2` starts it, `stele stop a2 --var y` is for another"
-    assert ClusterDirectory(Path("/x")).adapt_commands_in(told) == told.replace(
+    assert ClusterDirectory(Path("/x")).add_cluster_option_to_commands(told) == told.replace(
         "a2` s", "a2 --var /x` s"
     )
-    assert ClusterDirectory(Path("var")).adapt_commands_in(told) == told
+    assert ClusterDirectory(Path("var")).add_cluster_option_to_commands(told) == told
 
 
 @settings(max_examples=30, deadline=None)

@@ -52,7 +52,7 @@ _REPORT_BYTES: Final = 512
 class MinWatermark(
     msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
 ):
-    """The oldest replication watermark in a subtree for one region, and the node that has it."""
+    """The oldest watermark for a remote region among a subtree of nodes, and that node."""
 
     region: str
     until_ms: int

@@ -21,10 +21,9 @@ from cluster.errors import interruptible
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import format_list
+from kvnode.views.formatting import LARGE_CLUSTER_NODES, format_list
 from kvnode.views.layout import LayoutView, describe_phase, replicas_moved
 from kvnode.views.nodes import JobView
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _POLL_INTERVAL_S: Final = 0.2
 #: A description, the units completed, and the total.

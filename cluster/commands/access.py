@@ -34,7 +34,7 @@ from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_ROOT
-from kvnode.views.poller import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)

@@ -43,8 +43,7 @@ from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_program
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.views.formatting import format_list
-from kvnode.views.poller import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_NODES, format_list
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 

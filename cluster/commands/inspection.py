@@ -35,9 +35,9 @@ from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import describe, group_findings, make_finding
-from kvnode.views.formatting import format_list, format_time
+from kvnode.views.formatting import LARGE_CLUSTER_NODES, format_list, format_time
 from kvnode.views.nodes import OwnersView, RegionRing, RingView
-from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
+from kvnode.views.poller import Poller
 from kvnode.views.traces import TracesView, merge_traces
 
 _TRACE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")

@@ -23,7 +23,7 @@ from kvnode.config.ports import PORT_MAX
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.poller import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 
 # Tables need rich, which takes longer to import than `stele get` takes to run.
 # ruff: noqa: PLC0415

@@ -45,9 +45,8 @@ from kvnode.views.doctor import (
 )
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, group_findings
-from kvnode.views.formatting import duration, format_list, size
+from kvnode.views.formatting import LARGE_CLUSTER_NODES, duration, format_list, size
 from kvnode.views.nodes import NodeStatus
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _WATCH_INTERVAL_S: Final = 1.0
 #: This many findings fit on one screen below the table.

@@ -27,8 +27,8 @@ from cluster.terminal import print_text, printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import Finding, Severity, describe, group_findings
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.pasting import CommandStyle, wrap_text
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _LAST_COLUMN_WIDTH_MIN: Final = 24
 #: The number of spaces between columns.

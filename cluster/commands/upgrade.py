@@ -9,7 +9,7 @@ from cluster.admin.fanout import Responses, Unreachable, first_response
 from cluster.commands.options import Invocation
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.poller import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 
 #: In a large cluster the node first connects to every member.
 _TIMEOUT_S: Final = 45.0

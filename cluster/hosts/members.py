@@ -34,10 +34,10 @@ from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node, override_settings
 from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.layout import LayoutView, PlanView, Staged
 from kvnode.views.nodes import AccessView, Address, JobView
 from kvnode.views.pasting import host_of
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 #: The first member retries its connection to a new node at least every 2 s.
 _CONNECT_TIMEOUT_S: Final = 15.0

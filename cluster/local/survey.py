@@ -29,8 +29,8 @@ from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, gone_regions, view_from_status
 from kvnode.views.doctor import Owners, diagnose
 from kvnode.views.findings import Finding, Severity, describe, make_finding
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _STATUS_TIMEOUT_S: Final = 2.0
 

@@ -7,6 +7,8 @@ from typing import Final
 #: A list with more names than this is shortened to its first ``_NAMES_SHOWN``.
 LISTED_MAX: Final = 5
 _NAMES_SHOWN: Final = 3
+#: Larger clusters are summarised, and only some of their nodes are queried about all members.
+LARGE_CLUSTER_NODES: Final = 30
 
 
 def format_list(names: Sequence[str]) -> str:

@@ -21,12 +21,11 @@ import msgspec
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.cluster import NodeState, NodeView, view_from_status
 from kvnode.views.findings import Finding, make_finding
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.nodes import Snapshot
 from kvnode.views.rates import Rates, Traffic
 
 SNAPSHOT_PATH: Final = "/ui/glance"
-#: Larger clusters are summarised, and only some of their nodes are queried about all members.
-LARGE_CLUSTER_NODES: Final = 30
 #: What a node reported about its peers is ignored after this time.
 _PEER_REPORT_TTL_S: Final = 3.0
 #: Keeps rates finite if two responses arrive at the same clock reading.

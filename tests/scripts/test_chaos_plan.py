@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from scripts.chaos.plan import (
     DESTRUCTIVE,
     DURATION_S,
-    IDLE_CLOSE_AFTER_S,
     REGION_FAULTS,
+    REST_S,
     WARMUP_S,
     BadPlan,
     as_text,
@@ -63,7 +63,7 @@ def test_transient_faults_on_a_node_are_spaced_apart(seed, count):
     for node in NODES[:count]:
         struck = [one for one in plan if node in one.nodes or one.kind is Kind.HALVES]
         for earlier, later in pairwise(struck):
-            assert later.at_s >= earlier.at_s + earlier.lasts_s + IDLE_CLOSE_AFTER_S - 0.2
+            assert later.at_s >= earlier.at_s + earlier.lasts_s + REST_S - 0.2
         assert all(one.lasts_s <= DURATION_S[1] for one in struck)
 
 

@@ -158,7 +158,7 @@ def test_backup_includes_revocations_and_quotas():
             await cluster.create("a1", "a document", write=3)
             await backed_up(cluster, Path(place))
             book, news = (
-                getattr(cluster.nodes["a2"].serving, x) for x in ("access", "access_news")
+                getattr(cluster.nodes["a2"].serving, x) for x in ("access", "access_sync")
             )
             issued_s = book.next_issue_time_s("ann#2", news.now_s)
             news.revoke("ann#2")

@@ -295,7 +295,7 @@ async def send(cluster, phase, total):
             answer = RestoreResult(missed=len(batch.lines))
             if not machine.process.dead:
                 restoring = machine.serving.background.restorer
-                answer = await cluster.loop.spawn(machine.process, restoring.answer(batch))
+                answer = await cluster.loop.spawn(machine.process, restoring.handle(batch))
             if not answer.missed:
                 total.add(answer)
                 break

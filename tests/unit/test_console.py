@@ -33,8 +33,9 @@ from kvnode.topology.rings import rings_of
 from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import make_finding
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.nodes import Address
-from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
+from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import SpanView, TracesView, TraceView
 from tests.support.rings import member
@@ -234,7 +235,7 @@ async def listening():
         certificates=None,
         access=AccessRegistry(),
     )
-    traces = SimpleNamespace(listed=AsyncMock(return_value=TracesView("a1", [])))
+    traces = SimpleNamespace(list_traces=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()
     pages.Console(node, Traffic, EventRing("b00t"), traces).add_routes(app)
     held = AsyncMock(return_value=nodes.OwnersView(ID, 1, [], []))

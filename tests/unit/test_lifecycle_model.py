@@ -22,7 +22,7 @@ from hypothesis.stateful import (
 import kvnode.replica.replica
 from kvnode.codec import Family, decode, encode, lifetime_of
 from kvnode.errors import Fenced, StaleCopy
-from kvnode.record import NEVER_MS, Create, Record, Tombstone, merge
+from kvnode.record import NEVER_MS, Create, Record, Status, Tombstone, merge
 from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of, tail_of
 from kvnode.replica.lifecycle import Lifecycle, PurgeState
 from kvnode.replica.replica import Replica
@@ -366,8 +366,10 @@ class Lives(RuleBasedStateMachine):
         self.what_was_purged_does_not_come_back()
         assert not any(owner.is_fenced for owner in self.owners)
         first, *others = [owner.durable() for owner in self.owners]
+        now_ms = self.owners[0].clock.wall_ms()
         for held in others:
-            assert held == first
+            # Repair skips an expired record at once, but removal waits for the clock skew.
+            assert _unexpired(held, now_ms) == _unexpired(first, now_ms)
         held_back = [document_id for owner in self.owners for document_id in owner.quarantined()]
         for had in before:
             for document_id, record in had.items():
@@ -400,6 +402,14 @@ def _exchange(here, there):
         result, known = there.fetch(document_id, None)
         if result is FetchResult.FOUND and known is not None:
             here.merge_verified(document_id, known, vouched=True)
+
+
+def _unexpired(records, now_ms):
+    return {
+        document_id: record
+        for document_id, record in records.items()
+        if record.tombstone is not None or record.status(now_ms) is Status.ACTIVE
+    }
 
 
 def _expires(record):

@@ -83,7 +83,7 @@ def test_rejects_oversized_or_truncated_compressed_batches(batch):
 
 def test_rejects_a_batch_with_too_many_records():
     """Each costs an operation, of which a node has a bounded number."""
-    with pytest.raises(TypeError, match="too many"):
+    with pytest.raises(TypeError, match="but the limit is"):
         parse_record_pairs([bytes(16), b""] * 3, 2)
 
 

@@ -26,9 +26,10 @@ from kvnode.topology.rings import rings_of
 from kvnode.views import tables
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
 from kvnode.views.findings import describe, make_finding
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.layout import LayoutView, to_region_layout
 from kvnode.views.nodes import HintsView, PendingHints, RegionLinkView, RingShare
-from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
+from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from tests.support.statuses import status_of
 from tests.unit.test_console import snapshot_of

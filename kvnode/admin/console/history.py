@@ -18,8 +18,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.formatting import LARGE_CLUSTER_NODES
 from kvnode.views.nodes import Step
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 from kvnode.views.rates import Rates, Traffic, sum_traffic
 
 STEP_S: Final = 10

@@ -18,10 +18,9 @@ from kvnode.admin.console.plots import MISSING_VALUE, render_plots
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import Finding, describe, group_findings
-from kvnode.views.formatting import duration, size
+from kvnode.views.formatting import LARGE_CLUSTER_NODES, duration, size
 from kvnode.views.nodes import OwnersView
 from kvnode.views.pasting import CommandStyle
-from kvnode.views.poller import LARGE_CLUSTER_NODES
 from kvnode.views.tables import ROWS_MAX, Table
 from kvnode.views.traces import TracesView, TraceView, merge_traces
 

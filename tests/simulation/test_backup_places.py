@@ -172,8 +172,8 @@ def test_backup_includes_revocations_and_quotas():
             await backed_up(cluster, Path(place))
             news = cluster.nodes["a3"].serving.access_sync
             access = open_backup(Path(place)).manifest.access
-            assert news.take_over(access) == 2
-            assert news.take_over(access) == 0
+            assert news.import_entries(access) == 2
+            assert news.import_entries(access) == 0
             book = cluster.nodes["a3"].serving.access
             assert book.is_revoked("ann#2", said[0])
             assert not book.is_revoked("ann#2", book.next_issue_time_s("ann#2", news.now_s))

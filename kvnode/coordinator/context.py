@@ -78,18 +78,11 @@ class RequestContext:
         return min(now_s + PROBE_TIMEOUT_S, attempt_deadline_s(now_s, deadline_s))
 
     def merge_locally(
-        self,
-        flat: Sequence[bytes],
-        target: ReplicaTarget,
-        sender: Sender,
-        span: OpenSpan | None,
-        *,
-        deferrable: bool = False,
+        self, flat: Sequence[bytes], target: ReplicaTarget, sender: Sender, span: OpenSpan | None
     ) -> Exceptions:
         """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.
 
-        ``flat`` alternates document ids and encoded records. ``deferrable`` lets the commit wait
-        briefly for more writes.
+        ``flat`` alternates document ids and encoded records.
 
         Returns, by position, the error for each rejected record and the merged record where it
         differs from the one given.
@@ -105,7 +98,7 @@ class RequestContext:
             sender.on_sent(target, response)
 
         try:
-            found = self.replica.merge_all(pairs, durable, checked=True, deferrable=deferrable)
+            found = self.replica.merge_all(pairs, durable, checked=True)
         except Overloaded as error:
             found = dict.fromkeys(range(len(pairs)), error)
             self.loop.call_soon(durable, found)

@@ -135,11 +135,8 @@ class Write:
         if plan.local is None:
             absent = range(len(self.records))
         else:
-            # Peers that were sent the documents earlier usually reach the quorum by themselves.
-            deferrable = already_sent and needed <= len(plan.peers)
             needed -= 1
-            exceptions = context.merge_locally(flat, plan.local, self, span, deferrable=deferrable)
-            if exceptions:
+            if exceptions := context.merge_locally(flat, plan.local, self, span):
                 absent = {at for at, held in exceptions.items() if isinstance(held, Lost)}
         if not already_sent:
             context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)

@@ -106,17 +106,3 @@ async def test_keyed_create_succeeds_on_two_peers_while_the_local_disk_stalls():
     region.nodes[A1].commit_s = 60.0
     stored, _, took_s = await region.create(2, sloppy=False, keyed=True)
     assert (stored.acked, took_s < PATIENT_S + SOON_S) == (2, True)
-
-
-@virtually
-async def test_coordinator_of_a_lone_client_syncs_once_per_create():
-    """Its copy shares the commit of the next vote."""
-    region = Region(A1)
-    engine, commits = region.nodes[A1].replica._engine, []
-    before_commit = engine._before_commit
-    engine.before_commit(lambda: commits.append(None) or before_commit())
-    for _ in range(10):
-        region.begin()
-        await region.create(2, sloppy=True, keyed=True)
-    await region.settled()
-    assert len(commits) == 11

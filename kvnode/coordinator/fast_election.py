@@ -130,7 +130,7 @@ class FastElection:
         if any(
             isinstance(held, Lost) and held.code == Contested.code for held in exceptions.values()
         ):
-            # The bodies have won without this peer's vote, and it needs their records all the same.
+            # The bodies have won without this peer's vote, but the peer still needs their records.
             self._context.merges.send(
                 [target], self._records.flat, self._write_deadline_s, write, awaited=1
             )

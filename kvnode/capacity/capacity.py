@@ -2,14 +2,16 @@
 
 Rules
 -----
-1. One limit (``[http] memory_bytes_max``) covers all memory that grows with the data that clients
-   send or fail to read. A client that would exceed it is rejected, and others are unaffected.
-   Everything else is small and limited in number: connections, parsed requests, events and spans.
+1. One limit (``[http] memory_bytes_max``) covers the buffers for incoming requests and for
+   responses that clients have not read yet. A client that would exceed it is rejected, and others
+   are unaffected. Everything else is small and limited in number: connections, parsed requests,
+   events and spans.
 2. When the machine is low on memory, large requests and all but a few new connections are rejected,
    regardless of the settings. Otherwise the kernel would kill the process, and with it all
    connections. Existing connections are still served.
-3. A shortage raises a warning but does not fail the health check. Connected clients are still
-   served, whereas none would be if the load balancer removed all nodes at once.
+3. A shortage raises a warning but does not fail the health check. A shortage may hit all nodes at
+   once. If they failed the check, the load balancer would remove them all, and even connected
+   clients would get no service.
 """
 
 from collections.abc import Callable
@@ -22,7 +24,7 @@ from kvnode.views.nodes import CapacityView
 
 #: This many connections are accepted however low memory is, so that reads remain possible.
 CONNECTIONS_MIN: Final = 128
-#: A process can always be rejecting this many connections, in addition to those that it serves.
+#: At least this many connections beyond the limit can stay open to receive an error response.
 REJECTION_SLOTS_MIN: Final = 64
 #: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
 MEMORY_HEADROOM_BYTES: Final = 64 * 1024 * 1024
@@ -102,7 +104,7 @@ class Capacity:
 
     @property
     def troubles(self) -> dict[Resource, str]:
-        """A warning for each resource that is running out, such as "recently rejected ..."."""
+        """A warning message for each resource that is running out."""
         since_s, warnings = self._now_s() - WARNING_TTL_S, {}
         if not self._has_memory(0):
             warnings[Resource.MEMORY] = (

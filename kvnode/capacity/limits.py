@@ -84,7 +84,11 @@ class MemoryMonitor:
 
 
 def _limited_cgroups(proc: Path, groups: Path) -> Iterator[tuple[int, Path, tuple[str, ...]]]:
-    """Yield each cgroup with a memory limit, from the process's own up to the root."""
+    """Yield each cgroup with a memory limit, from the process's own up to the root.
+
+    Each item is the limit in bytes, the path of ``memory.stat``, and the entries of that file that
+    count as used memory.
+    """
     for line in _lines(proc / "self/cgroup"):
         _, controllers, path = line.split(":", 2)
         entries: tuple[str, ...] = _UNRECLAIMABLE_V2
@@ -129,7 +133,10 @@ def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> in
 def rejection_slots_within_file_limit(
     settings: ClusterSettings, limit: int, *, tables: bool
 ) -> int:
-    """Return how many connections can be rejected at once, in addition to those being served."""
+    """Return how many connections beyond the limit may stay open to receive an error.
+
+    ``limit`` is the process's limit on open files.
+    """
     room = connections_within_file_limit(limit, len(settings.node), tables=tables)
     return min(
         _REJECTION_SLOTS_MAX, REJECTION_SLOTS_MIN + max(0, room - settings.http.connections_max)

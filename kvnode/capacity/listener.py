@@ -9,8 +9,9 @@ Rules
    idle for EVICT_AFTER_IDLE_S. Clients keep connections that they do not need, and could otherwise
    fill a node without using it.
 2. If none can be evicted, the new connection gets an error, and stays open briefly so that the
-   client can read it. When such connections approach ``Capacity.rejection_slots_max``, the oldest
-   is closed. Beyond that limit, a new connection is closed without a response.
+   client can read it. When the number of such connections approaches
+   ``Capacity.rejection_slots_max``, the oldest is closed. Beyond that limit, a new connection is
+   closed without a response.
 """
 
 import asyncio
@@ -220,7 +221,10 @@ class ClientListener:
     # Shedding clients
 
     def shed_clients_while(self, is_leaving: Callable[[], bool]) -> None:
-        """Close each connection between two requests for as long as ``is_leaving()`` is true."""
+        """Make clients reconnect elsewhere for as long as ``is_leaving()`` returns True.
+
+        During that time, each connection is closed after its next response.
+        """
         self._should_shed_clients = is_leaving
 
     def note_lingering(self, address: str) -> None:
@@ -231,7 +235,10 @@ class ClientListener:
             del self._lingering_clients[next(iter(self._lingering_clients))]
 
     def staying(self, within_s: float) -> list[str]:
-        """Return the clients that sent requests in the last ``within_s`` seconds of draining."""
+        """Return the addresses of clients that still use this node although it is draining.
+
+        Only clients that sent a request in the last ``within_s`` seconds are included.
+        """
         since_s = self.now_s - within_s
         return [address for address, at_s in self._lingering_clients.items() if at_s >= since_s]
 
@@ -246,7 +253,7 @@ class ClientListener:
     # The coarse clock
 
     def tick(self) -> None:
-        """Advance the coarse clock, and check every connection's deadline."""
+        """Refresh the cached time ``now_s``, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
         if self.now_s - self._last_check_s >= CHECK_INTERVAL_S:
             self._last_check_s = self.now_s

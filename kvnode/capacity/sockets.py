@@ -20,7 +20,7 @@ class ClientSocket(asyncio.Protocol):
         self.writing_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the transport. Both event loops have already set TCP_NODELAY."""
+        """Store the transport. Both asyncio and uvloop have already set TCP_NODELAY on it."""
         self.transport = cast("asyncio.Transport", transport)
         self._encrypted = not self.transport.can_write_eof()
         if self._encrypted:

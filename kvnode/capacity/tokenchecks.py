@@ -7,7 +7,8 @@ Rules
 3. Verifying a token costs more than serving a read. So only a few invalid tokens are verified per
    second, and fewer per address. Beyond that rate no uncached token is verified, and its sender
    must retry. Cached tokens always work.
-4. Clients behind a load balancer share its address, unless it is in ``http.trusted_proxies``.
+4. Clients behind a load balancer share one per-address limit, unless the load balancer is listed in
+   ``http.trusted_proxies``.
 """
 
 from typing import Final
@@ -55,7 +56,9 @@ class TokenCache:
         self._invalid_count_by_address: dict[str, int] = {}
 
     def grant(self, token: str, address: str) -> Grant:
-        """Verify a token or find it in the cache, and return its grant. Revocation is not checked.
+        """Verify a token or find it in the cache, and return the permissions that it grants.
+
+        This does not check whether the token was revoked.
 
         Raises:
             Rejected: The token is invalid.

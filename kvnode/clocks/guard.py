@@ -4,9 +4,9 @@ Rules
 -----
 1. The clock is *wrong* while it differs from most peers' clocks by more than the tolerance. Skew
    measurements are kept across a local jump, so a node that jumps alone notices immediately. If all
-   clocks jumped, the next probes clear the flag.
-2. In an even split, the side whose clocks did not jump keeps serving. Otherwise a bad time server
-   in one of two regions would stop both.
+   clocks jumped together, the next probes show that they still agree.
+2. If the nodes' clocks form two groups of equal size, the group whose clocks did not jump keeps
+   serving. Otherwise a bad time server in one of two regions would stop both.
 3. A jump of the clock is *confirmed* once it is accepted as correct (``kvnode.clocks.jumps``).
    *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
    passed. While the clock is wrong, there is no confirmed time.
@@ -102,11 +102,17 @@ class ClockGuard:
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
     def latest_ms(self) -> int:
-        """Return the wall clock plus any recent backward jump. Use it for deadlines."""
+        """Return the wall clock as if any unconfirmed backward jump had not happened.
+
+        This is the later of the two possible times, so use it for deadlines.
+        """
         return self.wall_ms() - min(self.jump_ms, 0)
 
     def is_future(self, time_ms: int) -> bool:
-        """Return whether a time is certainly in the future. False unless the clock is reliable."""
+        """Return whether ``time_ms`` is certainly in the future.
+
+        Always returns False while this node's own clock is unreliable (see ``is_reliable``).
+        """
         is_later = time_ms > self.wall_ms() + self.tolerance_ms
         return is_later and self.is_reliable
 
@@ -128,7 +134,7 @@ class ClockGuard:
 
     @property
     def trouble(self) -> str:
-        """A message such as "its clock is 9 s behind ..."; empty if the clock is right."""
+        """A message that says how far this clock is from the peers'; empty unless it is wrong."""
         if not self.is_wrong:
             return ""
         skews = sorted(self.disagreeing_peers.values())
@@ -160,7 +166,10 @@ class ClockGuard:
         self._update_flags()
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
-        """Record a peer's wall time, from a request that was sent at local time ``sent_ms``."""
+        """Record the wall time ``theirs_ms`` that a peer has just returned.
+
+        ``sent_ms`` is the local wall time at which the request was sent.
+        """
         self.check()
         self.skews.observe(peer, sent_ms, self._wall_ms, theirs_ms)
         if peer in self.skews:
@@ -190,7 +199,7 @@ class ClockGuard:
             self._set_jump_size(theirs_ms)
 
     def confirm(self) -> None:
-        """Accept the current wall time as correct, on an operator's authority."""
+        """Accept the current wall time as correct, because an operator has confirmed it."""
         self.check()
         self._set_jump_size(0)
 
@@ -206,10 +215,10 @@ class ClockGuard:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
     def jump_to_report_ms(self) -> int | None:
-        """Return the size of this clock's pending jump, for the reply to a peer's clock probe.
+        """Return the size of this clock's unconfirmed jump, for the reply to a peer's clock probe.
 
-        Returns None if this clock is wrong or the size is unknown, so that the peer does not adopt
-        it.
+        Returns None if this clock is wrong or the size is unknown, because the peer might otherwise
+        adopt a wrong value (rule 4).
         """
         self.check()
         return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None
@@ -219,7 +228,7 @@ class ClockGuard:
         return list(self._skew_measured_at_ms)
 
     def checkpoint(self) -> Checkpoint | None:
-        """Return the state to store; None if this clock has never been known to be right."""
+        """Return the state to save on disk, or None if this clock has not been verified yet."""
         if not self._is_jump_size_known and (
             self._first_agreed_with_peers_ms is None or self.is_wrong
         ):

@@ -7,9 +7,9 @@ Rules
 -----
 1. A jump is *confirmed* (accepted as correct) after a wait as long as the jump itself, but at most
    the confirmation period. Drift and small corrections are therefore absorbed quickly.
-2. Only the part of a jump that persisted throughout is confirmed. A further jump is timed
-   afterwards.
-3. If the clock returns to its previous course, the jump is cancelled.
+2. If a jump shrinks during the wait, only the remaining part is confirmed. If it grows, the wait
+   for the additional part starts after the first wait ends.
+3. If the clock jumps back by the same amount, the jump is cancelled.
 4. Downtime counts as a forward jump, because a process cannot distinguish it from a clock that was
    set while the machine was off.
 """
@@ -29,7 +29,8 @@ class Jump(msgspec.Struct):
     def advance(self, passed_ms: int, step_ms: int, period_ms: int) -> None:
         """Record that ``passed_ms`` have elapsed, during which the wall clock jumped ``step_ms``.
 
-        A jump is accepted as correct after waiting for its own size, but at most ``period_ms``.
+        A jump is accepted as correct after a wait as long as the jump itself. ``period_ms`` is the
+        maximum wait.
         """
         self.size_ms += step_ms
         if self.waiting_ms * self.size_ms <= 0:

@@ -1,8 +1,9 @@
 """Estimates the clock skew between this process and its peers, and defines the clock probe.
 
-A probe is a SUMMARY request whose summary is ``PROBE``. Every release responds to SUMMARY with its
-wall clock. A release that knows the probe appends its unconfirmed jump (``kvnode.clocks.jumps``).
-A new operation would not do, because older nodes close the connection when they receive one.
+A probe is a SUMMARY request that carries the constant ``PROBE`` in place of a real summary. Every
+release responds to SUMMARY with its wall clock. A release that knows the probe appends its
+unconfirmed jump (``kvnode.clocks.jumps``). The probe is not a separate operation, because older
+nodes close the connection when they receive an unknown operation.
 
 Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
 """
@@ -41,7 +42,7 @@ class Skew(NamedTuple):
 
     @property
     def error_s(self) -> float:
-        """How far the true difference may be from ``ahead_s``."""
+        """The maximum error of the estimated clock offset (``ahead_s``), in seconds."""
         return (self.high_ms - self.low_ms) / 2000
 
     @property
@@ -62,7 +63,11 @@ class ClockSkews(dict[NodeId, Skew]):
     """
 
     def observe(self, peer: NodeId, sent_ms: int, received_ms: int, theirs_ms: int) -> None:
-        """Record one exchange: this node's clock before and after, and the peer's in between."""
+        """Update the bounds on a peer's clock offset from one request and its response.
+
+        ``sent_ms`` and ``received_ms`` are this node's wall times. ``theirs_ms`` is the peer's wall
+        time in the response.
+        """
         if received_ms < sent_ms:
             # This node's own clock was set meanwhile.
             return

@@ -136,11 +136,11 @@ class AccessRegistry:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
     def successor(self, node: str, place: Place) -> Address | None:
-        """Return a node's new address if the node has moved away from a certificate's hosts.
+        """Return a node's new address if it has moved since a certificate was issued to it.
 
-        ``place`` holds the hosts and the issue time from the certificate of a process that uses the
-        node's name. Returns None if the node has not moved. An address that was registered before
-        the certificate was issued is ignored, because the node may have moved again since.
+        ``place`` holds the certificate's hosts and issue time. Returns None if the registered
+        address is one of those hosts, or if there is none. An address that is older than the
+        certificate is ignored, because the node may have moved again since.
         """
         at = self.addresses.get(node)
         if at is None or place.is_at(at.host):
@@ -158,7 +158,10 @@ class AccessRegistry:
         return node if at is None else replace(node, **asdict(at))
 
     def next_issue_time_s(self, name: str, now_s: int) -> int:
-        """Return the earliest issue time for a new token ``name`` that no revocation covers."""
+        """Return the issue time for a new token called ``name``.
+
+        That is ``now_s``, or later if a revocation of the name would otherwise cover the new token.
+        """
         return max(now_s, self.revoked.get(name, -1) + 1)
 
     def revoke(self, name: str, now_s: int, skew_s: int) -> list[Entry]:
@@ -246,7 +249,7 @@ class AccessRegistry:
         return [(key, self._entries[key]) for key in keys[:PAGE]]
 
     def entries_for_restore(self) -> list[Entry]:
-        """Return the entries that also apply to a restored cluster: those of tokens and tenants."""
+        """Return the token and quota entries, which stay valid after a restore from backup."""
         own = _ADDRESS_KIND, BACKUP_KEY
         return [entry for entry in sorted(self._entries.items()) if entry[0][:1] not in own]
 

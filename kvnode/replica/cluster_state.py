@@ -10,19 +10,19 @@ Rules
 1. A node gives each of its incarnations a number and a random id, and keeps them all on disk. A
    peer durably stores the last incarnation that checked in with it, before confirming it.
 2. A peer confirms a new incarnation once the node knows all incarnations that the peer has stored.
-   The node knows them either from its disk, or because it has fenced itself on learning of them.
-   The same incarnation may be confirmed repeatedly.
+   The node normally knows them from its disk. Otherwise it learns them from the peer, and fences
+   itself (stops serving until it is rebuilt). The same incarnation may be confirmed repeatedly.
 3. A disk that lacks one of its own node's incarnations is an old copy or empty. Numbers alone would
-   not reveal that, because an old copy that restarts several times before it reaches a peer catches
-   up with them.
+   not reveal that, because an old copy may restart several times before it reaches a peer, and so
+   reach the expected number.
 4. Peers gossip the incarnations that they have stored, so a peer that was down learns of them too.
    A gossiped incarnation is stored next to the last directly confirmed one, never in its place: it
    may belong to an old copy that another peer accepted for lack of better information.
 5. If all disks are replaced with old copies at once, no peer knows a later incarnation. But each
    node detects that its files were copied (``kvnode.storage.disk``), and is then *unverified*. It
-   is verified when a verified peer reports one of its incarnations from before the copy, because by
-   rule 2 that peer would also report any later one. An unverified node does not report a peer's
-   incarnations to that peer. If all nodes are unverified, only an operator can decide.
+   becomes verified when a verified peer reports an incarnation of this node from before the copy.
+   By rule 2, that peer would also report any later incarnation. An unverified node does not report
+   a peer's incarnations to that peer. If all nodes are unverified, only an operator can decide.
 6. A region's state starts at 0, and nodes keep the larger of two states. States may therefore
    arrive late, twice, out of order or not at all, and one operator cannot accidentally undo
    another's later decision.
@@ -103,8 +103,8 @@ class Incarnations:
     def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
         """Mark this disk as possibly stale if its files were copied since the last start.
 
-        ``place`` is the files' current identity (``Disk.place``), which changes when they are
-        copied. Call this once, at start-up.
+        ``place`` is an identifier that changes when the files are copied (see
+        ``kvnode.storage.disk``). Call this once, at start-up.
         """
         row = self._engine.latest(COPY_DETECTION_KEY)
         if row is not None:
@@ -122,11 +122,11 @@ class Incarnations:
         )
 
     def verify_disk_from_peer(self, remembered: Sequence[Incarnation]) -> None:
-        """Stop treating this disk as possibly stale if a peer's records settle the question.
+        """Clear this disk's "possibly stale" mark if a peer can show whether it is stale (rule 5).
 
-        ``remembered`` holds the incarnations of this node that the peer has stored. One from before
-        the files were copied shows that the peer would know any later one too. One that is unknown
-        here shows that data is missing, which the node handles by fencing itself (rule 5).
+        ``remembered`` lists the starts (incarnations) of this node that the peer has stored. If one
+        predates the copying of the files, the peer would know of any later start too. If one is
+        unknown here, the disk is stale, and the node handles that by fencing itself.
         """
         if any(
             incarnation.number < self._copy_detected_incarnation or not self.knows(incarnation)
@@ -150,10 +150,10 @@ class Incarnations:
     def check_in(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
-        """Store a peer's new incarnation, unless the peer's disk lacks an earlier one (rule 2).
+        """Store a peer's new start (incarnation), unless its disk lacks an earlier start (rule 2).
 
-        ``known`` lists the earlier incarnations that the peer is aware of. Returns the stored
-        incarnations that it is not aware of, so an empty list means success.
+        ``known`` lists the earlier starts that the peer has recorded. Returns the starts that are
+        stored here but unknown to the peer. An empty list therefore means success.
         """
         remembered = self._stored_incarnations(peer)
         unknown = [entry for entry in remembered if entry != incarnation and entry not in known]
@@ -173,7 +173,7 @@ class Incarnations:
         self._engine.barrier_or_note(note, done)
 
     def restore(self) -> None:
-        """Copy into the database the peer incarnations saved outside it on a full disk."""
+        """Load the peer incarnations saved outside the database while the disk was full."""
 
         def put(noted: bytes) -> None:
             self.store_reported(
@@ -194,8 +194,8 @@ class Incarnations:
     ) -> list[tuple[NodeId, Incarnation]]:
         """Return the newest stored incarnation of each of ``peers`` (default: all), for gossip.
 
-        ``listener`` is the node that will receive the result. Its own incarnation is omitted while
-        this node's disk may be a stale copy (rule 5).
+        ``listener`` is the node that will receive the result. The listener's own incarnation is
+        omitted while this node's disk may be a stale copy (rule 5).
         """
         if peers is None:
             peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
@@ -207,7 +207,10 @@ class Incarnations:
         return self._engine.latest(own_incarnation_key(*incarnation)) is not None
 
     def learn(self, incarnation: Incarnation) -> None:
-        """Record an incarnation of this node. Any resulting fencing must join the same batch."""
+        """Record an earlier start (incarnation) of this node.
+
+        If the caller fences partitions as a result, it must do so in the same batch.
+        """
         self._engine.put(own_incarnation_key(*incarnation), b"")
 
     def _stored_incarnations(self, peer: NodeId) -> list[Incarnation]:
@@ -269,7 +272,10 @@ class RegionStates:
         return [region for region in (self.own, *self._other_regions) if self.is_gone(region)]
 
     def take(self, declared: Mapping[str, int]) -> list[str]:
-        """Keep the higher state counter for each region, and return the regions that changed."""
+        """Merge the region states in ``declared``, and return the regions that changed.
+
+        A state is a counter that is odd while the region is declared gone. The higher value wins.
+        """
         raised = [
             region for region, state in declared.items() if state > self.state_counter_of(region)
         ]
@@ -285,7 +291,7 @@ class RegionStates:
 
 
 class ClusterFormat:
-    """The cluster's format number as this node knows it (``kvnode.topology.formats``)."""
+    """This node's copy of the cluster's data format version (``kvnode.topology.formats``)."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -294,7 +300,10 @@ class ClusterFormat:
         self.allows_v2 = self.number >= RECORD_V2_FORMAT
 
     def require_v2(self, feature: str) -> None:
-        """Raise UpgradeNotFinalized unless the cluster may use a feature, such as "erasure"."""
+        """Raise UpgradeNotFinalized unless the cluster's format allows version 2 records.
+
+        ``feature`` names the feature that needs them, such as "erasure", for the error message.
+        """
         if not self.allows_v2:
             raise UpgradeNotFinalized(
                 f"{feature} needs cluster format {RECORD_V2_FORMAT}, and this cluster has format "
@@ -318,7 +327,7 @@ class ClusterFormat:
 def restore_layouts(engine: Engine, rings: Rings) -> None:
     """Update ``rings`` with any newer layouts from the database.
 
-    Call this before using ``rings``.
+    Call this at start-up, before using ``rings``.
     """
     for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:

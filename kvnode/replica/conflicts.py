@@ -1,4 +1,4 @@
-"""Records idempotency keys that were used with two bodies, because one of the bodies is lost.
+"""Records each conflict in which an idempotency key was used with two bodies, and one was lost.
 
 Rules
 -----
@@ -6,8 +6,8 @@ Rules
    In the same batch, the replica stores a row about the loser, without its content or key.
 2. Hints, read repair and anti-entropy deliver the same two bodies repeatedly. They count as one
    conflict for as long as its row exists. Only the newest ROWS_MAX rows are kept.
-3. A fingerprint could confirm a guess of a short body, so fingerprints are never logged, and are
-   erased from the rows like dropped content. The rest of the row stays.
+3. A short body could be guessed from its fingerprint (hash). Fingerprints are therefore never
+   logged, and are erased from the rows like deleted content. The rest of the row stays.
 """
 
 from collections.abc import Callable
@@ -84,7 +84,10 @@ class Conflicts:
             self._next_row_number = number + 1
 
     def record(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
-        """Record that ``kept`` has won over ``lost``. Returns None if that is already recorded."""
+        """Record a conflict between two creates of one document, of which ``kept`` has won.
+
+        Returns the new conflict, or None if it was already recorded.
+        """
         conflict = Conflict(
             DocumentId(document_id),
             self._clock.wall_ms(),
@@ -109,7 +112,7 @@ class Conflicts:
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[Conflict], bool]) -> int:
-        """Erase the fingerprints of conflicts that match ``is_due``, and return their number."""
+        """Erase the body hashes of the conflicts that ``is_due`` selects, and return the count."""
         due = {
             number: without_fingerprints(conflict)
             for number, conflict in self._rows.items()

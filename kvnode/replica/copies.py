@@ -1,8 +1,8 @@
 """Lists a node's document copies in hints, the outbox and the quarantine, so they can be erased.
 
 Hints, outbox entries and quarantined copies wait for other nodes or for an operator, possibly
-forever. An erasing delete does not reach them, because their holder need not be a replica of the
-document.
+forever. A request to erase a document goes only to its replicas, so it may miss the nodes that
+store such copies.
 """
 
 from collections.abc import Callable, Iterator

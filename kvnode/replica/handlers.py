@@ -135,7 +135,8 @@ def _on_voted(connection: Responder, request_id: int, voted: bytes, held: bytes 
 class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The metadata of a stored record, without its content.
 
-    Fields are None if the record lacks the create or the tombstone that they come from.
+    The creation fields are None if the record has only a tombstone. The deletion time is None if it
+    has no tombstone.
     """
 
     created_at_ms: int | None

@@ -10,11 +10,12 @@ Rules
 1. A record's digest covers its id and its whole header, and thus its state and its content's
    checksum. A leaf is the XOR of its records' digests. Adding and removing a record are therefore
    the same operation, in any order, and equal sets of records have equal leaves.
-2. The last 16 bits of a LASTING record's id (the tail) select its leaf. A leaf is thus a short key
-   range, and a partition is a range of leaves. Roots are kept up to date, and inner nodes are
-   computed on demand.
+2. A record without a TTL or a tombstone is LASTING. The last 16 bits of its id (the *tail*) select
+   its leaf. A leaf is thus a short key range, and a partition is a range of leaves. Roots are kept
+   up to date, and inner nodes are computed on demand.
 3. EXPIRING and DELETED records are grouped into time buckets (``kvnode.codec``). Each repair
-   session specifies the first bucket of each family to compare. Earlier buckets are being removed.
+   session specifies the first bucket to compare for each of these two families. Earlier buckets are
+   being removed.
 4. Leaves are updated lazily, once per batch or when they are read. Each changed leaf and bucket is
    returned once, to be stored in the same batch as the records.
 5. Batches that change leaves are numbered. Batch n writes its number and its leaves to slot n
@@ -148,7 +149,7 @@ class HashForest:
         self._changed_buckets[bucket] = None
 
     def restore_bucket(self, bucket: Bucket, digest: int) -> None:
-        """XOR ``digest`` into a time bucket's digest, without marking the bucket for storing."""
+        """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
         self._total_digest ^= digest
         digest ^= self._buckets.get(bucket, 0)
         numbers = self._bucket_numbers.setdefault((bucket.family, bucket.partition), {})
@@ -160,7 +161,10 @@ class HashForest:
             numbers.pop(bucket.number, None)
 
     def toggle_lasting(self, rows: Sequence[bytes]) -> None:
-        """Add or remove records that have no TTL or tombstone. Each row is an id plus a header."""
+        """Add records without a TTL or tombstone to the trees, or remove them if already present.
+
+        Each item of ``rows`` is a record's id followed by its header.
+        """
         self._pending_headers += rows
         if len(self._pending_headers) >= _PENDING_HEADERS_MAX:
             self._apply_pending_headers()
@@ -195,7 +199,7 @@ class HashForest:
         self._leaves[tail] = digest
 
     def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[Bucket, int]]]:
-        """Return the leaves and the buckets that changed since the last call, with digests."""
+        """Return the new digests of the leaves and buckets that changed since the last call."""
         self._apply_pending_headers()
         leaves = [(tail, self._leaves[tail]) for tail in self._changed_leaves]
         buckets = [(bucket, self._buckets.get(bucket, 0)) for bucket in self._changed_buckets]
@@ -209,7 +213,10 @@ class HashForest:
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
 
     def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
-        """Compare ``digests`` with the leaves from ``first`` on, and return those that differ."""
+        """Return the numbers of the leaves whose digests differ from those in ``digests``.
+
+        ``digests[0]`` is compared with leaf number ``first``, and so on.
+        """
         self._apply_pending_headers()
         ours = self._leaves[first : first + len(digests)]
         if ours == digests:
@@ -332,7 +339,7 @@ class LeafLog:
             self._last_batch_number = number
 
     def put(self, forest: HashForest, changed: list[tuple[int, int]]) -> None:
-        """Store the leaves that a batch changed, in the same batch."""
+        """Add the changed Merkle leaves to the batch that is about to be committed."""
         self._last_batch_number += 1
         self._changes_since_snapshot += len(changed)
         if self.must_delete_history:

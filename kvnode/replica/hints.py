@@ -11,8 +11,8 @@ Rules
 3. A hint older than the hint window is dropped, provided that a replica has the document. After so
    long an outage, anti-entropy is cheaper than delivering the backlog.
 4. For every lost hint (overflow, expired or corrupt), an anti-entropy repair of that partition with
-   the target is scheduled, if this node is a replica of it too. A fallback node has nothing to
-   compare, and the replicas repair each other anyway.
+   the target is scheduled, if this node is a replica of it too. A node that is not a replica has
+   nothing to compare, and the replicas repair each other anyway.
 5. A pending repair is cleared only by an anti-entropy session that started after the last loss.
 6. A pending repair is stored in the same batch as the loss, so a crash cannot lose both the hint
    and the knowledge that it was lost.
@@ -71,9 +71,10 @@ class TargetHintStats(msgspec.Struct):
 
 
 class PendingRepair(msgspec.Struct, frozen=True):
-    """An anti-entropy repair of one partition with a target for which hints were lost.
+    """A scheduled anti-entropy repair of one partition, needed because hints were lost.
 
-    Each further loss replaces the object, so ``complete_repair`` can detect it by identity.
+    Each further loss replaces this object. ``complete_repair`` compares object identity to detect a
+    loss during the repair.
     """
 
     target: NodeId
@@ -90,7 +91,7 @@ def decode_hint(value: bytes) -> tuple[int, bytes]:
 
 
 class Hints:
-    """Stores the writes kept for unavailable nodes (hints), and the repairs for lost hints."""
+    """Stores writes for unavailable nodes (hints), and schedules a repair if any are lost."""
 
     def __init__(
         self,
@@ -124,7 +125,10 @@ class Hints:
         return sum(target.count for target in self._targets.values())
 
     def targets(self) -> list[tuple[NodeId, TargetHintStats]]:
-        """Return the targets that have hints, in the order of their first hint in this process."""
+        """Return the nodes for which hints are stored, each with its statistics.
+
+        The nodes are ordered by when this process first stored or loaded a hint for them.
+        """
         return [(node, hints) for node, hints in self._targets.items() if hints.count]
 
     def restore(self) -> None:
@@ -255,7 +259,7 @@ class Hints:
         return [(document_id_of(key), value) for key, value in found.pairs]
 
     def merged(self, document_id: bytes, held_after_ms: int) -> bytes | None:
-        """Return one record that merges a document's hints, or None if there are no hints.
+        """Merge all hints for a document into one encoded record. Returns None if there are none.
 
         Hints that were stored before ``held_after_ms`` are ignored. Raises CorruptRecord.
         """
@@ -267,7 +271,7 @@ class Hints:
         return encode(document_id, reduce(merge, records)) if records else None
 
     def targets_with_hint(self, document_id: bytes) -> list[NodeId]:
-        """Return the targets that have a durable hint for a document, including unreadable ones."""
+        """Return the nodes for which a hint of this document is stored, even an unreadable hint."""
 
         def has_hint(target: NodeId) -> bool:
             try:
@@ -306,7 +310,7 @@ class Hints:
         return prefix + start[1:], prefix_end_key(prefix) if last else prefix + stop[1:]
 
     def _count_unreadable(self, target: NodeId, start: bytes, stop: bytes) -> None:
-        """Count one lost hint for each partition whose hints may be in an unreadable key range."""
+        """Record the loss of hints in an unreadable key range: one for each partition affected."""
         tails = hint_tails(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
             if (target, partition) not in self._unreadable_partitions:
@@ -322,9 +326,9 @@ class Hints:
         return oldest_ms is not None and self.expired(oldest_ms, now_ms - slack_ms)
 
     def start_age_check(self, target: NodeId, now_ms: int) -> None:
-        """Reset the time of a target's oldest hint before its hints are scanned for expiry.
+        """Prepare to scan a target's hints for expired ones, by resetting its ``oldest_ms``.
 
-        The scan must call ``seen`` for each hint that it keeps.
+        The scan must call ``seen`` for each hint that it keeps, which recomputes ``oldest_ms``.
         """
         self._targets[target].oldest_ms = now_ms
 

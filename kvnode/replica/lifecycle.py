@@ -9,19 +9,19 @@ bucket at a time (``kvnode.codec``, ``kvnode.services.removal.purge``).
 Rules
 -----
 1. An obsolete record is not stored again: an EXPIRING one whose bucket has passed, or a DELETED one
-   in a purged bucket. The sender still gets a success response, or two replicas would repair each
-   other forever.
-2. A document that was created before the latest purged delete may be the one that was deleted. If
-   it is unknown here, an incoming copy is LATE, and is not merged until its replicas have been
-   consulted. A replica that has compared the whole partition with this node may *vouch* for the
-   copy, which means that it is merged without that check. This holds only while both purge marks
-   are unchanged, because afterwards the document may have been purged.
+   in a purged bucket. The sender still gets a success response. Otherwise two replicas would repair
+   each other forever.
+2. A document that is older than the newest purged tombstone may itself have been deleted and
+   purged. If this node does not have it, an incoming copy is LATE, and is not merged until the
+   document's replicas have been consulted. A replica that has compared the whole partition with
+   this node may *vouch* for the copy, which means that it is merged without that check. This holds
+   only while both purge marks are unchanged, because afterwards the document may have been purged.
 3. A tombstone may arrive after the replicas have agreed to purge its bucket. None of them knew of
    it, because the node that held it was down. If the document is still live, the tombstone is
    renewed with a new purge time, so that all replicas receive it before it is purged. If the
-   document is a later one with the same idempotency key, the tombstone is ignored. The two may also
-   meet on the node that holds the tombstone, when a replica sends its live copy. A fenced partition
-   therefore keeps its tombstones until it has been repaired.
+   document is a later one with the same idempotency key, the tombstone is ignored. The same rule
+   applies on the node that holds the tombstone, when a replica sends it the live document. A fenced
+   partition therefore keeps its tombstones until it has been repaired.
 4. Anti-entropy excludes obsolete buckets: EXPIRING ones by the initiator's clock, and DELETED ones
    by both nodes' purge marks. Removal waits longer, by the maximum clock skew.
 5. The purge mark only grows, as do the other numbers in a ``PurgeState``.
@@ -87,8 +87,8 @@ class PurgeState(msgspec.Struct, frozen=True):
     def merge_peer_purge(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
         """Return the state after learning that a peer has purged tombstones up to ``bucket``.
 
-        If this node never agreed to that purge, it may have missed deletes, so the result is
-        fenced.
+        If this node never agreed to that purge, it may have missed deletes. The returned state is
+        then fenced (out of service until the partition is rebuilt).
         """
         if bucket <= self.purged_up_to:
             return self
@@ -158,7 +158,10 @@ class Lifecycle:
         return Admission.STORE
 
     def may_be_purged(self, partition: int, lifetime: Lifetime) -> bool:
-        """Return whether a document that the other replicas lack may have been purged by them."""
+        """Return whether a document may have been deleted and purged on the other replicas.
+
+        Call this for a document that the other replicas do not have.
+        """
         if self.admit(partition, lifetime, vouched=False) is Admission.LATE:
             return True
         # A document that was timestamped by a fast clock can be deleted before its creation time.
@@ -167,7 +170,7 @@ class Lifecycle:
         return has_purged and is_live and self._clock_guard.is_future(lifetime.created_at_ms)
 
     def replaces_expired(self, later: Record, earlier: Record) -> bool:
-        """Return whether ``later`` is a new document that reuses the id of an expired ``earlier``.
+        """Return whether ``earlier`` has expired, and ``later`` is a new document with its id.
 
         Replicas remove an expired record at different times. Without this check, ``merge`` would
         prefer the expired record on the replicas that still have it.
@@ -192,11 +195,11 @@ class Lifecycle:
         return min(ends, default=None)
 
     def erased_ms(self, create: Create, tombstone: Tombstone) -> int:
-        """Return when a document was erased, which is when its erasure deadline starts to run.
+        """Estimate when a document was erased. Its erasure deadline counts from that time.
 
-        The tombstone does not record this. If the TTL or recovery window has ended, a replica is
-        assumed to have erased the content at that time. Otherwise a client erased it with the
-        delete.
+        The tombstone does not record the time. If the document's TTL or recovery window has ended,
+        the estimate is that end time, but no earlier than the delete. Otherwise a client must have
+        erased the document, so the result is the time of the delete.
         """
         ends_ms = self.content_expiry_ms(Record(create, tombstone))
         if ends_ms is not None and ends_ms <= self._clock_guard.latest_ms():
@@ -204,11 +207,11 @@ class Lifecycle:
         return tombstone.deleted_at_ms
 
     def last_vote_ms(self, lifetime: Lifetime) -> int:
-        """Return the latest time at which an idempotency vote can still concern this document.
+        """Return the time up to which votes on an idempotency key belong to this document.
 
-        A later vote concerns the next document with the same key. The result is at least the end of
-        the document's time bucket, before which no replica removes it. It also allows for a voter's
-        clock being ahead of the creator's by more than a short TTL.
+        Later votes belong to the next document that reuses the key. The result is at least the end
+        of the document's time bucket, because no replica removes the document earlier. It is also
+        at least the creation time plus the maximum clock skew, which matters for short TTLs.
         """
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
@@ -226,8 +229,9 @@ class Lifecycle:
     def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
         """Return the record to store after a tombstone was merged into the record ``alive``.
 
-        Normally that is ``merged``. If the replicas have already agreed to purge the tombstone's
-        bucket, it gets a new purge time, or is ignored if it predates the document (rule 3).
+        Normally that is ``merged``. But the tombstone may arrive after the replicas have agreed to
+        purge its time bucket. It then gets a new purge time, or is ignored if it is older than the
+        document (rule 3).
         """
         assert alive.create is not None
         assert merged.tombstone is not None
@@ -245,7 +249,7 @@ class Lifecycle:
         return Record(merged.create, renewed)
 
     def first_bucket_to_compare(self) -> int:
-        """Return the first EXPIRING bucket that a new anti-entropy session compares."""
+        """Return the first time bucket of expiring records that anti-entropy should compare."""
         return time_bucket_of(self._clock_guard.certainly_passed_ms(), self.bucket_ms)
 
     def first_retained_bucket(self) -> int:
@@ -257,11 +261,14 @@ class Lifecycle:
         return self._clock_guard.certainly_passed_ms() - self.skew_ms
 
     def is_future(self, bucket: int) -> bool:
-        """Return whether the time bucket ``bucket`` is later than any correct clock could be."""
+        """Return whether a time bucket is so far ahead that no correct clock has reached it."""
         return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
 
     def rewound(self, state: PurgeState) -> PurgeState:
-        """Return ``state`` with any future bucket numbers, left by fast clocks, moved back."""
+        """Return a copy of ``state`` whose purge progress does not lie in the future (rule 9).
+
+        Such progress is left behind by clocks that were ahead.
+        """
         if not self.is_future(max(state.purged_up_to, state.promised)):
             return state
         now_ms = self._clock_guard.wall_ms()

@@ -9,7 +9,7 @@ Rules
 1. A write's coordinator appends it, in the same batch as its own copy, and ships it to every other
    region. Writes that come from another region, a hint, read repair or anti-entropy are not
    appended, so there are no replication loops.
-2. An entry holds a document id, and the node ships its copy as of the time of sending. A
+2. An entry holds only a document id. The node reads its current copy when it sends the entry. A
    coordinator that has no copy stores the whole record in the entry.
 3. A cursor advances only over contiguous entries that the region has acknowledged. Entries that all
    regions have acknowledged are deleted.
@@ -18,10 +18,10 @@ Rules
    these times back, after a clock was ahead.
 5. The log has a size limit, beyond which the oldest entries are dropped. In the same batch, a
    repair of their partitions is scheduled with each region that lacks them. A node that has lost
-   its log with its disk schedules a repair of all partitions with every region.
-6. A region's *watermark* is the time before which this node has nothing left to send it. That is
-   the time of the oldest unacknowledged entry or the oldest pending repair, or else the current
-   time.
+   its disk, and thus its log, schedules a repair of all partitions with every region.
+6. A region's *watermark* is the time up to which that region has received all of this node's
+   writes. That is the time of the oldest unacknowledged entry or the oldest pending repair, or else
+   the current time.
 7. No entries are kept for a region that is gone (``kvnode.replica.cluster_state``). When it
    returns, all partitions are repaired, because it has missed those writes and may have lost
    others.
@@ -116,7 +116,10 @@ class PendingRegionRepair(msgspec.Struct, frozen=True):
 
 
 class Outbox:
-    """The durable log of writes for other regions, with their cursors and pending repairs."""
+    """A durable queue of writes for other regions.
+
+    It also stores each region's position in the queue, and the repairs that are pending for it.
+    """
 
     def __init__(
         self,
@@ -156,7 +159,10 @@ class Outbox:
         self.completed_repair_count = 0
 
     def append(self, document_id: bytes, record: bytes | None) -> None:
-        """Append a write that this node coordinates. Pass its record if there is no local copy."""
+        """Queue a write that this node coordinates.
+
+        Pass ``record`` only if this node stores no copy of the document.
+        """
         self.last += 1
         size_bytes = _KEY_BYTES + ENTRY.size + (len(record) if record is not None else 0)
         self._written_bytes += size_bytes
@@ -183,7 +189,7 @@ class Outbox:
         return [_decode_entry(key, value) for key, value in found.pairs]
 
     def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
-        """Yield pages of the durable entries that contain a record. A page may be empty."""
+        """Yield pages of the outbox entries that embed a whole record. A page may be empty."""
         after, last = self._last_deleted_sequence, self._last_sequence_with_record
         while after < last and (entries := self.read(after, _SCAN_ENTRIES * ENTRY.size)):
             after = entries[-1].sequence
@@ -192,7 +198,7 @@ class Outbox:
     def replace_record(self, entry: OutboxEntry, record: bytes | None) -> None:
         """Replace the record in an outbox entry, or remove it if ``record`` is None.
 
-        An entry without a record causes a repair of its partition instead.
+        If there is no record to send when the entry is shipped, its partition is repaired instead.
         """
         if entry.sequence > self._last_deleted_sequence:
             head = ENTRY.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
@@ -247,7 +253,10 @@ class Outbox:
         self.dropped_count += len(entries)
 
     def schedule_repair(self, region: str, partition: int, since_ms: int) -> None:
-        """Schedule a partition's repair with a region that may lack writes since ``since_ms``."""
+        """Schedule an anti-entropy repair of a partition with another region.
+
+        The region may lack the writes made since ``since_ms``.
+        """
         self._repair_serial += 1
         before = self._pending_repairs[region].get(partition)
         since_ms = min(since_ms, before.since_ms) if before is not None else since_ms
@@ -312,7 +321,7 @@ class Outbox:
         return min([oldest_ms, *(repair.since_ms for repair in repairs)])
 
     def publish_watermark(self, region: str) -> int:
-        """Store and return the time before which this node has nothing left to send to a region.
+        """Store and return the time up to which a region has received all of this node's writes.
 
         The caller may send this watermark to the region only once it is durable (rule 4).
         """
@@ -343,7 +352,7 @@ class Outbox:
     def rewind(self, limit_ms: int) -> None:
         """Reset the outbox's timestamps to the wall clock if they are later than ``limit_ms``.
 
-        ``limit_ms`` is a time in the future, so later timestamps came from a clock that was ahead.
+        Pass a time in the future. Any later timestamp must come from a clock that was ahead.
         """
         if self._last_timestamp_ms <= limit_ms:
             return

@@ -8,7 +8,7 @@ create's CPU time, and even more in larger databases.
 Rules
 -----
 1. A check can only prove that an id is absent. All other ids must be looked up.
-2. A version 7 id contains the time at which it was minted. The *floor* is the latest such time
+2. A UUIDv7 id contains the time at which it was generated. The *floor* is the latest such time
    among the records that existed at start-up. An id above the floor is absent unless it has been
    stored since.
 3. The ids stored since start-up are kept in two generations. When the older one is dropped, the
@@ -38,7 +38,7 @@ GENERATION_IDS: Final = 65_536
 #: The capacity of the first Bloom filter. Each further filter is twice as large.
 FILTER_IDS: Final = 65_536
 _TIME_ORDERED_UUID_VERSION: Final = 7
-#: A version 7 id starts with its minting time in milliseconds, big-endian.
+#: A UUIDv7 id starts with its timestamp in milliseconds, big-endian.
 _TIMESTAMP_BYTES: Final = 6
 #: The suffix of the last possible id of a millisecond.
 _MAX_ID_SUFFIX: Final = b"\xff" * 10
@@ -61,7 +61,7 @@ class _Presence:
     """An in-memory filter that can prove that a document id is not in the database.
 
     Args:
-        newest_ms: An upper bound on the minting time of all stored version 7 ids.
+        newest_ms: An upper bound on the timestamps of all stored UUIDv7 ids.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class _Presence:
         filter_ids: int = FILTER_IDS,
     ) -> None:
         self._generation_ids = generation_ids
-        # Whole ids are compared, because they sort by minting time.
+        # Whole ids are compared, because they sort by timestamp.
         self._newest_id = self._lookup_up_to_id = (
             newest_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
         )
@@ -91,7 +91,7 @@ class _Presence:
 
     @property
     def floor_ms(self) -> int:
-        """The timestamp up to which UUIDv7 ids may be stored, and so need a disk lookup."""
+        """UUIDv7 ids with a timestamp up to this one may exist, so they need a disk lookup."""
         return int.from_bytes(self._lookup_up_to_id[:_TIMESTAMP_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
@@ -100,8 +100,8 @@ class _Presence:
     def lower_floor(self) -> None:
         """Stop requiring disk lookups for ids with future timestamps (rule 6).
 
-        Call this after all stored ids were passed to ``add_stored``, with no ``set_horizon`` in
-        between.
+        First pass all stored ids to ``add_stored``. Do not call ``set_horizon`` between those calls
+        and this one.
         """
         self._lookup_up_to_id = min(self._lookup_up_to_id, self._last_plausible_id)
 
@@ -156,7 +156,7 @@ class _Presence:
         self._new_generation, self._old_generation = set(), self._new_generation
 
     def add_stored(self, document_id: bytes) -> None:
-        """Add a stored id to the Bloom filter, unless its timestamp already covers it."""
+        """Add a stored id to the Bloom filter, unless it is a UUIDv7 with a plausible timestamp."""
         if document_id[6] >> 4 == _TIME_ORDERED_UUID_VERSION:
             if document_id <= self._last_plausible_id:
                 return

@@ -1,11 +1,11 @@
 """Tracks the partitions in which this replica may not vote in takes (read-once requests).
 
-A take relies on a majority of the replicas keeping its tombstone (``kvnode.coordinator.take``). A
-replica that lost its disk is unfenced once it has been rebuilt from the replicas that are up, but
-those may be the ones that missed the tombstone. Together they would form a majority for a second
-take. A partition therefore goes on *probation* when it is fenced, or when a corrupt record is
-replaced. It serves reads and writes as usual, but has no vote in takes until
-``kvnode.services.repair.probation`` ends the probation.
+A take returns a document and deletes it. It relies on a majority of the replicas keeping its
+tombstone (``kvnode.coordinator.take``). A replica that lost its disk is rebuilt from the available
+replicas, which may have missed that tombstone. The rebuilt replica and its sources could then form
+a majority for a second take of the same document. A partition therefore goes on *probation* when it
+is fenced, or when a corrupt record is replaced. It serves reads and writes as usual, but has no
+vote in takes until ``kvnode.services.repair.probation`` ends the probation.
 """
 
 from kvnode.ports import Clock
@@ -14,7 +14,10 @@ from kvnode.storage.keys import PROBATION_PREFIX, number_of, probation_key, scan
 
 
 class Probation:
-    """The durable set of partitions in which this replica may not vote in takes (read-once)."""
+    """The partitions in which this replica may not vote on takes (read-once requests).
+
+    The set is stored on disk.
+    """
 
     def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
@@ -27,7 +30,10 @@ class Probation:
         return partition in self.since_s
 
     def start(self, partition: int) -> None:
-        """Suspend this replica's voting in takes for a partition, or restart the suspension."""
+        """Bar this replica from voting on takes (read-once requests) in a partition.
+
+        If the partition is already on probation, its probation restarts.
+        """
         if partition not in self.since_s:
             self._engine.put(probation_key(partition), b"")
         self.since_s[partition] = self._clock.elapsed_s()

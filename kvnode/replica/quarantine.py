@@ -63,13 +63,13 @@ class Quarantine:
             self.counts[State.ASKED] += 1
 
     def copies(self, after: bytes, limit: int) -> list[QuarantinedCopy]:
-        """Return a page of durable copies after the id ``after``. An empty page marks the end."""
+        """Return a page of quarantined copies after the id ``after``; empty at the end."""
         start = quarantine_key(after) + b"\x00" if after else QUARANTINE_PREFIX
         found, _ = self._engine.salvage(start, prefix_end_key(QUARANTINE_PREFIX), limit, PAGE_BYTES)
         return [QuarantinedCopy(document_id_of(key), *_decode_copy(value)) for key, value in found]
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:
-        """Return the state of a document's durable copy; None if there is no readable one."""
+        """Return the state of a document's quarantined copy, or None if none can be read."""
         key = quarantine_key(document_id)
         found, _ = self._engine.salvage(key, key + b"\x00", 1)
         if not found:

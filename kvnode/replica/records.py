@@ -48,7 +48,7 @@ from kvnode.storage.keys import (
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, partition_of
 
-#: The totals row: record count, tombstone count, minting time of the newest id, XOR of all digests,
+#: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
 _TOTALS_ROW: Final = Row(">QQQQQ")
 _DELETED_AT: Final = struct.Struct(">Q")
@@ -105,10 +105,10 @@ class RecordStore:
         *,
         is_verified: bool,
     ) -> Sequence[int]:
-        """Merge the common cases in a batch of records with the native core.
+        """Merge the common kinds of writes in a batch of records, using the native core.
 
-        The fast path handles a create whose id is known to be absent, and a delete of a stored
-        LASTING document. That covers nearly all writes.
+        This fast path handles a create whose id is known to be absent, and a delete of a stored
+        document without a TTL. That covers nearly all writes.
 
         Args:
             is_open: Returns whether a partition accepts writes.
@@ -151,7 +151,7 @@ class RecordStore:
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: Lifetime, before: bytes | None
     ) -> None:
-        """Store a record, replacing ``before``, which must be the result of ``latest``."""
+        """Store a record. ``before`` must be the record that it replaces, as read by ``latest``."""
         self._changed_record_count += 1
         if before is None:
             self._presence.add(document_id)
@@ -184,9 +184,10 @@ class RecordStore:
         self._engine.put(record_key(document_id), encoded)
 
     def correct_leaf(self, tail: int, digest: int) -> bool:
-        """Correct a leaf's digest, and return whether it was wrong.
+        """Set a Merkle leaf's digest to ``digest``, and return whether that changed it.
 
-        Nothing is corrected while writes are in flight, because the leaf already includes them.
+        Nothing is changed while writes are in flight, because the leaf includes those writes and
+        ``digest`` does not.
 
         Args:
             digest: The XOR of the digests of the leaf's durable records.
@@ -230,8 +231,9 @@ class RecordStore:
     def remove_corrupt(self, document_id: bytes, bucket: Bucket | None) -> None:
         """Delete a corrupt record.
 
-        Its digest is unknown, so it stays in the Merkle tree. The scrub corrects a leaf, and the
-        caller must correct a bucket once that is empty.
+        The record's digest is unknown, so it cannot be removed from the Merkle tree. If it is in a
+        leaf, the background scrub corrects that leaf. If it is in a time bucket, the caller must
+        correct the bucket's digest once the bucket is empty.
 
         Args:
             bucket: The record's bucket according to the expiry index; None if it has none.
@@ -258,11 +260,11 @@ class RecordStore:
         self._engine.delete(expiry_index_key(bucket, document_id))
 
     def _unindex_corrupt(self, document_id: bytes, bucket: Bucket) -> None:
-        """Remove a corrupt record from the expiry index. Its bucket's digest stays wrong.
+        """Remove a corrupt record from the expiry index.
 
-        If the same record came back, its digest would cancel the leftover one. The bucket would
-        then look empty, and its content would never be removed or corrected. A digest that matches
-        no record is therefore added to the bucket.
+        The record's digest is unknown, so it remains in the time bucket's XOR digest. If the same
+        record were stored again, the two would cancel out. The bucket would then look empty, and
+        would never be cleaned up or corrected. To prevent that, a dummy digest is added.
         """
         self.deleted_count -= bucket.family is DELETED
         self.delete_expiry_entry(document_id, bucket)
@@ -291,10 +293,11 @@ class RecordStore:
     # Many records -------------------------------------------------------------------------
 
     def in_span(self, span: Span, after: bytes, limit: int) -> list[tuple[DocumentId, bytes]]:
-        """Return a page of the durable records in a span, in key order, after the id ``after``.
+        """Return a page of the durable records under a Merkle tree node, after the id ``after``.
 
-        Unreadable records are skipped. The page is also limited in bytes, so only ``is_last_page``
-        or an empty page indicates the end.
+        Records are in key order, and unreadable ones are skipped. A page is also limited in bytes,
+        so a short page need not be the last: check with ``is_last_page``, or read until a page is
+        empty.
         """
         start = tail_key(span.first) if not after else record_key(after) + b"\x00"
         stop = tail_key(span.first + span.width)
@@ -385,7 +388,7 @@ class RecordStore:
     def rebuild(self) -> Iterator[None]:
         """Rebuild the counts, Merkle trees and expiry index from the records.
 
-        Yields after each change, so that the caller can wait while the engine is full. Nothing else
+        Yields after each change, so that the caller can wait for the disk to catch up. Nothing else
         may change records meanwhile. The total is written last, so an interrupted rebuild is
         detected and repeated.
         """
@@ -409,11 +412,11 @@ class RecordStore:
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
-        """Tell the filter of stored ids that timestamps after ``horizon_ms`` are implausible.
+        """Set the latest plausible id timestamp, for the filter that avoids disk lookups.
 
-        An id with such a timestamp forces a disk lookup for every create
-        (``kvnode.replica.presence``). If one is stored, a new scan of all ids is started and True
-        is returned. The caller must then wait until all writes are durable before it calls
+        A stored id with a timestamp after ``horizon_ms`` can force a disk lookup for every create
+        (``kvnode.replica.presence``). In that case this method starts a new scan of all ids, and
+        returns True. The caller must then wait until all writes are durable before it calls
         ``scan_next_id_page``.
         """
         if self._is_rescanning_future_ids:
@@ -427,10 +430,10 @@ class RecordStore:
         return self._is_rescanning_future_ids
 
     def scan_next_id_page(self, limit: int) -> bool:
-        """Scan the next page of stored ids into ``Presence``, and return whether there are more.
+        """Add the next page of stored ids to the in-memory id filter. Returns whether more remain.
 
-        If part of the disk is unreadable, its ids stay unknown and ``Presence`` never becomes
-        complete.
+        If part of the disk is unreadable, its ids stay unknown, and the filter (``Presence``) is
+        never marked complete.
         """
         if self._id_scan_position is None:
             return False

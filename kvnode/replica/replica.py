@@ -6,14 +6,16 @@ Rules
 2. Nothing is acknowledged before it is durable. The engine's barrier calls ``done``.
 3. Related changes, such as a record and its hint, are made without an ``await`` between them, so
    they are committed in one batch.
-4. Only an owner that could read the key reports "absent". A non-owner without a hint, an owner with
-   a corrupt record and a fenced owner report "unknown".
+4. A node reports a document as "absent" only if it owns the partition and the lookup succeeded. It
+   reports "unknown" if the record is corrupt, if the partition is fenced, or if it is not an owner
+   and has no hint.
 5. A copy that may belong to a purged document is not merged. It is quarantined durably until the
    document's owners have been consulted (``kvnode.replica.lifecycle``).
 6. A *fenced* partition is out of service until it is rebuilt. It accepts only *vouched* records:
    those from an owner that has compared the partition with this node.
-7. A partition without a lease accepts writes but serves no reads. No peer has confirmed that its
-   disk is current, and that it has not missed a purge (``kvnode.services.membership.checkin``).
+7. A partition without a lease accepts writes but serves no reads. A *lease* is a peer's
+   confirmation that this node's disk is current and that it has not missed a purge
+   (``kvnode.services.membership.checkin``).
 8. A record written by a later release is never changed or removed, and reads as "unknown".
 """
 
@@ -171,11 +173,11 @@ class Replica:
         return self._owns_partition(partition)
 
     def serves(self, partition: int) -> bool:
-        """Return whether this node is an authoritative replica of a partition."""
+        """Return whether this node is a replica of a partition and may serve reads from it."""
         return self._owns_partition(partition) and self.is_readable(partition)
 
     def is_readable(self, partition: int) -> bool:
-        """Return whether a partition has a valid lease and is not fenced."""
+        """Return whether a partition may serve reads: its lease is valid and it is not fenced."""
         leased = self._clock.elapsed_s() < self.leased_until_s[partition]
         return leased and not self.fenced[partition]
 
@@ -220,9 +222,9 @@ class Replica:
     def record_from_hints(self, partition: int, document_id: bytes) -> bytes | None:
         """Return a document's record as merged from this node's hints, or None.
 
-        Hints of a document that may have been purged are not served. A hint normally prevents a
-        purge, but not if this node was unresponsive for longer than the tombstone retention. The
-        node may not know that it was, so hints older than the retention are ignored. Raises
+        Returns None if the document may have been purged. A hint normally prevents a purge, but not
+        if this node was unresponsive for longer than the tombstone retention. The node cannot
+        always detect such an outage, so hints older than the retention are ignored. Raises
         CorruptRecord.
         """
         held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
@@ -250,10 +252,11 @@ class Replica:
         deferrable: bool = False,
         checked: bool = False,
     ) -> Exceptions:
-        """Verify and merge a batch of (id, record) pairs. ``done`` is called once, when durable.
+        """Verify and merge (id, record) pairs, and call ``done`` once the result is durable.
 
-        Returns the mapping that will be passed to ``done``. Records that are waiting for a later
-        commit are listed in it as Overloaded until then.
+        ``done`` receives a mapping with an entry for each record that was not stored as sent. The
+        same mapping is also returned at once. A large batch takes several commits, and until a
+        record's turn comes the mapping lists it as Overloaded.
 
         Args:
             sender_purged: The sender's purge mark, if it has compared the partition with this node.
@@ -311,9 +314,9 @@ class Replica:
     def _merge_fast_path(
         self, pairs: list[tuple[bytes, bytes]], *, is_verified: bool, vouched: bool
     ) -> Sequence[int]:
-        """Merge the records that qualify for the fast path, with the result of ``merge_verified``.
+        """Merge the records that qualify for the fast path, and return the positions of the rest.
 
-        Returns the positions of the other records, which are left untouched.
+        The effect on each merged record is the same as that of ``merge_verified``.
         """
         if self.disk_low:
             return range(len(pairs))
@@ -344,8 +347,8 @@ class Replica:
                 this node.
 
         Returns:
-            The record that is now stored, or None if that is the given record or has the given
-                tombstone.
+            The stored record, or None if the sender does not need it. That is the case if it equals
+            the given record, or if the given record is a delete whose tombstone is now stored.
 
         Raises:
             NotOwner: This node does not own the document's partition.
@@ -413,7 +416,7 @@ class Replica:
     def _merge_records(
         self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
     ) -> Record:
-        """Merge two records, handling key conflicts and tombstones from purged buckets."""
+        """Merge two records, handling idempotency key conflicts and tombstones that arrive late."""
         merged = merge(ours, theirs)
         if ours.create is not None and theirs.create is not None:
             self._note_conflict(document_id, merged, ours.create, theirs.create)
@@ -455,8 +458,9 @@ class Replica:
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
         """Erase a document for an operator, even if its partition is fenced or has moved away.
 
-        Returns the kinds of rows that held content or a fingerprint. The caller must handle copies
-        for other nodes (``kvnode.replica.copies``). Raises UnsupportedFormat.
+        Returns where the content or a hash of it was found: any of "record", "vote" and "conflict".
+        The caller must erase the copies in hints, the outbox and the quarantine
+        (``kvnode.replica.copies``). Raises UnsupportedFormat.
         """
         encoded = encode(document_id, Record(tombstone=tombstone))
         is_owner = self._owns_partition(partition_of(document_id, self._partitions))
@@ -476,7 +480,7 @@ class Replica:
         return [kind for kind, was_there in found.items() if was_there]
 
     def erase_stored(self, document_id: bytes, tombstone: Tombstone) -> bool:
-        """Merge an erasing tombstone into the stored record, if there is one.
+        """Erase the content of a document's stored record, if any, by merging in ``tombstone``.
 
         Returns whether the record had content. Raises CorruptRecord or UnsupportedFormat.
         """
@@ -490,18 +494,18 @@ class Replica:
         return ours.create is not None
 
     def drop_moved_votes(self) -> bool:
-        """Delete some idempotency votes of partitions that this node no longer owns.
+        """Delete a batch of idempotency votes from partitions that this node no longer owns.
 
-        Returns whether there were any.
+        Returns whether any were deleted.
         """
         return self._votes.drop_moved(self._partitions, self._owns_partition)
 
     async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
 
-        The range runs from ``slots[0]`` to ``stop``. ``slots`` are the ranges in it that are marked
-        for rewriting (``kvnode.replica.residue``). Returns the number of bytes written. Raises
-        NotExpunged, in which case the ranges stay marked.
+        The range runs from ``slots[0]`` to ``stop``. ``slots`` lists the first key of each subrange
+        that is marked for rewriting (``kvnode.replica.residue``). Returns the number of bytes
+        written. Raises NotExpunged, in which case the subranges stay marked.
         """
         if LEAVES_PREFIX in slots:
             self.records.drop_digest_history()
@@ -557,7 +561,7 @@ class Replica:
         return is_obsolete
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
-        """Store a partition's purge mark and fencing flag in the current batch."""
+        """Store a partition's purge progress, and whether it is fenced, in the current batch."""
         if state != self.lifecycle.purge_state(partition):
             self._apply_purge_state(partition, state)
             self._engine.put(purge_key(partition), state.encode())
@@ -602,7 +606,7 @@ class Replica:
         )
 
     def repair_purge_marks(self) -> int:
-        """Move back purge progress that lies in the future.
+        """Reset any purge progress that lies in the future because clocks were ahead.
 
         Returns how many partitions were changed.
         """
@@ -616,7 +620,7 @@ class Replica:
         return repaired
 
     def store_clock_checkpoint(self) -> bool:
-        """Put the clock guard's checkpoint in the current batch. Returns whether it was stored."""
+        """Save the state that detects clock jumps across restarts. Returns False if skipped."""
         checkpoint = self.clock_guard.checkpoint()
         # The remaining space is reserved for deletes. An older checkpoint only delays removals.
         if checkpoint is None or self.disk_low:
@@ -651,7 +655,7 @@ class Replica:
         self.fenced[partition] = state.fenced
 
     def when_durable(self, done: Callable[[], None], *, deferrable: bool) -> None:
-        """Call ``done`` in a later tick, when all changes so far are durable."""
+        """Call ``done`` when all changes so far are durable. It is never called synchronously."""
         self._engine.barrier(done, deferrable=deferrable)
 
     def vote(
@@ -683,10 +687,11 @@ class Replica:
         self._engine.barrier(partial(done, voted, stored))
 
     def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
-        """Cast this replica's idempotency vote for each new record in ``pairs``.
+        """Vote for each record in ``pairs`` as the winning body for its idempotency key.
 
-        Returns the positions of the records that did not get this replica's vote. The votes must
-        not leave this node before they are durable. Raises Overloaded, and then no vote was cast.
+        Returns the positions of the records that did not get the vote, for example because their
+        document already exists. The votes must not leave this node before they are durable. If this
+        raises Overloaded, no vote was cast.
         """
         self.admit()
         contested = []
@@ -706,9 +711,10 @@ class Replica:
         return contested
 
     def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: OnAllMerged) -> None:
-        """Cast an idempotency vote for each record, and store those that get the vote.
+        """Vote for each record as the winner for its idempotency key, and store it in one step.
 
-        ``done`` is called once they are durable. See ``kvnode.coordinator.fast_election``.
+        A record that does not get this replica's vote is not stored. ``done`` is called once the
+        votes and records are durable. See ``kvnode.coordinator.fast_election``.
 
         Raises:
             Overloaded, CorruptRecord, UnsupportedFormat: no record was stored.

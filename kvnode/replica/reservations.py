@@ -13,9 +13,9 @@ Rules
    can never produce a second one.
 4. A replica reserves or votes only if its partition is not fenced, has a lease, and is not on
    probation (``kvnode.replica.probation``).
-5. A replica reserves nothing for a coordinator that counts votes by an older layout than its own. A
-   layout change waits only for the requests of its own region, and a coordinator may be in another
-   one. Each phase of a change outlasts the reservations of the previous phase.
+5. A replica rejects a reservation if the coordinator's layout is older than its own. This is needed
+   because a layout change waits only for requests from its own region, and the coordinator may be
+   in another region. Each phase of a change outlasts the reservations of the previous phase.
 
 Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
 """
@@ -62,9 +62,10 @@ class Reservations:
     def reserve(
         self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, for_s: float
     ) -> tuple[Reserved, bytes | None]:
-        """Try to reserve a document for a take, and return the outcome and the stored record.
+        """Try to reserve a document for a take (read-once request).
 
-        The record is omitted if its header equals ``header``.
+        Returns the outcome and the stored record. The record is omitted if its header equals
+        ``header``.
 
         Raises:
             NotOwner, Fenced, Overloaded: Nothing was reserved.
@@ -91,7 +92,9 @@ class Reservations:
     def consume(
         self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]
     ) -> None:
-        """Store a take's tombstone, and pass this replica's vote to ``done`` when it is durable.
+        """Store the tombstone of a take (read-once request), and call ``done`` when it is durable.
+
+        ``done`` receives whether this replica votes for the take (rule 2).
 
         Raises:
             Overloaded: nothing was stored.
@@ -114,7 +117,8 @@ class Reservations:
     def _is_deleted(self, document_id: bytes) -> bool:
         """Return whether the document has a durable tombstone.
 
-        A take's tombstone may have been ignored because its timestamp was too early.
+        A merge does not guarantee that, because it may ignore a tombstone whose timestamp is too
+        early.
         """
         try:
             held = self._replica.get(document_id)

@@ -9,13 +9,14 @@ Rules
 1. A *slot* is a key range: a sixteenth of a partition's records, or all rows of another kind. Code
    that deletes (*drops*) content, a checksum or a fingerprint marks the slot in the same batch, so
    a crash cannot lose the mark.
-2. A mark holds the time of the slot's oldest drop, from which the deadline counts. A drop that this
-   node learns of late is backdated by at most half the deadline, which makes it due immediately.
-3. Dropping a record also marks the Merkle trees. An old digest may be that of a single record, and
-   could confirm a guess of its content.
+2. A mark holds the time of the slot's oldest drop, from which the deadline counts. If this node
+   learns of a drop late, the mark is backdated, but by at most half the deadline. That is enough to
+   make the rewrite due immediately.
+3. Dropping a record also marks the Merkle trees. An old digest may cover just one record, whose
+   content could then be guessed from it.
 4. A mark is removed only by a rewrite that started after the slot's last drop.
-5. Earlier releases set no marks. Each start therefore stores its incarnation, and marks every slot
-   if the previous start did not store one.
+5. Earlier releases set no marks. So at each start the node stores its start count (incarnation). If
+   the previous run did not do so, every slot is marked.
 """
 
 from collections.abc import Iterable
@@ -85,9 +86,10 @@ class Residue:
             self._store_mark(slot)
 
     def mark_record(self, document_id: bytes, dropped_ms: int | None = None) -> None:
-        """Mark for rewriting the key range of a record whose content was deleted.
+        """Record that a document's content was deleted, so that its key range gets rewritten.
 
-        The Merkle trees are marked too, because an old digest could reveal the content (rule 3).
+        The key ranges of the Merkle trees are marked too, because an old digest could reveal the
+        content (rule 3).
         """
         tail = int.from_bytes(document_id[14:], "big")
         self.mark(tail_key(tail - tail % self._leaves_per_slot), dropped_ms)
@@ -115,7 +117,7 @@ class Residue:
         return prefix_end_key(RECORD_TOTALS_KEY if slot == LEAVES_PREFIX else slot)
 
     def claim(self, slots: Iterable[bytes]) -> None:
-        """Record that a rewrite of these key ranges is starting, perhaps after a failed one."""
+        """Record that a rewrite of these key ranges is starting. It may be a retry."""
         for slot in slots:
             since_ms = self._oldest_deletion_ms(slot)
             if since_ms is not None:
@@ -129,10 +131,10 @@ class Residue:
                 self._store_mark(slot)
 
     def restore(self) -> None:
-        """Load the marked key ranges from the database.
+        """Load the key ranges that must be rewritten. Call this once, at start-up.
 
-        Call this once, at start-up. If the previous run was a release that set no marks, all ranges
-        are marked (rule 5).
+        If the node last ran an older release that did not track them, all key ranges are marked for
+        rewriting (rule 5).
         """
         gaps: list[tuple[bytes, bytes]] = []
         rows = {

@@ -1,7 +1,8 @@
-"""Recovers the data of databases that were mistaken for corrupt and set aside after a power cut.
+"""Recovers data from databases that were wrongly replaced as corrupt after a power cut.
 
-Version 0.1.0 mistook a torn write for corruption, and its nodes continued with empty databases. If
-all replicas of a document did so, the document exists only in the set-aside directories.
+Version 0.1.0 mistook a torn write for corruption, so its nodes moved their database to a
+``damaged-*`` directory (*set it aside*) and continued with an empty one. If all replicas of a
+document did so, the document exists only in those directories.
 
 Rules
 -----
@@ -11,9 +12,10 @@ Rules
 3. If other nodes have purged since, a document that only the old database has may have been among
    the purged ones. It is quarantined until its replicas have been consulted. A tombstone in the old
    database is kept even if its bucket is purged, because no other node may know of it.
-4. The new database was fenced because it was empty. A partition is now unfenced, unless it was
-   fenced in the old database, other nodes have purged since, the layout or the region's state has
-   changed, or the node no longer owns it (``kvnode.services.layout.transfer``, rule 5).
+4. The new database was fenced because it was empty. After the merge, its partitions are unfenced. A
+   partition stays fenced if it was fenced in the old database, if other nodes have purged since, if
+   the layout or the region's state has changed, or if the node no longer owns it
+   (``kvnode.services.layout.transfer``, rule 5).
 5. Other regions may lack the recovered writes, so a full repair is scheduled with each.
 """
 
@@ -82,7 +84,10 @@ _ROW_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
 
 
 def find(directory: Path, *, synced: bool) -> Sequence[Path]:
-    """Return a node's set-aside databases that can be merged back, oldest first. Raises OSError."""
+    """Return the old databases in ``directory`` that were wrongly replaced as corrupt.
+
+    Databases that have already been recovered are omitted. The oldest is first. Raises OSError.
+    """
     found = []
     for aside in sorted(directory.glob(f"{ASIDE_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
@@ -93,7 +98,10 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
 
 
 def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> None:
-    """Merge back all eligible databases. The node must be stopped. Raises CannotStart."""
+    """Merge each database that was wrongly replaced as corrupt into the node's current one.
+
+    The node must be stopped. Raises CannotStart.
+    """
     synced, copy = settings.storage.fsync == "always", directory / RECOVERY_COPY_NAME
     try:
         for aside in reversed(find(directory, synced=synced)):
@@ -198,7 +206,7 @@ async def _merge_records(
 ) -> bool:
     """Merge a partition's records from the old database into the new one.
 
-    Returns whether other nodes have purged tombstones since the old one was set aside (rule 3).
+    Returns whether other nodes have purged tombstones since the old database was replaced (rule 3).
     """
     current = replica.lifecycle.purge_state(partition)
     # A fenced replica may have learned of a purge that it never promised.

@@ -9,8 +9,9 @@ Rules
 2. A vote is dropped when its document is removed, so that the key can be reused.
 3. An obsolete record may arrive, or be removed, after the next election for its key has started. A
    vote is therefore kept if that next election may have counted it. An election counts a vote only
-   if the replica has no record for the key, and a second row stores when that last happened. A vote
-   without that row, such as one from an older release, belongs to the obsolete document.
+   if the replica has no record for the key. A second row stores the time at which the vote was last
+   counted. A vote without that row, such as one from an older release, belongs to the obsolete
+   document.
 4. A vote is a fingerprint of the content, so it is dropped as soon as its document is erased. From
    then on, the tombstone decides every election.
 5. The votes of a partition that has moved away are dropped, because deletes no longer reach them.
@@ -41,10 +42,10 @@ class Votes:
         self._clock_guard = guard
 
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
-        """Vote for the body with ``fingerprint``, and return the fingerprint that has the vote.
+        """Vote for the body with ``fingerprint``, unless this replica has already voted.
 
-        An earlier vote for the document is never changed. If ``counts`` is true, the current time
-        is stored as the vote's last use in an election.
+        Returns the fingerprint that this replica voted for, now or earlier. If ``counts`` is true,
+        the current time is stored as the vote's last use in an election (rule 3).
         """
         key = vote_key(document_id)
         voted = self._engine.latest(key)
@@ -58,9 +59,9 @@ class Votes:
         return voted
 
     def drop_moved(self, partitions: int, owned: Callable[[int], bool]) -> bool:
-        """Delete some votes of partitions that are no longer ``owned``.
+        """Delete a batch of votes from partitions that this node no longer owns.
 
-        Returns whether there were any.
+        Returns whether any were deleted.
         """
         start, stop = VOTE_PREFIX, prefix_end_key(VOTE_PREFIX)
         while first := self._engine.salvage(start, stop, 1).pairs:

@@ -1,10 +1,10 @@
 """Tracks how far each other region's writes have been replicated to this region.
 
 Each node of another region reports the time up to which its writes have arrived here
-(``kvnode.replica.outbox``, rule 6). A region's watermark is the minimum of these times: *every
-write that the region coordinated before it is on a majority of the replicas here*. An unresponsive
-node holds the watermark back, as does one that has not reported since this node started. Watermarks
-are not stored on disk, because nodes soon report them again.
+(``kvnode.replica.outbox``, rule 6). A region's watermark is the minimum of these times. *If the
+region coordinated a write before its watermark, that write is on a majority of the replicas here.*
+An unresponsive node holds the watermark back, as does one that has not reported since this node
+started. Watermarks are not stored on disk, because nodes soon report them again.
 
 In a large cluster, a region's nodes also compute a combined watermark
 (``kvnode.services.regions.watermark_tree``). The later of the two is used.
@@ -20,7 +20,7 @@ from kvnode.topology.rings import Rings
 
 
 class Watermarks:
-    """For each other region and its nodes, the time up to which their writes have arrived here."""
+    """Tracks the time up to which writes from each other region, and node, have arrived here."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self.regions = rings.other_regions(node)
@@ -54,7 +54,10 @@ class Watermarks:
             told_ms[node] = max(told_ms[node], watermark_ms)
 
     def update_region(self, reported: RegionWatermark) -> None:
-        """Merge a region's combined watermark, unless it is based on an outdated layout."""
+        """Record the watermark that another region has computed over all of its nodes.
+
+        It is ignored if it is based on an outdated layout.
+        """
         layout = self._rings.layouts.get(reported.region)
         if (
             reported.region not in self._reported_ms

@@ -1,9 +1,11 @@
-"""``python -m kvnode.storage`` creates empty databases for nodes.
+"""Create empty databases for nodes.
 
-It can also merge back a database that was set aside (``kvnode.replica.takeback``). It is a separate
-command because it needs only a small part of a node, and a new cluster creates many databases. For
-the same reason, modules that creating does not need are imported lazily.
+This command can also recover a database that was wrongly replaced as corrupt after a power cut (see
+--find-aside and --take-back).
 """
+
+# This is a separate command because it needs only a small part of a node, and a new cluster creates
+# many databases. For the same reason, the modules for recovery are imported lazily.
 
 import argparse
 import json
@@ -91,7 +93,10 @@ def _find_aside(arguments: argparse.Namespace) -> None:
 
 
 def _take_back(arguments: argparse.Namespace) -> None:
-    """Merge back set-aside databases. As at start-up, a corrupt one is replaced first."""
+    """Recover the databases that were wrongly replaced as corrupt, by merging their data.
+
+    If the current database is corrupt, it is replaced first, as it would be at start-up.
+    """
     from kvnode.replica.takeback import take_back  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
 

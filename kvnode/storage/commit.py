@@ -10,12 +10,12 @@ Rules
 2. Under concurrent load, commits start at least COMMIT_INTERVAL_S apart, because a commit of one
    record takes ten times as much CPU time per record as a commit of sixteen. Load counts as
    concurrent if a client's write arrived while another was being committed, or if a commit held
-   several clients' writes. A single client is therefore never delayed. Neither is a large batch of
-   creates, which has already waited.
+   several clients' writes. A single client is therefore never delayed. A large batch of creates is
+   not delayed either, because it has already waited.
 3. Commits for which no client waits start at least DEFERRED_COMMIT_INTERVAL_S apart, at any load. A
-   replica whose copy is not needed for W can thus put more records under one fsync. With three
-   nodes and 32 connections at W=1, the fsyncs of the two other replicas were half of the cost of a
-   create.
+   replica whose copy is not needed for the write quorum (W) can thus put more records under one
+   fsync. With three nodes and 32 connections at W=1, the fsyncs of the two other replicas were half
+   of the cost of a create.
 4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
    ``get`` reads the database, and never sees a value that a crash could lose.
 5. A *barrier* is a callback that fires when all earlier writes are durable. Barriers fire in order.
@@ -24,8 +24,9 @@ Rules
 6. After a failed commit ``failed`` is called, no barrier fires, and nothing more is written. The
    kernel may drop the dirty pages after a failed fsync, so a second fsync would "succeed" without
    them.
-7. A full disk need not be such a failure. The engine may keep the batch in flight until there is
-   space (``out_of_space``). To its callers that is a very slow disk: reads work, and barriers wait.
+7. A full disk does not have to fail the commit. The engine may keep the batch in flight until there
+   is space (``out_of_space``). To its callers that is a very slow disk: reads work, and barriers
+   wait.
 
 Source of rule 6: Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020.
 """
@@ -62,7 +63,7 @@ _AVERAGE_VALID_S: Final = 60.0
 
 
 class NotExpunged(Exception):
-    """Old values may still be in the engine's files. The message says why."""
+    """Deleted values could not be removed from the database's files. The message says why."""
 
 
 class Engine(ABC):
@@ -123,14 +124,14 @@ class Engine(ABC):
 
     @abstractmethod
     async def compact(self, start: bytes, stop: bytes) -> int:
-        """Reclaim the space of values that were deleted or replaced, with start <= key < stop.
+        """Reclaim the space of deleted and replaced values in the range start <= key < stop.
 
         Reads and writes continue meanwhile. Returns how many bytes the compaction wrote.
         """
 
     @abstractmethod
     async def expunge(self, start: bytes, stop: bytes) -> int:
-        """Rewrite files so that no deleted or replaced value with start <= key < stop is on disk.
+        """Remove all deleted and replaced values in the range start <= key < stop from the disk.
 
         Unlike ``compact``, this guarantees the removal. Returns the number of bytes written. Raises
         NotExpunged if the values cannot be removed now.
@@ -142,36 +143,38 @@ class Engine(ABC):
 
     @abstractmethod
     def _begin(self, changes: Changes) -> None:
-        """Start to write a batch. ``finished`` has to be called in the event loop, later."""
+        """Start writing a batch. The subclass must later call ``finished`` in the event loop."""
 
     @abstractmethod
     def _release(self) -> None:
-        """Release the files."""
+        """Close the database's files."""
 
     def native(self) -> object | None:
-        """Return the open database of the native core, if this engine uses it."""
+        """Return the native core's database handle, or None if this engine does not use it."""
         return None
 
     def set_aside(self) -> list[str]:
-        """Return the directories of this node's earlier databases, which are never erased."""
+        """Return the directories of this node's replaced databases. Erasure does not cover them."""
         return []
 
     def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do
         """Stop any throttling and any wait for free space, so that shutdown is not delayed."""
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
-        """Call ``done`` once all writes so far are durable, even if the disk is full.
+        """Call ``done`` once all writes so far are durable, without waiting on a full disk.
 
-        On a full disk, ``note`` is saved outside the database instead (``kvnode.storage.notes``).
-        It must describe all changes that ``done`` relies on, and is None if there are none.
+        If the disk is full, ``note`` is saved outside the database in place of the writes
+        (``kvnode.storage.notes``). The note must describe all changes that ``done`` relies on. Pass
+        None if there are no such changes.
         """
         del note
         self.barrier(done)
 
     def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - the same
-        """Call ``put`` with each note of this ``kind`` that was saved while the disk was full.
+        """Replay the changes that were saved outside the database (as notes) on a full disk.
 
-        ``put`` must add the note's information to the pending batch.
+        ``put`` is called with the content of each note of this ``kind``. It must add that change to
+        the pending batch.
         """
 
     # Reading.
@@ -224,8 +227,8 @@ class Engine(ABC):
     def before_commit(self, call: Callable[[], int]) -> None:
         """Register the function that runs just before each commit, replacing any earlier one.
 
-        So a key that every write changes, such as a count, is put only once in each batch. ``call``
-        returns how many records the batch changes.
+        Use it to write a frequently changed key, such as a count, only once per batch. ``call``
+        must return how many records the batch changes.
         """
         self._before_commit = call
 
@@ -251,9 +254,9 @@ class Engine(ABC):
             self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
 
     def barrier(self, done: Callable[[], None], *, deferrable: bool = False) -> None:
-        """Call ``done`` once, in a later tick, when everything put so far is durable.
+        """Call ``done`` when all writes so far are durable. It is never called synchronously.
 
-        If all callers are ``deferrable``, the commit waits a few milliseconds for more writes.
+        If all callers pass ``deferrable``, the commit waits a few milliseconds for more writes.
         """
         if self._pending:
             self._pending_barriers.append(done)

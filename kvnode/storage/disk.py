@@ -65,7 +65,10 @@ class DiskGuard:
         self.exhausted = False
 
     def check(self) -> None:
-        """Measure free space, and update the ballast and ``low``. Raises CannotStart on error."""
+        """Measure the free space, update ``low``, and create or delete the reserve file (ballast).
+
+        Raises CannotStart on an I/O error.
+        """
         try:
             self.free_bytes = self._measure_free_bytes()
             has_ballast = self._ballast.exists()
@@ -96,7 +99,7 @@ class DiskGuard:
             raise CannotStart(msg) from error
 
     def release(self) -> None:
-        """Delete the ballast after a write has failed for lack of space. Raises OSError."""
+        """Delete the reserve file (ballast) to free space after a failed write. Raises OSError."""
         self._ballast.unlink(missing_ok=True)
 
     def _measure_free_bytes(self) -> int:
@@ -139,9 +142,9 @@ def has_free_space(directory: Path, size_bytes: int) -> bool:
 def place_of(directory: Path) -> bytes:
     """Return an identifier that changes when a database's files are copied. Raises OSError.
 
-    A file that is restored from a backup gets a new birth time, whichever tool restores it,
-    although its inode number may be reused. LevelDB creates ``LOCK`` once and never replaces it.
-    Restoring a whole disk from a snapshot cannot be detected.
+    It consists of the inode number and the birth time of the ``LOCK`` file, which LevelDB creates
+    once and never replaces. A file that is restored from a backup may reuse its inode number, but
+    always gets a new birth time. Restoring a whole disk from a snapshot cannot be detected.
 
     The result is empty if the file system has no birth times, or if a sandbox forbids the system
     call, as older versions of Docker do.

@@ -58,8 +58,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 class Replaced(msgspec.Struct, frozen=True, array_like=True):
     """A marker in a new database that replaces a lost or corrupt one of the same node.
 
-    The documents that it lacks were not deleted, so the node must not report any document as absent
-    until it has been rebuilt from its peers.
+    The new database lacks documents that still exist. The node must therefore not report any
+    document as absent until it has been rebuilt from its peers.
     """
 
     at_ms: int
@@ -103,9 +103,10 @@ def decode_identity(encoded: bytes | None) -> Identity:
 def begin_incarnation(
     engine: Engine, expected: Identity, incarnation_id: bytes, done: Callable[[], None]
 ) -> Identity:
-    """Check the database's identity, and increment its incarnation. Raises CannotStart.
+    """Check the database's identity, and increment the node's start count (incarnation).
 
-    ``done`` is called once the new incarnation is durable. The node must not serve before then.
+    ``done`` is called once the new count is durable. The node must not serve before then. Raises
+    CannotStart.
     """
     stored = decode_identity(engine.get(IDENTITY_KEY))
     stored.check(expected)
@@ -139,14 +140,17 @@ def pop_replacement_marker(engine: Engine) -> Replaced | None:
 def raise_incarnation(
     engine: Engine, identity: Identity, incarnation_id: bytes, count: int
 ) -> None:
-    """Set the node's start count to ``count``, because peers know starts that this disk lacks."""
+    """Increase the node's start count to ``count``.
+
+    This is needed when peers know of later starts than this disk does.
+    """
     # The format may have been raised since ``identity`` was read.
     raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
     _put(engine, raised, incarnation_id)
 
 
 def stored_format(engine: Engine) -> int:
-    """Return the database's format number. An engine without an identity is new."""
+    """Return the database's format version, or the newest one if it has no identity row yet."""
     encoded = engine.latest(IDENTITY_KEY)
     return NEWEST_FORMAT if encoded is None else decode_identity(encoded).format
 

@@ -61,12 +61,12 @@ def record_key(document_id: bytes) -> bytes:
 
 
 def vote_key(document_id: bytes) -> bytes:
-    """Return the storage key of this replica's vote on the content of a keyed document."""
+    """Return the database key of this replica's idempotency vote for a document."""
     return VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 
 def vote_time_key(document_id: bytes) -> bytes:
-    """Return the key of the time at which a document's vote was last counted."""
+    """Return the database key that stores when a document's idempotency vote was last counted."""
     return vote_key(document_id) + b"t"
 
 
@@ -82,7 +82,10 @@ def partition_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
 
 
 def hint_prefix(target: NodeId) -> bytes:
-    """Return the prefix of all hints for one target. No target's prefix starts with another's."""
+    """Return the key prefix of all hints for one target node.
+
+    It includes the length of the node's name, so that the key ranges of two nodes never overlap.
+    """
     name = target.encode()
     return HINT_PREFIX + bytes((len(name),)) + name
 
@@ -96,7 +99,10 @@ def hint_target_of(hint_key: bytes) -> NodeId:
 
 
 def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
-    """Return the possible last 16 id bits of the hints for ``target`` between two keys."""
+    """Return the range of id tails that hints for ``target`` can have between two keys.
+
+    A tail is the last 16 bits of a document id, which determine its partition.
+    """
     prefix = hint_prefix(target)
     tail_at = slice(len(prefix), len(prefix) + 2)
     if stop <= prefix or start >= prefix_end_key(prefix):
@@ -107,7 +113,10 @@ def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
 
 
 def pending_repair_key(target: str, partition: int, prefix: bytes = PENDING_REPAIR_PREFIX) -> bytes:
-    """Return the key of a pending repair for a node, or with REGION_REPAIR_PREFIX for a region."""
+    """Return the database key of a pending repair of a partition with ``target``.
+
+    The target is a node by default. It is a region if ``prefix`` is REGION_REPAIR_PREFIX.
+    """
     name = target.encode()
     return prefix + bytes((len(name),)) + name + partition.to_bytes(2, "big")
 
@@ -180,7 +189,7 @@ def incarnation_key(node: NodeId) -> bytes:
 
 
 def own_incarnation_key(number: int, incarnation_id: bytes) -> bytes:
-    """Return the key that records one of this node's own incarnations."""
+    """Return the database key that records one start (incarnation) of this node."""
     return OWN_INCARNATION_PREFIX + number.to_bytes(8, "big") + incarnation_id
 
 
@@ -213,7 +222,10 @@ def _bucket_bytes(bucket: Bucket) -> bytes:
 
 
 def prefix_end_key(prefix: bytes) -> bytes:
-    """Return the exclusive end of the key range with ``prefix``, which must not be all 0xff."""
+    """Return the smallest key that sorts after all keys with ``prefix``.
+
+    The prefix must not consist only of 0xff bytes.
+    """
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,))
 

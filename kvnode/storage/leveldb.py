@@ -157,7 +157,10 @@ class LevelDBEngine(Engine):
         bytes_max: float,
         pairs: list[tuple[bytes, bytes]],
     ) -> tuple[bytes, bytes] | None:
-        """Append to ``pairs`` until ``limit``, ``bytes_max``, ``stop`` or a corrupt block.
+        """Scan from ``start`` and append to ``pairs``, stopping early at a corrupt block.
+
+        The scan also ends at the key ``stop``, or when ``pairs`` reaches ``limit`` or
+        ``bytes_max``.
 
         Returns:
             The start of the corrupt range and the first key after it, or None if there was no
@@ -197,11 +200,12 @@ class LevelDBEngine(Engine):
         LevelDB's ``CompactRange`` reports no errors and may leave old values on disk (1.23,
         db_impl.cc), so each step is checked and repeated:
 
-        1. Its flush is skipped if a commit takes the request into its own group.
+        1. Its flush is skipped if LevelDB batches the flush request with a concurrent write.
         2. A flush writes all versions of a key into one table, and the deepest level is rewritten
-           only where a table from above overlaps it. So one key of each table is written again.
-        3. It stops at the level that was the deepest when it started. Meanwhile LevelDB may move an
-           old value further down.
+           only where a table from above overlaps it. To create such an overlap, one key of each
+           table is written again.
+        3. The compaction stops at the level that was the deepest when it started. Meanwhile LevelDB
+           may move an old value further down.
         4. A replaced table stays on disk if a read was using it, until the next flush.
 
         Snapshots would keep old values too. The engine takes none.

@@ -1,7 +1,8 @@
 """Saves a few bytes durably, as a *note* outside the database, while the disk is full.
 
-A node may talk to its peers only after its start is durable, and confirms a peer's start only after
-that is durable. Without notes, a node on a full disk could neither start nor let its peers start.
+A node must durably record its own start before it contacts its peers. It must also durably record a
+peer's start before it confirms that start. Without notes, a full disk would therefore keep both the
+node and its peers from starting.
 
 A note is the name of an empty file in the node's directory, so it needs no data block. It is
 removed once the database has the same information. Replaying a note twice must be harmless.
@@ -25,7 +26,7 @@ class Note(NamedTuple):
 
 
 def write_note(directory: Path, note: Note) -> bool:
-    """Make a note durable, and return whether it is new. Raises OSError."""
+    """Durably save a note as an empty file's name. Returns whether it is new. Raises OSError."""
     is_new = not note.path(directory).exists()
     note.path(directory).touch()
     sync_directory(directory)

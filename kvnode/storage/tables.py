@@ -22,7 +22,7 @@ class Table(NamedTuple):
 
 
 def live_tables(database: Any) -> list[Table]:  # noqa: ANN401
-    """Return the tables of the database's current version."""
+    """Return the tables that the database currently uses."""
     tables, level = [], 0
     for line in database.get_property(b"leveldb.sstables").splitlines():
         if heading := _LEVEL.fullmatch(line):
@@ -35,7 +35,10 @@ def live_tables(database: Any) -> list[Table]:  # noqa: ANN401
 
 
 def file_numbers(directory: Path, suffix: str) -> frozenset[int]:
-    """Return the numbers of LevelDB's files with a suffix, live or not. Raises OSError."""
+    """Return the numbers in the names of LevelDB's files with ``suffix``, even obsolete files.
+
+    Raises OSError.
+    """
     paths = directory.iterdir()
     return frozenset(
         int(path.stem) for path in paths if path.suffix == suffix and path.stem.isdigit()

@@ -17,8 +17,9 @@ Rules
    flight in this state. Its 512-byte sectors may have reached the disk in any order, or not at all,
    so later records of the same batch may be intact.
 2. Otherwise the log is *corrupt*. A valid batch after the invalid one was written later, so the
-   invalid one was once intact. The same applies if flipping a single bit or changing the length
-   makes the batch valid, unless that bit is in a sector that appears never to have been written.
+   invalid one was once intact. The log is also corrupt if flipping a single bit or changing the
+   length makes the batch valid. A bit in a sector that appears never to have been written does not
+   count.
 3. A last batch with more extensive corruption cannot be distinguished from a torn one.
 
 Source: LevelDB 1.23, doc/log_format.md, db/log_reader.cc and db/version_edit.cc. The formats are
@@ -141,10 +142,10 @@ def _has_later_batch(
 ) -> bool:
     """Return whether a valid batch follows the invalid record at ``position``.
 
-    Such a batch starts where the invalid record ends, or anywhere if that record's length is
-    corrupt too. A document's content or stale disk content may look like a batch, so the batch must
-    also have a plausible sequence number: each change in the invalid batch used one number and at
-    least one byte.
+    Such a batch normally starts where the invalid record ends. If that record's length is corrupt
+    too, it may start anywhere. Document content or stale disk content may look like a batch, so a
+    candidate must also have a plausible sequence number. The number cannot have grown by more than
+    the bytes in between, because each change takes at least one byte.
 
     Args:
         number: The lowest sequence number that a later batch can have; None if this log has none.
@@ -185,8 +186,8 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
     Each payload bit changes the CRC in a unique way, independently of the other bits, so the
     difference between the stored and the computed CRC identifies the bit.
 
-    A missing sector may have contained only one set bit of the record, so a sector of zeros does
-    not count as a flipped bit.
+    A bit in a sector of zeros does not count. That sector may never have been written, and may have
+    been meant to hold just one set bit.
     """
     crc, length, _ = _HEADER.unpack_from(block, position)
     end = position + _HEADER.size + length
@@ -207,7 +208,10 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
 
 
 def _is_written(block: bytes, position: int, offset: int) -> bool:
-    """Return whether the sector with ``offset`` has nonzero bytes at or after ``position``."""
+    """Return whether the sector that contains ``offset`` has any nonzero bytes.
+
+    Bytes before ``position`` are ignored.
+    """
     sector = offset - offset % _SECTOR_BYTES
     return any(block[max(sector, position) : sector + _SECTOR_BYTES])
 
@@ -227,9 +231,10 @@ def _has_corrupt_length(block: bytes, position: int) -> bool:
 
 
 def _lacks_sector(block: bytes, position: int) -> bool:
-    """Return whether an invalid record has a sector of zeros, or zeros up to the end of a page.
+    """Return whether part of an invalid record seems never to have reached the disk.
 
-    The kernel may write a page back while the record is being copied into it.
+    The signs are a sector of zeros, or zeros up to the end of a page. The latter occurs if the
+    kernel writes a page to disk while the record is still being copied into it.
     """
     _, length, _ = _HEADER.unpack_from(block, position)
     end = min(position + _HEADER.size + length, len(block))
@@ -241,7 +246,7 @@ def _lacks_sector(block: bytes, position: int) -> bool:
 
 
 class Tables(NamedTuple):
-    """The set of files that a manifest lists after all its edits."""
+    """The files that a LevelDB manifest lists, after all its edits have been applied."""
 
     #: The number of the oldest log that has not been flushed to tables; None if there is none.
     log_number: int | None

@@ -42,7 +42,7 @@ def watch_for_faults(directory: Path) -> None:
 
 
 def last_fault(directory: Path) -> str:
-    """Return the signal that killed the previous process, such as BUS_ERROR, or an empty string.
+    """Return the name of the fatal signal that killed the previous process, or "" if none did.
 
     Call this before ``watch_for_faults``, which clears the record. Raises OSError.
     """
@@ -52,7 +52,10 @@ def last_fault(directory: Path) -> str:
 
 
 def unreadable_table(directory: Path) -> str | None:
-    """Describe the first corrupt table; None if all are intact. Raises OSError on other errors."""
+    """Return a description of the first unreadable or truncated table, or None.
+
+    Raises OSError for any error other than EIO.
+    """
     for table in manifest_tables(directory):
         if is_unreadable(table):
             return f"{table.name} can't be read: {os.strerror(errno.EIO)}"

@@ -17,8 +17,9 @@ Rules
    have been in flight, in two logs. The first one that is torn or lacks a sector is truncated along
    with all later ones, so that no write survives without its predecessors. For the same reason, the
    newer log is emptied if the older one is intact but its sequence numbers end too early.
-3. The last edit in the manifest may be torn. It is truncated if all files that the manifest lists
-   without it still exist, because LevelDB deletes files only after it has synced the edit.
+3. The last edit in the manifest may be torn. It is truncated if the files listed by the earlier
+   edits all still exist. LevelDB deletes files only after it has synced an edit, so a missing file
+   shows that the edit was once intact.
 4. Anything else that is invalid is corruption, in which case no file is changed.
 
 Source: LevelDB 1.23, db/db_impl.cc (Open, MakeRoomForWrite, Write), db/version_set.cc
@@ -41,7 +42,7 @@ from kvnode.storage.recovery.logcheck import (
 
 
 class Truncation(NamedTuple):
-    """A torn write to remove: ``file``, of ``size_bytes``, is truncated at offset ``at``."""
+    """A torn write to remove by truncating ``file`` from ``size_bytes`` to ``at`` bytes."""
 
     file: Path
     at: int
@@ -129,7 +130,7 @@ def _is_torn_write(broken: InvalidBatch, *, is_last: bool, synced: bool) -> bool
 
 
 def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
-    """Return whether the first of the ``later`` logs continues ``log``'s sequence numbers."""
+    """Return whether no sequence numbers are missing between ``log`` and ``later[0]``."""
     if not later:
         return True
     before, after = sequence_range_of(log.read_bytes()), sequence_range_of(later[0].read_bytes())

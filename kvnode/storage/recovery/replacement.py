@@ -1,4 +1,4 @@
-"""Sets a corrupt database aside, and creates an empty one to be rebuilt from the node's peers.
+"""Moves a corrupt database to a subdirectory, and creates an empty one to rebuild from peers.
 
 Rules
 -----
@@ -41,10 +41,11 @@ _NOT_MOVED: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_NAME, FAULT_NAME)
 
 
 def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Replaced | None:
-    """If a node's database is corrupt, set it aside and create a new one.
+    """If a node's database is corrupt, move it to a subdirectory and create an empty one.
 
-    Returns the new database's marker, or None if the old database is intact. Raises CannotStart if
-    the old one cannot be opened for another reason (rule 1), or there is no space for a new one.
+    Returns the new database's ``Replaced`` marker, or None if the old database is intact. Raises
+    CannotStart if the old database cannot be opened for another reason (rule 1), or if there is no
+    space for a new one.
     """
     if any(
         (directory / f"{RECOVERY_COPY_NAME}.{state}").exists()
@@ -75,13 +76,13 @@ def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Truncatio
 
 
 def mark_corrupt(directory: Path, reason: str) -> None:
-    """Mark the database as corrupt, so that the next start sets it aside. Raises OSError."""
+    """Mark the database as corrupt, so that the next start replaces it. Raises OSError."""
     write_synced(directory / CORRUPTION_MARKER_NAME, reason)
     sync_directory(directory)
 
 
 def has_set_aside(directory: Path) -> bool:
-    """Return whether the directory has a set-aside database that has not been merged back."""
+    """Return whether the directory still holds a replaced database that was not recovered."""
     return any(
         not (aside / RECOVERED_MARKER_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*")
     )

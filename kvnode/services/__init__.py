@@ -1,4 +1,4 @@
-"""Background services, which run beside client requests and yield to them.
+"""A node's background services. Client requests have priority over them.
 
 A service works in short runs, so that it never blocks client requests for long. All services of a
 node share one set of limits on bandwidth and event loop time, which is called the budget.
@@ -11,7 +11,7 @@ node share one set of limits on bandwidth and event loop time, which is called t
                     others
     backoff.py      exponential backoff for a failing peer
     delivery.py     sends records to other replicas, and interprets their responses
-    integrity.py    classifies a record as valid, corrupt or written by a later release
+    integrity.py    classifies a record as valid, corrupt or written by a newer release
     jobs.py         progress and cancellation of long operations that an operator started
     access.py       replicates token revocations, quotas and node addresses
     drain.py        takes a running node out of service

@@ -4,12 +4,13 @@ Each node stores these entries in its access registry (``kvnode.replica.access``
 
 Rules
 -----
-1. A node sends its entire registry on each new connection, even to nodes of other regions and to
-   peers that may be sent no other requests. It broadcasts each change immediately. A receiver
+1. A node sends its entire registry on each new connection, in any region. It does so even if all
+   other requests to that peer are blocked. It broadcasts each change immediately. A receiver
    forwards the entries that were new to it, so two nodes need no direct connection.
 2. A starting node may have missed a revocation. It therefore waits until it is *synced*, which
-   means that it has received the registry of a synced peer. If several nodes start at the same
-   time, none of them is synced yet, so receiving the registries of all peers counts too.
+   means that it has received the registry of a synced peer. If all nodes start at the same time,
+   none of them is synced yet. So a node is also synced once it has received the registries of all
+   its peers.
 3. Entries are sent only over TLS, because a cluster without TLS uses no tokens.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
@@ -102,7 +103,7 @@ class AccessSync(Component):
         self._broadcast([], only=peer)
 
     def reject_replaced_host(self, peer: NodeId, connection: Connection) -> str:
-        """Check whether a connection comes from a host that ``peer`` has been moved away from.
+        """Check whether a connection comes from the old host of a node that has been moved.
 
         If so, send that host the node's new address (rule 4), and return the reason for rejecting
         the connection. Otherwise return "".
@@ -122,7 +123,7 @@ class AccessSync(Component):
 
     @property
     def reconnecting_replaced_hosts(self) -> dict[str, str]:
-        """The replaced hosts that have recently tried to reconnect, by node id."""
+        """The old hosts of moved nodes, by node id, if they have recently tried to reconnect."""
         since_s = self._clock.monotonic_s() - _FORMER_HOST_REPORT_TTL_S
         return {
             node: host
@@ -156,7 +157,10 @@ class AccessSync(Component):
     def _handle_access_page(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Send a document service the next page of access entries, unless it is up to date."""
+        """Serve a document service's request for a page of revocations, quotas and addresses.
+
+        The page is empty if the document service already has the current entries.
+        """
         digest, after = fields
         self._registry.forget(self.now_s)
         page = self._registry.page(after) if digest != self._registry.digest else []

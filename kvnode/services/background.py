@@ -1,6 +1,7 @@
 """Builds the background services that client requests don't depend on.
 
-``kvnode.node`` builds the others: gossip, check-in, layouts, the disk space check and placement.
+``kvnode.node`` builds the services that requests do depend on: gossip, check-in, layouts, the disk
+space check and placement.
 """
 
 import asyncio
@@ -122,9 +123,9 @@ class BackgroundServices(Component):
     async def flush_hints(self, timeout_s: float, dismissed_by: Sequence[NodeId]) -> None:
         """Deliver as many hints as possible before this node stops.
 
-        ``dismissed_by`` is empty unless this node was replaced or removed. It then lists the peers
-        that reject this node's id, so the node connects to them as a client instead. It also keeps
-        trying for longer than ``timeout_s``, because it will never restart.
+        ``dismissed_by`` lists the peers that reject this node's id because the node was replaced or
+        removed. If there are any, the node connects to them as a client. Because it will never
+        restart, it then waits up to DISMISSED_HINT_FLUSH_TIMEOUT_S instead of ``timeout_s``.
         """
         if not dismissed_by or not self._replica.hints.targets():
             await self.handoff.flush(timeout_s)
@@ -151,7 +152,10 @@ class BackgroundServices(Component):
             service.layout_changed()
 
     def services(self) -> list[Service]:
-        """Return the services to run, in start order. Simulation seeds depend on this order."""
+        """Return the services to run, in start order.
+
+        Changing the order changes the result of every seeded simulation test.
+        """
         local: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
         local += [self.sweep, self.compaction, self.purge, self.verification, self.stale_copies]
         local += [Indexing(self._context), self.drain]

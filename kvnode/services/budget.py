@@ -4,23 +4,23 @@ Background services work in short *runs*, each of which is one call of ``run_onc
 
 Rules
 -----
-1. Each kind of work has a byte rate, enforced by a token bucket: in any period it gets at most rate
-   x time + one burst. A service may overdraw its bucket by one item, so that an item larger than
-   the burst still gets through. It then waits until the bucket has refilled.
+1. Each kind of work has a byte rate, enforced by a token bucket: in T seconds it gets at most
+   ``rate * T`` bytes plus one burst. A service may overdraw its bucket by one item, so that an item
+   larger than the burst still gets through. It then waits until the bucket has refilled.
 2. All services together may occupy the event loop for a fixed share of the time, which is split
    equally among the busy ones. After a run, a service pauses in proportion to the run's duration
    and to the number of busy services.
-3. Background work yields to clients. Requests wait in the same event loop queue as services, so the
-   delay with which a service wakes up is the delay that clients see, and no request needs to be
-   measured. While that delay is above the target, the rates and the time share shrink. While it is
-   below, they grow again.
+3. Background work yields to clients. Requests wait in the same event loop queue as services. So a
+   service's wake-up delay equals the delay that clients see, and requests need not be measured.
+   While that delay is above the target, the rates and the time share shrink. While it is below,
+   they grow again.
 4. The rates and the time share have a lower limit. Otherwise a node that is always busy would never
    do its background work.
 
 This module reads no clock: callers pass readings of ``Clock.monotonic_s``.
 
-Source: Shalunov et al., "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, 2012. Rule 3 is
-its controller, applied to an event loop's queue instead of a network link's.
+Source: Shalunov et al., "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, 2012. Rule 3
+applies LEDBAT's congestion control to the event loop's queue instead of a network queue.
 """
 
 from collections.abc import Mapping
@@ -41,7 +41,7 @@ WAKEUP_DELAY_TARGET_S: Final = 0.005
 _SPEED_INCREASE_STEP: Final = 0.1
 #: The weight of each wake-up in the moving average of the event loop lag.
 _LAG_SMOOTHING_FACTOR: Final = 0.1
-#: The longest duration charged for one run of a service. A longer one means that the process
+#: The longest duration charged for one run of a service. A longer run means that the process
 #: stalled.
 _CHARGED_RUN_TIME_MAX_S: Final = 0.05
 

@@ -64,7 +64,10 @@ BACKGROUND_TIMEOUT_S: Final = 5.0
 
 
 class Component:
-    """Base class of services and background RPC handlers. It exposes the context as attributes."""
+    """Base class of services and background RPC handlers.
+
+    It copies the commonly used fields of ``ServiceContext`` into attributes.
+    """
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
@@ -83,7 +86,7 @@ class Component:
         self._is_up = context.is_up
 
     def _other_replicas(self, document_id: bytes) -> list[NodeId]:
-        """Return a document's other replicas in all regions that are not declared gone."""
+        """Return the other nodes that store a document, except in regions declared gone."""
         owners = self._rings.owners(partition_of(document_id, self._rings.partitions))
         region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
         return [owner for owner in owners if owner != self._node and not is_gone(region_of[owner])]
@@ -94,10 +97,11 @@ class Component:
         return {owner: self._requester.send(owner, Op.FETCH, fields) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Store a record as a hint for another replica. Return whether it may be removed here.
+        """Store a record as a hint for another replica, so that the original can be removed.
 
-        The caller must remove the original in the same batch as the hint, with no ``await`` between
-        them. A corrupt record gets no hint, and can always be removed.
+        Returns whether the original may be removed. If so, the caller must remove it in the same
+        write batch as the hint, with no ``await`` between them. A corrupt record gets no hint, and
+        can always be removed.
         """
         if is_corrupt(document_id, encoded):
             return True
@@ -113,11 +117,12 @@ class Component:
         return False
 
     def _purge_state_token(self, document_id: bytes) -> tuple[int, int]:
-        """Return a token for detecting purges and changes of region state.
+        """Return a value to compare before and after a request, to detect an outdated response.
 
-        The token changes when the document's partition is purged, or a region is declared gone or
-        back. If it changes while a request is in flight, discard the response: it may predate a
-        purge, or come from a region that has since been declared gone.
+        The value changes when tombstones are purged from the document's partition, and when a
+        region is declared gone or active again. If it changes while a request is in flight, discard
+        the response: it may predate a purge, or come from a region that has since been declared
+        gone.
         """
         return self._replica.region_states.changes, self._replica.purged_up_to(document_id)
 

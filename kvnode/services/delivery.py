@@ -20,12 +20,12 @@ async def deliver(
     """Send each record to one replica of its document, and wait for all responses.
 
     A record counts as delivered once the replica has stored it durably, even if only in quarantine.
-    With ``sender_purged``, a record counts only if the replica merged it.
+    If ``sender_purged`` is given, a quarantined record counts as a failed delivery.
 
     Args:
         records: The receiving replica, document id and encoded record of each delivery.
-        sender_purged: The bucket up to which the sender has purged tombstones. By passing it, the
-            sender guarantees that the records are not stale copies of purged documents.
+        sender_purged: The time bucket up to which the sender has purged tombstones. By passing it,
+            the sender guarantees that the records are not stale copies of purged documents.
 
     Returns:
         One result for each record, in order: ``Lost`` if the delivery failed, the replica's merged

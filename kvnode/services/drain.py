@@ -5,9 +5,10 @@ Rules
 1. A draining node reports that it is not ready, so load balancers and clients move to other nodes.
    It still serves the requests that it receives, but closes client connections. Peers keep using it
    as a replica.
-2. The node is *drained* once two conditions hold. No client has sent a request for as long as load
-   balancers need to react, and the node has no queued writes for nodes or regions that are up.
-   Writes for those that are down can't be delivered, and stay on disk.
+2. The node is *drained* once two conditions hold. First, no client has sent a request for
+   ``edge.drain_s``, the time that load balancers need to react. Second, the node has no queued
+   writes for nodes or regions that are up. Writes for unavailable nodes and regions can't be
+   delivered, and stay on disk.
 3. The node stays out of service until the operator cancels the drain or the process restarts. The
    drain state is not stored on disk.
 4. A process that is shutting down (``mark_stopping``) can't be returned to service.
@@ -59,7 +60,10 @@ class Drain(Component):
         self._log.info("node.draining")
 
     def begin(self) -> Job:
-        """Start draining, and return the new or existing drain job. Raises Refused."""
+        """Start draining, and return the new or existing drain job.
+
+        Raises Refused if the node is shutting down.
+        """
         if self._is_stopping:
             raise Refused("cannot drain this node: it is already shutting down")
         if self._job is None:

@@ -1,4 +1,4 @@
-"""Classifies an encoded record as valid, corrupt, or written by a later release."""
+"""Classifies an encoded record as valid, corrupt, or written by a newer release."""
 
 from contextlib import suppress
 
@@ -24,7 +24,7 @@ def is_unsupported(document_id: bytes, encoded: bytes) -> bool:
 
 
 def is_corrupt(document_id: bytes, encoded: bytes) -> bool:
-    """Return whether a record fails verification for any reason other than its version."""
+    """Return whether a record is corrupt. An unknown record version is not corruption."""
     try:
         with suppress(UnsupportedFormat):
             verify(document_id, encoded)

@@ -50,7 +50,10 @@ class Jobs:
         self._started_count = 0
 
     def begin(self, kind: str, total: int, cancel: Callable[[], None] | str) -> Job:
-        """Register a new running job, and evict the oldest finished jobs beyond the limit."""
+        """Register and return a new running job.
+
+        If there are now too many jobs, the oldest finished jobs are discarded.
+        """
         self._started_count += 1
         job = Job(f"{kind}-{self._started_count}", kind, total, self._clock.monotonic_s(), cancel)
         self.known[job.id] = job

@@ -67,8 +67,8 @@ class _TimedRun(msgspec.Struct):
 class Runner:
     """Runs a node's services until ``stop`` is called, which also interrupts their pauses.
 
-    Services pause very often, so a pause is a plain future with a timer. That is cheaper than a
-    task that is cancelled by a timeout.
+    Each pause is a future that a timer completes. Services pause very often, and cancelling a task
+    with a timeout would cost more.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class Runner:
             wake(pause)
 
     async def run(self, services: Sequence[Service], budget: Budget) -> None:
-        """Run services until they finish or are stopped. None is running when this returns."""
+        """Run services concurrently, and return once all have finished or been stopped."""
         async with asyncio.TaskGroup() as tasks:
             for service in services:
                 tasks.create_task(self._run(service, budget), name=service.name)

@@ -1,4 +1,4 @@
-"""The node's side of backup and restore.
+"""Serves the requests that ``stele backup`` and ``stele restore`` send to a node.
 
     lines.py      converts between records and the lines of a backup
     reading.py    serves ``stele backup``, one limited page at a time

@@ -78,7 +78,7 @@ def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
 
 
 def _checked_content(line: Line) -> bytes:
-    """Return a line's content. Raises ValueError if it can't be stored in a record."""
+    """Return the content in a backup line. Raises ValueError if a record can't store it."""
     content = line.data
     if line.erased:
         raise ValueError(f"document {line.id} is marked as erased, but has content")

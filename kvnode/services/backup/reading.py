@@ -4,7 +4,7 @@ Rules
 -----
 1. A response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node then pauses, as after
    any background work, so a backup never exceeds its share of the event loop.
-2. A replica reports no records of a partition that is fenced, which means waiting to be rebuilt.
+2. A replica reports no records of a fenced partition (one that is waiting to be rebuilt).
 3. Where replicas differ, ``stele backup`` requests the document from one node, which fetches the
    records of all replicas and merges them.
 """
@@ -65,7 +65,11 @@ class BackupReader(Component):
         self._page_lock = asyncio.Lock()
 
     async def handle(self, body: bytes) -> bytes:
-        """Serve a msgpack request, and return the msgpack response. Raises Malformed, Refused."""
+        """Serve a msgpack request from ``stele backup``, and return the msgpack response.
+
+        Raises Malformed if the request is invalid, or Refused if the command is too old to store
+        the records.
+        """
         try:
             request = msgspec.msgpack.decode(body, type=BackupRequest)
             response = await self.query(request)
@@ -95,7 +99,7 @@ class BackupReader(Component):
                 return replace(rows, skipped=len(ids) - count)
 
     async def _read_throttled(self, read: Callable[[], _Response]) -> _Response:
-        """Call ``read``, then pause so that backups stay within their share of time (rule 1)."""
+        """Call ``read``, then pause to limit the backup's share of event loop time (rule 1)."""
         async with self._page_lock:
             started_s = self._clock.monotonic_s()
             response = read()
@@ -152,7 +156,7 @@ class BackupReader(Component):
         return Rows(rows, places=list(places), after=after)
 
     def _segment_of(self, place: TreeRange) -> Span | Bucket:
-        """Validate a requested range of a Merkle tree, and return its span of leaves or bucket."""
+        """Validate a requested Merkle tree range, and convert it to a ``Span`` or ``Bucket``."""
         partition = place.partition
         check_partition(partition, self._reader.partitions)
         if not self._replica.serves(partition):
@@ -169,7 +173,7 @@ class BackupReader(Component):
         return Span(place.number, place.count)
 
     def _read_hints_page(self, request: HintedRequest) -> Rows:
-        """Return the next page of a partition's documents for which this node holds hints."""
+        """Return the next page of the hints that this node stores for a partition."""
         partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._reader.partitions)
         if after:
@@ -187,7 +191,7 @@ class BackupReader(Component):
         return Rows(rows)
 
     def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
-        """Return the backup row for a hint, or None if the local record already includes it."""
+        """Return the backup row for a hint, or None if it adds nothing to the local record."""
         held = self._local_copies(partition, document_id)
         if len(held) == 2:
             own, hint = (decode(document_id, encoded) for encoded in held)
@@ -212,8 +216,9 @@ class BackupReader(Component):
     def _count_ids_fitting_page(self, ids: Sequence[DocumentId]) -> int:
         """Return how many records fit into one page, counting from the start of ``ids``.
 
-        Every replica sends its copy, so the size must be estimated before they are queried. A
-        record that this node lacks may have any size up to the configured limit.
+        Every replica will send its copy, so the page must be limited before they are queried. Sizes
+        are estimated from this node's records. A missing record is assumed to have the maximum
+        size.
         """
         size, largest = 0, self._settings.documents.content_bytes_max
         for count, document_id in enumerate(ids, 1):
@@ -256,9 +261,9 @@ class BackupReader(Component):
     def _was_document_lost(self, partition: int, alive_ms: int) -> bool:
         """Return whether a missing document was lost, rather than deleted and then purged.
 
-        The document was live at ``alive_ms``. It was lost if no purge can have removed a tombstone
-        written since then. A delete that was in flight at that time may be dated up to one request
-        timeout earlier, so the check allows for that.
+        The document existed at ``alive_ms``, so a tombstone for it would be newer than that. If
+        only older tombstones have been purged, the document must have been lost. The check allows a
+        margin of one request timeout, for a delete that was in flight at ``alive_ms``.
         """
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
         return alive_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(
@@ -292,7 +297,7 @@ class BackupReader(Component):
 
 
 def _check_record_version(response: Rows, record_version: int) -> None:
-    """Raise Refused if a response has lines that its receiver would misread.
+    """Raise Refused if a response has records that the requesting command is too old to read.
 
     An older ``stele backup`` would copy them into a backup of version 1, and a restore would then
     drop attributes and erasures without an error.

@@ -6,15 +6,15 @@ Rules
    counts as restored once a majority of its replicas in each region have stored it durably. A
    repair is scheduled for each replica that missed it.
 2. A restore must not resurrect a document whose tombstone has been purged. Each backup records a
-   cutoff time, and contains every delete that was acknowledged before it. If all purged tombstones
-   of a partition are older than the cutoff, none of them can belong to a document that is live in
-   the backup. Deletes that were in flight at the cutoff may be missing from the backup, so the
-   tombstones must be older by one more request timeout.
-3. If a newer tombstone was purged, documents that are old enough to have had that tombstone are not
-   restored, and are counted as ``held_back``. They are not quarantined, because the backup still
-   has them.
-4. Only a replica that serves the partition accepts its documents. It can therefore guarantee to the
-   other replicas that the documents are not stale copies, as in anti-entropy repair.
+   cutoff time, and contains every delete that was acknowledged before it. So a live document in the
+   backup can only have a tombstone that is newer than the cutoff. If the partition has purged only
+   older tombstones, the document is safe to restore. This check allows a margin of one request
+   timeout, because the backup may lack deletes that were in flight at the cutoff.
+3. If a newer tombstone was purged, it may have belonged to a document in the backup. Documents that
+   are old enough for this are skipped, and counted as ``held_back``. They are not quarantined,
+   because the backup still has them.
+4. A node restores only documents of partitions that it serves. It can therefore guarantee to the
+   other replicas that the documents were not purged, as it does in anti-entropy repair.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ class _StoredRecord(msgspec.Struct):
     document_id: DocumentId
     partition: int
     encoded: bytes
-    #: The bucket up to which this node had purged when it stored the record.
+    #: The time bucket up to which this node had purged tombstones when it stored the record.
     purged_up_to: int
     #: The name of the counter in ``RestoreResult`` that this record increments.
     outcome: str
@@ -108,7 +108,11 @@ class Restorer(Component):
         return replace(RestoreResult(reason=reason), **counts)
 
     def _parse_batch(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
-        """Return the ids and encoded records of a batch. Raises Malformed, Refused."""
+        """Return the ids and encoded records of a batch.
+
+        Raises Malformed if the batch is invalid, or Refused if a record needs a data format that
+        the cluster has not enabled yet.
+        """
         if len(batch.lines) > LINES_MAX:
             raise Malformed(
                 f"too many lines: {len(batch.lines)}; send at most {LINES_MAX} per batch"
@@ -144,8 +148,8 @@ class Restorer(Component):
     ) -> _StoredRecord | str:
         """Merge a record into the local store.
 
-        Returns the record to forward, or the name of an outcome counter if there is nothing to
-        forward.
+        Returns the record that must be forwarded to the other replicas. If the record was not
+        stored, returns the name of the ``RestoreResult`` counter to increment instead.
         """
         replica, lifecycle = self._replica, self._replica.lifecycle
         partition = partition_of(document_id, self._rings.partitions)
@@ -177,7 +181,8 @@ class Restorer(Component):
     async def _replicate(self, records: Sequence[_StoredRecord], counts: Counter[str]) -> str:
         """Forward records to their other replicas, and add their outcomes to ``counts``.
 
-        Returns why some records missed a majority, or "" if none did.
+        Returns an error message if any record did not reach a majority of its replicas, and ""
+        otherwise.
         """
         by_purge: dict[int, list[tuple[NodeId, _StoredRecord]]] = {}
         for record in records:
@@ -227,7 +232,10 @@ class Restorer(Component):
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     def _merge_response(self, record: _StoredRecord, held: bytes) -> None:
-        """Merge a replica's differing copy of a restored record, such as a tombstone."""
+        """Merge the record that a replica returned because it differs from the restored one.
+
+        For example, the replica may have a tombstone for the document.
+        """
         # If this fails, the next anti-entropy repair fetches the record.
         with suppress(StoreError):
             verify(record.document_id, held)
@@ -237,7 +245,7 @@ class Restorer(Component):
                 record.outcome = "still_deleted"
 
     def _region_without_majority(self, record: _StoredRecord) -> str:
-        """Return a region in which no majority of replicas stored a record, or "" if none."""
+        """Return a region where the record did not reach a majority of replicas, or ""."""
         for region, ring in self._rings.by_region.items():
             voters = ring.voters(PartitionId(record.partition))
             stored_count = sum(owner not in record.failed_replicas for owner in voters)

@@ -8,8 +8,9 @@ Rules
    exactly the planned change.
 3. A committed change is on every member's disk, and runs to completion. It can't be cancelled, but
    a second change can reverse it.
-4. A node that is told to rebuild itself remains a member and keeps its partitions. Its peers must
-   therefore be able to serve those partitions in the meantime, and to send all records back.
+4. An operator can have a node rebuild its data from its peers. The node remains a member and keeps
+   its partitions. Its peers must therefore be able to serve those partitions in the meantime, and
+   to send all records back.
 """
 
 from collections.abc import Callable
@@ -67,13 +68,19 @@ class LayoutChanges(Component):
 
     @property
     def stalled_s(self) -> float:
-        """How long the layout change has made no progress because of this node or a down node."""
+        """The seconds since the layout change last made progress on this node.
+
+        This is 0 unless the change is waiting for this node, or for a node that is down.
+        """
         waits_for = self._layouts.waits_for()
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
         return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
     def stage(self, more: Staged) -> Staged:
-        """Add to the staged change, and return the result. Raises Malformed, Refused."""
+        """Add to the staged layout change, and return the combined change.
+
+        Raises Malformed or Refused if the change would be invalid.
+        """
         for name, weight in more.weights.items():
             if not 0 < weight <= WEIGHT_MAX:
                 raise Malformed(
@@ -96,7 +103,11 @@ class LayoutChanges(Component):
         )
 
     def commit(self, request: CommitRequest) -> Job:
-        """Start the staged change if the layout is unchanged since the plan. Raises Refused."""
+        """Start the staged layout change, and return the job that tracks it.
+
+        Raises Refused if it can't start, for example because the layout has changed since the plan
+        was made.
+        """
         epoch, own = request.epoch, self._layouts.own
         if epoch != own.epoch:
             raise Refused(
@@ -122,7 +133,7 @@ class LayoutChanges(Component):
         return self._start_change(Staged(remove=(NodeId(name),)))
 
     def replace(self, name: str) -> Job:
-        """Fence this node's partitions and rebuild them from its peers (rule 4).
+        """Stop serving this node's partitions until they are rebuilt from its peers (rule 4).
 
         Returns the job that tracks the rebuild. Raises Refused if ``name`` is another node, or if a
         rebuild is not safe now.
@@ -183,7 +194,7 @@ class LayoutChanges(Component):
         return self.staged
 
     def _initial_layout_of_change(self, staged: Staged) -> Layout:
-        """Return the layout with which a staged change would start. Raises Refused."""
+        """Return the first layout of a staged change. Raises Refused if the change is invalid."""
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
             return changed(self._layouts.own, add=add, remove=remove, weights=weights)

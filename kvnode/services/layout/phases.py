@@ -8,21 +8,21 @@ Rules
 1. A node adopts every newer layout that it receives, and stores it durably before it announces the
    version to all peers. The layout itself can be large, so it is sent only to neighbours
    (``kvnode.services.membership.neighbours``). A node that still lacks it a moment later requests
-   it from one peer. If a peer of the same region connects with a newer layout, the node sends it no
-   other requests before it has fetched that layout. Otherwise a node that was restored from an old
-   disk could count former replicas toward a quorum.
-2. In each phase, a member first *settles*: it waits until all requests that it started in earlier
-   phases have finished, which their deadlines guarantee. It then does its work for the phase, and
-   is *done*. Nodes pass on each member's progress. It never goes back within an epoch, so the
-   furthest report wins.
-3. Any node that sees that all members are done creates the next layout
+   it from one peer. If a peer of the same region connects with a newer layout, the node fetches
+   that layout before it sends the peer any other request. Otherwise a node that was restored from
+   an old disk could count former replicas toward a quorum.
+2. In each phase, a member first waits until its requests from earlier phases have passed their
+   deadlines, and so have finished. Its progress is then SETTLED. After it has done its work for the
+   phase, its progress is DONE. Nodes forward each member's progress. Progress never decreases
+   within an epoch, so nodes keep the highest value that they receive.
+3. Once all members are DONE, any node can create the next layout
    (``kvnode.topology.layout.advanced``).
 4. Only the first member starts a change, and only while all members are connected and have the same
    layout. So only one change runs at a time, and it can start immediately.
-5. A joining node coordinates writes only once every node of the other regions knows that it is a
-   member, because their watermarks must cover the writes that all members have coordinated
-   (``kvnode.replica.watermarks``). A change completes only when those nodes have its second-to-last
-   layout. Regions that are declared gone are not waited for.
+5. A joining node coordinates no writes until every node of the other regions knows that it is a
+   member. Those nodes track how far they have received each member's writes
+   (``kvnode.replica.watermarks``). A change also completes only after they have received its
+   second-to-last layout. Regions that are declared gone are not waited for.
 6. Periodic announcements go to the neighbours and to a few other peers in rotation, so their cost
    to a node does not grow with the size of the cluster.
 """
@@ -51,8 +51,8 @@ INTERVAL_S: Final = 0.25
 #: How often the layout versions are announced while no change is running, and to how many peers.
 _IDLE_INTERVAL_S: Final = 5.0
 _ANNOUNCEMENT_FANOUT: Final = 8
-#: The size limit for the layouts in one message, unless it has only one. A frame can hold twice as
-#: much.
+#: The size limit for the layouts in one message. A single layout may exceed it. A frame can hold
+#: twice as much.
 _MESSAGE_BYTES_MAX: Final = 512 * 1024
 #: The estimated size of a message's versions, and of one member's progress.
 _VERSIONS_BYTES, _MEMBER_PROGRESS_BYTES = 256, 16
@@ -83,11 +83,12 @@ class LayoutProtocol(Component):
     """Exchanges layouts and phase progress with peers, and advances a layout change.
 
     Args:
-        adopted: Called with the old and the new layout. Its writes are committed in the same batch
-            as the new layout.
+        adopted: Called with the old and the new layout. The callback's writes are committed in the
+            same batch as the new layout.
         is_done: Returns whether this node has finished its work for the current phase.
-        neighbours: Returns the peers that are sent complete layouts.
-        accepts_from: Returns whether the region states allow requests from a sender.
+        neighbours: Returns the peers that receive entire layouts, and not just version numbers.
+        accepts_from: Returns whether to serve a sender's requests. It is false if, for example, the
+            sender's region is declared gone.
     """
 
     name = "layouts"
@@ -171,9 +172,9 @@ class LayoutProtocol(Component):
         }
 
     def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
-        """Return the nodes of other regions that may not have this region's layout ``epoch`` yet.
+        """Return the nodes in other regions that may have an outdated layout of this region.
 
-        The default is the current epoch.
+        A layout is outdated if it is older than ``epoch``, which defaults to the current epoch.
         """
         epoch = self.own.epoch if epoch is None else epoch
         return [
@@ -252,7 +253,7 @@ class LayoutProtocol(Component):
             self._announce(peer)
 
     def _advance_phase(self, now_s: float) -> None:
-        """Update this node's progress in the phase, and start the next once all are done."""
+        """Update this node's progress, and start the next phase once all members are done."""
         before = self._member_progress.get(self._node)
         if before is None and now_s - self._phase_started_s >= self._request_duration_max_s:
             self._member_progress[self._node] = PhaseProgress.SETTLED
@@ -277,8 +278,8 @@ class LayoutProtocol(Component):
     def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
 
-        It must be at least as new as the layout that the peer had when it connected. This applies
-        only to peers of the same region (rule 1).
+        For a peer in the same region, this node's layout must be at least as new as the one that
+        the peer had when it connected (rule 1). For other peers, the result is always true.
         """
         if self._rings.region_of[peer] != self._region:
             return True
@@ -366,7 +367,7 @@ class LayoutProtocol(Component):
         return message
 
     def _newer_layouts(self, epochs: dict[str, int]) -> list[Layout]:
-        """Return the layouts that a peer with the given epochs lacks."""
+        """Return the layouts that are newer than a peer's, given its epoch for each region."""
         return [
             layout
             for region, layout in self._rings.layouts.items()

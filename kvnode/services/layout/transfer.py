@@ -1,21 +1,21 @@
 """``Transfer`` copies the partitions that a node gains, and hands over those that it loses.
 
-A layout change has the phases FILL, LEVEL and RETIRE (``kvnode.topology.layout``). In each phase, a
-member has *settled* once all requests that it started in earlier phases have finished. A *fenced*
-partition serves no reads until it has been rebuilt from other replicas.
+A layout change has the phases FILL, LEVEL and RETIRE (``kvnode.topology.layout``). In LEVEL and
+RETIRE, the work starts only after all members have finished their requests from earlier phases. A
+*fenced* partition serves no reads until it has been rebuilt from other replicas.
 
 Rules
 -----
 1. FILL: a partition that the node gains is fenced as soon as the node learns of the change. It is
    rebuilt like any other fenced partition (``kvnode.services.repair.ledger``).
-2. LEVEL: once all members have settled, the node repairs each gained partition against *every* old
-   replica, because any of them may have writes that were acknowledged while the partition was
-   fenced.
-3. RETIRE: once all members have settled, no node writes to the old replicas any more. The node
-   repairs each lost partition against every new replica, and only then removes it from its disk.
-4. Stale copies in quarantine are handed to the new replicas, which resolve them. A node that leaves
-   the region must also deliver its hints and its writes for other regions. It coordinates no writes
-   by then, so no new ones are added.
+2. LEVEL: the node repairs each gained partition against *every* old replica, because any of them
+   may have writes that were acknowledged while the partition was fenced.
+3. RETIRE: no node writes to the old replicas any more. The node repairs each lost partition against
+   every new replica, and only then removes it from its disk.
+4. The quarantine holds *stale copies*: records whose documents may have been purged. They are
+   handed to the new replicas, which decide whether to store them. A node that leaves the region
+   must also deliver its hints and its writes for other regions. It coordinates no writes by then,
+   so no new ones are added.
 5. A partition can't be handed over by repair if it was fenced when the node lost it, or if it is
    left over on a restored disk. Its records are sent to a current replica as hints instead, and so
    are the stale copies of rule 4. The receiver checks each hint, and quarantines it if its document
@@ -43,7 +43,7 @@ _HANDOVER_RECORDS_PER_RUN: Final = 500
 
 
 class Transfer(Component):
-    """Does this node's data movement for the current phase of a layout change.
+    """Moves partitions to and from this node during a layout change.
 
     Args:
         count_removed_records: Called with a partition and the number of records removed from it.
@@ -68,7 +68,8 @@ class Transfer(Component):
         self._all_finished_earlier_requests = all_finished_earlier_requests
         #: The partitions that move in this phase, and the peers that each must be repaired against.
         self._repair_peers_by_partition: dict[PartitionId, tuple[NodeId, ...]] = {}
-        #: The ledger's sequence number when all members had settled. Only later repairs count.
+        #: The ledger's sequence number when all members had finished their requests from earlier
+        #: phases. Only later repairs count.
         self._repair_sequence_cutoff: int | None = None
         self._handed_over_partitions: dict[PartitionId, None] = {}
         #: The partitions whose records become hints (rule 5), or None before they are searched for.
@@ -76,7 +77,7 @@ class Transfer(Component):
         #: Whether the quarantine may hold unresolved copies from partitions that this node has
         #: lost.
         self._may_have_stale_copies = True
-        #: For each partition, the id up to which only records of a later release remain (rule 7).
+        #: For each partition, the id up to which only records of a newer release remain (rule 7).
         self._last_skipped_id: dict[PartitionId, bytes] = {}
         self.layout_changed()
 
@@ -116,7 +117,7 @@ class Transfer(Component):
         )
 
     def progress(self) -> tuple[int, int]:
-        """Return the finished and the total number of this node's partitions in this phase."""
+        """Return (finished, total) for the partitions that this node must move in this phase."""
         layout, fenced = self._layout, self._replica.fenced
         gained = layout.gained_by(self._node)
         if layout.phase is Phase.FILL:
@@ -155,7 +156,7 @@ class Transfer(Component):
     def _stale_copies_of_lost_partitions(self) -> list[QuarantinedCopy]:
         """Return a batch of quarantined copies from partitions that this node no longer owns.
 
-        Copies that have already been marked as orphans are excluded.
+        Copies that are already waiting for an operator's decision (orphans) are excluded.
         """
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
         found: list[QuarantinedCopy] = []
@@ -234,10 +235,10 @@ class Transfer(Component):
         ]
 
     async def _hand_over_batch(self, partition: PartitionId, *, as_hints: bool = True) -> Work:
-        """Remove a batch of a partition's records. Return FINISHED if none were left.
+        """Remove a batch of records from a partition that this node no longer owns.
 
-        With ``as_hints``, a record is removed only if it could be stored as a hint for a current
-        replica.
+        With ``as_hints``, each record is first stored as a hint for a current replica, and is kept
+        if that fails. Returns FINISHED if no records were left, and BUSY otherwise.
         """
         records, after = self._replica.records, self._last_skipped_id.get(partition, b"")
         found = records.in_span(records.forest.span_of(partition), after, _HANDOVER_RECORDS_PER_RUN)

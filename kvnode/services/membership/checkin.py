@@ -1,10 +1,10 @@
 """``CheckIn`` keeps a node from serving reads from an outdated disk, such as a restored snapshot.
 
 Each start of a node is a new *incarnation*, which is recorded on its disk and by its peers. In a
-*check-in*, the node sends its incarnation to a peer. The peer *confirms* it if the node's disk
-knows all earlier incarnations that the peer has seen. Confirmations give the node a *lease*: the
-right to serve a partition for a limited time. A node with an outdated disk *fences* its partitions,
-so they serve no reads until they have been rebuilt from other replicas.
+*check-in*, the node sends its incarnation to a peer. The peer *confirms* the check-in unless it has
+seen an earlier incarnation that is missing from the node's disk. Confirmations give the node a
+*lease*: the right to serve a partition for a limited time. A node with an outdated disk *fences*
+its partitions, so they serve no reads until they have been rebuilt from other replicas.
 
 Rules
 -----
@@ -14,29 +14,31 @@ Rules
 2. A peer first reports the incarnations of this node that it has seen. If this disk has no record
    of one of them, the disk is an old copy or empty. The node then durably fences all its partitions
    and raises its incarnation number above that incarnation's. Its outbox is lost as well, so it
-   schedules repairs with the other regions (``kvnode.replica.outbox``). After that, or if the disk
-   knew all the incarnations, the node checks in again and lists them, and the peer confirms this
-   incarnation.
+   schedules repairs with the other regions (``kvnode.replica.outbox``). Whether or not it was
+   fenced, the node then checks in again with the reported incarnations, and the peer confirms the
+   check-in.
 3. A peer also reports how far it has purged tombstones. If that includes a purge that this node
    never voted for, the partition is fenced: either the node was away so long that it was left out,
-   or its disk is an old copy. A purge that the peer has voted for but that is not committed does
-   not count, because another node may have vetoed it, and this node would be fenced for nothing.
-4. Joining ends when all replicas that are connected, or may still connect, have responded, because
-   one may have seen an incarnation that another missed. Peers also report the incarnations of other
-   nodes. So an outdated disk is detected even if the only peer that saw the later incarnation is
-   down, provided that this peer has reported it to a node that is up.
+   or its disk is an old copy. Only committed purges count. A purge that the peer has merely voted
+   for may have been vetoed, and would fence this node needlessly.
+4. A partition stays joining until every replica that is connected, or may still connect, has
+   responded. One replica may have seen an incarnation that the others missed. Peers also report the
+   incarnations of other nodes. So an outdated disk can be detected even while the only peer that
+   saw the later incarnation is down. That peer must have reported the incarnation to a node that is
+   still up.
 5. A node checks in with every peer that connects. It repeats the check-in only with the peers that
    grant its leases, which are few in a cluster of any size. In a large cluster, some peers are
    known to be up without an open connection (``kvnode.rpc.links``). The node contacts those that
    share its partitions, and checks in with the rest when a connection opens.
 6. In a large cluster, only the peers that grant a node's leases send it the incarnations of all
-   nodes. Any other peer sends only the incarnations of the node's fellow replicas, which are the
-   nodes that depend on its confirmation. Otherwise the traffic of a full restart would grow with
+   nodes. Any other peer sends only the incarnations of nodes that share partitions with it, because
+   only they depend on its confirmations. Otherwise the traffic of a full restart would grow with
    the cube of the number of nodes.
 7. Other nodes purge without a node only if it has been unreachable for longer than the tombstone
    retention, and only if a majority of the partition's replicas takes part
-   (``kvnode.services.removal.purge``, rules 4 and 6). So nothing is purged without this node as
-   long as the replicas that have not heard from it recently are too few to form a majority.
+   (``kvnode.services.removal.purge``, rules 4 and 6). So no purge can leave this node out while
+   enough replicas have heard from it recently. A lease therefore needs enough confirmations that
+   the remaining replicas can't form a majority.
 8. A lease starts when the check-in was sent. It is shorter than the tombstone retention, because no
    two clocks run at the same rate. It is measured on a clock that keeps running while this machine
    is suspended (``Clock.elapsed_s``), because the other nodes keep running too.
@@ -75,7 +77,10 @@ LEASE_RENEWAL_INTERVAL_MAX_S: Final = 60.0
 
 
 class CheckIn(Component):
-    """Obtains and renews this node's leases, and serves its peers' check-ins.
+    """Asks other replicas to confirm that this node's disk is current, and confirms theirs.
+
+    A request for such a confirmation is a *check-in*. Confirmations give the node a lease: the
+    right to serve a partition for a limited time.
 
     Args:
         raise_incarnation: Stores a higher incarnation number for this node.
@@ -174,10 +179,10 @@ class CheckIn(Component):
         self._replica.incarnations.when_stored(NodeId(peer), reply)
 
     def _incarnations_for(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
-        """Return the newest known incarnations of nodes, for the response to a peer's check-in.
+        """Return the latest incarnation (process start) of each node, to report to a peer.
 
-        In a large cluster, most peers get only those of the nodes that share their partitions (rule
-        6).
+        In a large cluster, the list is usually limited to the nodes that share partitions with that
+        peer (rule 6).
         """
         incarnations, rings = self._replica.incarnations, self._rings
         if not may_go_idle(len(rings.region_of)) or peer in self._lease_grantors:
@@ -201,7 +206,7 @@ class CheckIn(Component):
         return peer in self._accepted_checkin_sent_at_s and peer not in self._peers_awaiting_checkin
 
     async def run_once(self) -> Work:
-        """Check in with peers that have accepted no check-in yet, and renew leases when due."""
+        """Check in with peers that have not confirmed this node yet, and renew due leases."""
         due_s = self._clock.elapsed_s() - self._renewal_interval_s
         joining = self.joining
         # A peer can be up without an open connection, in which case no check-in has been sent to
@@ -266,8 +271,8 @@ class CheckIn(Component):
     def _renew_lease(self, partition: PartitionId) -> None:
         """Extend a partition's lease, based on the latest check-ins that its replicas accepted.
 
-        A partition without a lease first waits until all reachable replicas have responded (rule
-        4).
+        A partition that has no lease gets one only after all its reachable replicas have responded
+        (rule 4).
         """
         now_s, others = self._clock.elapsed_s(), self._same_region_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
@@ -285,7 +290,10 @@ class CheckIn(Component):
         return peer not in self._accepted_checkin_sent_at_s and now_s < self._startup_grace_until_s
 
     def _record_peer_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
-        """Record how far a peer has purged, and fence partitions that missed a purge (rule 3)."""
+        """Record how far a peer has purged the tombstones of each partition.
+
+        If this node missed a purge, the partition is fenced until it has been rebuilt (rule 3).
+        """
         fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
             if self._replica.owns(partition):
@@ -318,8 +326,8 @@ def lease_end_s(confirmed_s: Iterable[float | None], lease_s: float) -> float:
     """Return when a partition's lease expires: -inf if it has none, inf if it never expires.
 
     Args:
-        confirmed_s: For each other replica, the time at which this node sent the latest check-in
-            that the replica accepted, or None if it has accepted none since the start.
+        confirmed_s: One value per other replica: the send time of the latest check-in that it
+            accepted. The value is None if it has accepted none since this node started.
     """
     others = list(confirmed_s)
     if not others:

@@ -2,7 +2,8 @@
 
 It passes the peers' readings to ``ClockGuard`` (``kvnode.clocks.guard``), which decides whether the
 local clock is reliable. After a sudden jump, the new time is *unconfirmed* until enough time has
-passed or an operator accepts it. This module also corrects timestamps that a wrong clock has left.
+passed or an operator accepts it. This module also corrects timestamps that were stored while the
+clock was wrong.
 
 Rules
 -----
@@ -11,8 +12,9 @@ Rules
 2. A peer is probed before the check-in on the same connection, so a node that starts with a wrong
    clock detects it before it has a lease.
 3. The last accepted time is stored regularly, so that a jump is still detected after a restart.
-4. Purge marks and watermarks only grow, so a clock that was ahead leaves them in the future. They
-   are moved back as soon as peers agree that they are in the future.
+4. The timestamps that record purge and replication progress (purge marks and watermarks) only
+   increase. So they stay in the future after a fast clock has been corrected. They are moved back
+   as soon as peers agree that they are in the future.
 """
 
 from collections.abc import Iterable
@@ -55,7 +57,8 @@ class ClockWatch(Component):
             max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
         )
         self._checkpoint_stored_at_s = -inf
-        #: The skewed peers and the jump state as last logged, so that only changes are logged.
+        #: The peers whose clocks were last logged as differing from this node's, and whether a jump
+        #: was logged. Only changes are logged.
         self._skewed_peers: dict[NodeId, None] = {}
         self._has_logged_jump = False
 
@@ -92,7 +95,7 @@ class ClockWatch(Component):
         return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.trouble)
 
     async def confirm(self) -> ClockView:
-        """Accept the current wall time as correct, and return the previous state.
+        """Accept the current wall time as correct, and return the clock's previous status.
 
         Raises Refused if the clock is known to be wrong.
         """
@@ -164,7 +167,10 @@ class ClockWatch(Component):
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 
     def _rewind_future_timestamps(self) -> None:
-        """Reset purge times and watermarks that a fast clock has left in the future (rule 4)."""
+        """Move back purge times and watermarks that were stored while a clock was ahead.
+
+        See rule 4.
+        """
         if partitions := self._replica.repair_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.

@@ -3,12 +3,12 @@
 Rules
 -----
 1. When an operator replaces a lost node on another host, the node's new address is recorded in the
-   access registry (``kvnode.replica.access``). A node that receives such an entry for itself, newer
-   than its own certificate, has been replaced. It stores the entry, so it still knows after a
-   restart.
+   access registry (``kvnode.replica.access``). A node knows that it was replaced when it receives
+   such an entry for its own id, and the entry is newer than its certificate. It stores the entry,
+   so it still knows after a restart.
 2. A replaced node coordinates no writes, fences all its partitions, and soon exits. Before it
-   exits, it tries to connect to its peers. They then report that the old host is back. They may
-   also have a newer entry that moves the node back to this host.
+   exits, it tries to connect to its peers, so that they can tell the operator that the old host is
+   running. A peer may also have a newer entry that moves the node back to this host.
 3. A node is also dismissed if peers reject its id and it has had no connection for
    ISOLATION_TIMEOUT_S. Either a second process is running with the same node file, or the node was
    removed from its region. That can change, so this kind of dismissal is not stored.

@@ -107,7 +107,7 @@ class Gossip(Component):
         self.neighbours.peer_changed(peer)
 
     def peer_unresponsive(self, peer: NodeId) -> None:
-        """Report to other nodes that a neighbour has stopped responding (rules 3 and 4)."""
+        """Report to other nodes that a monitored peer has stopped responding (rules 3 and 4)."""
         region = self._rings.region_of[peer]
         if region == self._region:
             self._spread_suspicions(self.membership.liveness_queries_for([peer]))
@@ -126,8 +126,8 @@ class Gossip(Component):
     ) -> None:
         """Handle a peer's report that some nodes may have failed (rule 3).
 
-        If this node has a newer heartbeat of a suspect, it responds with that. Otherwise it checks
-        its own connection to the suspect, and forwards the suspicion.
+        If this node has a newer heartbeat from a suspected node, it responds with that heartbeat.
+        Otherwise it checks its own connection to the suspect, and forwards the suspicion.
         """
         (raw,) = fields
         membership = self.membership

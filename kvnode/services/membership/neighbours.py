@@ -1,17 +1,19 @@
-"""``Neighbours`` selects the few peers that a node monitors and forwards urgent updates to.
+"""``Neighbours`` selects the few peers that a node monitors for failure: its *neighbours*.
 
-``kvnode.topology.watching`` defines the selection. It changes only when connections or layouts do.
+The node also forwards urgent membership updates to them. ``kvnode.topology.watching`` defines the
+selection, which changes only when connections or layouts change.
 
 Rules
 -----
 1. In a large cluster, a node has open connections to only a few nodes of each other region
-   (``kvnode.rpc.links``). It *follows* one of them, which means that it subscribes to that node's
-   list of connected nodes in its region. All nodes of a region are connected to each other, so the
-   list is complete, and followers learn of a failure as soon as the failed node's own region does.
+   (``kvnode.rpc.links``). It *follows* one of them: it subscribes to that node's list of live nodes
+   in the remote region. The list is complete, because all nodes of a region are connected to each
+   other. So followers learn of a failure as soon as the remote region detects it.
 2. The node keeps a few more connections to that region, in case the followed node fails. When it
    has no connection to a region at all, it considers the entire region down.
-3. In a large cluster, only a few nodes monitor each other region. When one of them suspects that
-   region, it has all nodes of its own region check their connections to it.
+3. In a large cluster, each remote region is monitored by only a few nodes. When one of them finds a
+   node there unresponsive, it tells all nodes of its own region to check their connections to the
+   entire remote region.
 4. After a start, a node first connects to the peers that it needs immediately: its own region, the
    nodes that it shares partitions with, and the few nodes per region that it stays connected to
    (rule 2).
@@ -84,7 +86,8 @@ class Neighbours(Component):
         self._live_nodes: dict[str, frozenset[NodeId]] = {}
         self._liveness_subscribers: dict[NodeId, None] = {}
         self._notification_scheduled = False
-        #: The tokens of recent SILENT messages, so that each message is forwarded only once.
+        #: The ids of recent reports of an unresponsive region, so that each report is forwarded
+        #: only once.
         self._recent_suspicion_ids = deque[bytes](maxlen=_RECENT_SUSPICION_IDS_MAX)
 
     @property
@@ -133,7 +136,10 @@ class Neighbours(Component):
         *,
         remote: bool = False,
     ) -> None:
-        """Send a request to the neighbours in this region, or with ``remote`` to all of them."""
+        """Send a request to this node's neighbours in its own region.
+
+        With ``remote``, the neighbours in other regions receive it too.
+        """
         for node in self.all if remote else self.local:
             self._transport.request(node, op, self._deadline_s(), fields, size_bytes, on_outcome)
 
@@ -251,7 +257,11 @@ class Neighbours(Component):
 
 
 def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
-    """Return the nodes of each other region, in the order in which a node would follow them."""
+    """Return the nodes of each other region, in ``node``'s order of preference.
+
+    ``node`` subscribes to the first of them that is connected, to learn which nodes of that region
+    are up (rule 1).
+    """
     nodes: dict[str, list[NodeId]] = {}
     for peer, region in rings.region_of.items():
         nodes.setdefault(region, []).append(peer)
@@ -262,6 +272,6 @@ def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[Nod
 def ignore(_: Outcome) -> None:
     """Discard the response to a request whose failure needs no handling.
 
-    A lost membership update is gossiped again, and a follower that missed an update subscribes
+    Gossip repeats a lost membership update. A node that misses a report of live nodes subscribes
     again.
     """

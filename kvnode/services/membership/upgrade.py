@@ -5,12 +5,12 @@ The cluster's *format number* determines which record versions nodes may write
 
 Rules
 -----
-1. An operator can finalize an upgrade on any node. That node raises the number only if it is
-   connected to every member of every region that is not declared gone, and all connected processes
-   support the new format.
-2. A node sends its number first on each new connection, and to all connected peers when it rises. A
-   receiver keeps the larger number. So a node learns of a new format before it receives any record
-   in that format.
+1. An operator can finalize an upgrade on any node. That node raises the number only if all
+   connected processes support the new format. It must also be connected to every member, except in
+   regions that are declared gone.
+2. A node sends its format number at the start of each new connection, and broadcasts every
+   increase. A receiver keeps the larger number. So a node learns of a new format before it receives
+   any record in that format.
 3. From then on, the node rejects older releases (``kvnode.rpc.transport``, rule 8). If a node was
    rolled back just after the check of rule 1, it is rejected too. It loses no data, but must be
    upgraded again.
@@ -44,7 +44,7 @@ class Upgrade(Component):
         return {Op.FORMAT: self._handle_format}
 
     def peer_linked(self, peer: NodeId) -> None:
-        """Send the format number to a peer on a new connection (rule 2)."""
+        """Send the cluster's data format number to a peer on a new connection (rule 2)."""
         # At the oldest format, the peer may run a release that lacks this operation.
         if self._format.number > OLDEST_FORMAT:
             self._transport.broadcast(

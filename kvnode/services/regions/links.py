@@ -1,25 +1,28 @@
-"""``RegionLinks`` applies an operator's declaration that a region is gone, or is back.
+"""``RegionLinks`` applies an operator's declaration that a region is lost or has returned.
 
-Each region has a *declared state*: a revision number that encodes whether the region is active or
-gone (``kvnode.replica.cluster_state``). An operator increments it, and nodes propagate it.
+Each region has a *declared state*, which is *active* or *gone* (permanently lost). The state is
+encoded in a revision number (``kvnode.replica.cluster_state``). Each declaration increments that
+number, and nodes propagate it.
 
 Rules
 -----
-1. Two nodes communicate only if both of their regions are active, and both have sent the same
-   states of these regions on the current connection. A node that learns of a newer state
-   disconnects from the nodes that lack it, and discards responses that were in flight.
-2. A node sends the states first on each connection, even to a peer that rule 1 otherwise excludes,
-   and broadcasts each change immediately. A peer therefore always knows the states under which a
-   later message was produced. In particular, it learns that a region is gone before it learns of a
-   purge that left that region out.
+1. Two nodes communicate only if both of their regions are active. They must also have sent each
+   other the same revision numbers for these two regions on the current connection. A node that
+   learns of a newer state disconnects from the nodes that lack it, and discards responses that were
+   in flight.
+2. A node sends the states at the start of each connection, even if rule 1 blocks all other
+   messages. It broadcasts each change immediately. A peer therefore always knows the states under
+   which a later message was produced. In particular, it learns that a region is gone before it
+   learns of a purge that left that region out.
 3. When the state of a node's own region changes, the node fences all its partitions in the same
    batch, because other regions may have purged without it. It serves nothing while its region is
    gone. Once the region is back, the node is rebuilt from another region like any fenced node
    (``kvnode.services.repair.ledger``).
 4. No writes are queued for a region that is gone (``kvnode.replica.outbox``, rule 7). When it is
    back, all partitions are repaired with it.
-5. Nodes purge without a region only once all other nodes know its state (``knows_region_states``).
-   A node that did not know could still accept that region's copy of a purged document.
+5. A purge may leave out a gone region only once all other nodes know that it is gone
+   (``knows_region_states``). A node that did not know could still accept that region's copy of a
+   purged document.
 6. A region that is gone may be missing from the cluster file of nodes that were added later. They
    store its state anyway, so that all nodes agree.
 
@@ -53,7 +56,7 @@ class RegionLinks(Component):
         self._region_states_by_peer: dict[NodeId, Mapping[str, int]] = {}
 
     def peer_linked(self, peer: NodeId) -> None:
-        """Send the declared states to a peer on a new connection (rule 2)."""
+        """Tell a newly connected peer which regions are declared gone or active (rule 2)."""
         self._region_states_by_peer.pop(peer, None)
         if self._region_states.declared:
             self._send_states(peer)
@@ -82,7 +85,11 @@ class RegionLinks(Component):
         connection.reply(request_id, [], 0)
 
     def may_communicate(self, peer: NodeId) -> bool:
-        """Return whether the region states allow this node and a peer to communicate (rule 1)."""
+        """Return whether this node may communicate with a peer (rule 1).
+
+        The regions of both nodes must be active, and the nodes must agree on the declared states of
+        those regions.
+        """
         states = self._region_states_by_peer.get(peer, {})
         regions = (self._region_states.own, self._rings.region_of[peer])
         return all(
@@ -92,20 +99,21 @@ class RegionLinks(Component):
         )
 
     def accepts_from(self, sender: str) -> bool:
-        """Return whether the region states allow this node to serve a sender's requests.
+        """Return whether this node may serve a sender's requests.
 
-        Senders that are not nodes, such as document services, are always served.
+        Another node is served only if ``may_communicate`` allows it. Senders that are not nodes,
+        such as document services, are always served.
         """
         peer = NodeId(sender)
         return peer not in self._rings.region_of or self.may_communicate(peer)
 
     def knows_region_states(self, peer: NodeId) -> bool:
-        """Return whether a peer has reported the same state of every region as this node has."""
+        """Return whether a peer has the same gone or active declarations for all regions."""
         return self._region_states_by_peer.get(peer, {}) == self._region_states.declared
 
     @property
     def outdated_nodes(self) -> list[NodeId]:
-        """The nodes of active regions that may not have the same region states as this node."""
+        """The nodes in active regions that may not know yet which regions are declared gone."""
         return [
             peer
             for region in (self._region_states.own, *self._region_states.others)
@@ -114,7 +122,10 @@ class RegionLinks(Component):
         ]
 
     def declare(self, region: str, *, gone: bool) -> None:
-        """Declare a region gone or back, at an operator's request. Raises Refused."""
+        """Declare a region gone (permanently lost) or active again, at an operator's request.
+
+        Raises Refused if the region is unknown, or if this node may not declare it gone.
+        """
         region_states = self._region_states
         if region not in self._rings.by_region:
             known = ", ".join(self._rings.by_region)

@@ -1,11 +1,11 @@
-"""Tracks since when nodes and regions have been unreachable."""
+"""Tracks how long nodes and regions have been unreachable."""
 
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 
 class Reachability:
-    """Records since when each other node, and each entire region, has been unreachable.
+    """Records the time at which each peer, and each entire region, became unreachable.
 
     A region is cut off from the moment when the last connection to its nodes closes until the next
     one opens. An unresponsive connection is closed after a timeout (``kvnode.rpc``).
@@ -26,8 +26,8 @@ class Reachability:
     def connection_changed(self, peer: NodeId, connected: bool, now_ms: int) -> str | None:
         """Record that a peer has connected or disconnected.
 
-        Returns the peer's region if that is another region and has just become reachable or cut
-        off.
+        If this makes a remote region reachable or unreachable, returns that region's name.
+        Otherwise returns None.
         """
         region = self._region_of[peer]
         was_cut_off = self.cut_off_since_ms(region) is not None

@@ -7,8 +7,8 @@ Rules
 -----
 1. When the outbox exceeds its limit, its oldest entries are dropped, and repairs of their
    partitions are scheduled instead (``kvnode.replica.outbox``, rule 5). A record that exists only
-   in the outbox is first sent to a replica, because the repair must find it there. It may stay in
-   that replica's quarantine, because its document may have been purged.
+   in the outbox is first sent to a replica, because a repair copies only records that replicas
+   have. The replica may quarantine the record if its document may have been purged.
 2. A pending repair is complete when every replica of the partition in this region has been repaired
    against every replica in the other region since the repair was scheduled. This node polls the
    replicas. Each reports its progress, and starts the repairs that are missing
@@ -62,8 +62,8 @@ class RegionRepair(OutboxReader):
             repairs = self._outbox.pending_repairs(region)
             for first in range(0, len(repairs), _REQUEST_PARTITIONS_MAX):
                 await self._poll_repairs(region, repairs[first : first + _REQUEST_PARTITIONS_MAX])
-        # Drop obsolete baselines. A pending repair also gets a new number when more writes are
-        # added to it.
+        # Discard the sequence numbers of repairs that are no longer pending. A pending repair also
+        # gets a new number when more writes are added to it.
         pending = {
             repair.number
             for region in self._outbox.regions
@@ -108,7 +108,7 @@ class RegionRepair(OutboxReader):
         return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
 
     async def _poll_repairs(self, region: str, repairs: Sequence[PendingRegionRepair]) -> None:
-        """Poll the local replicas, and clear the pending repairs that all have completed."""
+        """Poll this region's replicas, and clear each repair that all of them have completed."""
         incomplete: dict[int, None] = {}
         by_owner: dict[NodeId, list[PendingRegionRepair]] = {}
         for repair in repairs:
@@ -139,8 +139,8 @@ class RegionRepair(OutboxReader):
     def _poll_request_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
         """Return the rows of a request that polls a replica for the progress of repairs.
 
-        Each row has a partition and the replica's repair sequence number at the first poll, or None
-        if this is the first poll.
+        Each row is [partition, sequence number]. The sequence number is the one that the replica
+        returned to the first poll, or None if it has not been polled yet.
         """
         baselines = self._sequence_at_first_poll
         return [
@@ -157,8 +157,8 @@ class RegionRepair(OutboxReader):
     ) -> None:
         """Add the repairs that a replica has not completed to ``incomplete``.
 
-        If the replica has restarted, its sequence numbers start over, so the number that later
-        polls compare against is reset.
+        Also stores the replica's sequence number for later polls. This happens at the first poll,
+        and again after the replica restarts, because its numbering then starts over.
         """
         if isinstance(response, Lost) or len(response[2]) != len(repairs):
             incomplete.update((repair.number, None) for repair in repairs)

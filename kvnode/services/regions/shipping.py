@@ -12,10 +12,11 @@ Rules
 2. A rejected or lost batch ends the round. The next round resumes at the cursor with the next
    reachable node, after an exponential backoff. Duplicates are harmless, because merging is
    idempotent.
-3. Most entries hold only an id. If this node serves the partition and no longer has the record, the
-   record has expired. It can't have been purged, because a purge waits for the outbox. If the
-   record is unreadable, or may have moved to other replicas, a repair with the region is scheduled
-   instead (``kvnode.services.regions.repair``).
+3. Most entries hold only a document id, and the record is read when the entry is sent. If this node
+   serves the partition and no longer has the record, the record has expired. It can't have been
+   purged, because a purge waits for the outbox. If the record is unreadable, or may have moved to
+   other replicas, a repair with the region is scheduled instead
+   (``kvnode.services.regions.repair``).
 4. Once it has caught up, the service runs at every interval without throttling, to keep the
    replication lag low. While it is behind, it is throttled like other services.
 5. While there is nothing to send, the service sleeps until the node coordinates a write.
@@ -65,7 +66,7 @@ class OutboxReader(Component):
     """Base class of the services that remove entries from the outbox."""
 
     def _preserve_unsupported_record(self, document_id: DocumentId, record: bytes) -> None:
-        """Save a record that a newer release wrote, before its outbox entry is removed.
+        """Save a record written by a newer release before its outbox entry is removed.
 
         The outbox may have the only copy, so the record is stored as a hint or in quarantine.
         """
@@ -171,7 +172,7 @@ class Shipping(OutboxReader):
             yield batch
 
     def _record_of(self, entry: OutboxEntry) -> bytes | None:
-        """Return an entry's record, or None if it has expired or can't be shipped (rule 3)."""
+        """Return an outbox entry's record, or None if it has expired or can't be read (rule 3)."""
         partition = partition_of(entry.document_id, self._rings.partitions)
         try:
             record = entry.record or self._replica.records.durable(entry.document_id)

@@ -1,23 +1,26 @@
-"""``WatermarkTree`` tells other regions how up to date their copy of this region's writes is.
+"""``WatermarkTree`` tells other regions up to what time they have all of this region's writes.
 
-A *watermark* is a time: all writes coordinated before it have arrived in the other region. In a
-small cluster, each node sends its own watermark directly.
+That time is the *watermark*: all writes coordinated before it have arrived in the other region. In
+a small cluster, each node sends its own watermark directly.
 
 Rules
 -----
 1. A node sends its watermark (``kvnode.replica.outbox``, rule 6) only after its peers have verified
-   that its disk is current: it needs all its leases, and the receiver must have accepted its
-   check-in. A node that has lost its outbox must not claim that all writes have arrived. Responses
-   carry the peer's time, because regions exchange no gossip but must still detect clock skew.
+   that its disk is current. The node must hold all its leases, and the receiver must have accepted
+   its check-in. A node that has lost its outbox must not claim that all writes have arrived.
+   Responses carry the peer's time, because regions exchange no gossip but must still detect clock
+   skew.
 2. In a large cluster, the nodes of a region first aggregate their watermarks in a tree that is
    derived from their ids. Each node sends its parent the minimum watermark of its subtree, and the
    list of members in that subtree. So a node exchanges few messages, whatever the size of the
-   cluster. The aggregated watermark lags by a few more seconds. For that time, a read that misses
-   in another region still queries this region (``kvnode.coordinator.regions``, rule 3).
+   cluster. The aggregated watermark lags by a few more seconds. During that lag, a node in another
+   region still queries this region when it can't find a document (``kvnode.coordinator.regions``,
+   rule 3).
 3. The root sends the minimum watermark of all members to one node of each other region. While a
    member's report is missing, the root repeats the previous watermark and names that member.
-4. Watermarks received from other regions travel up the tree if the parent lacks them, and responses
-   carry them down to every node. A watermark stays true, whichever node repeats it.
+4. A node forwards watermarks from other regions to its parent if the parent lacks them. The
+   parents' responses then carry them down to every node. A watermark is valid no matter which node
+   forwards it.
 5. A region's watermark does not cover nodes that joined later, so it carries the layout's epoch.
    Nodes that have a later layout ignore it (``kvnode.replica.watermarks``).
 """
@@ -52,7 +55,10 @@ _REPORT_BYTES: Final = 512
 class MinWatermark(
     msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
 ):
-    """The oldest watermark for a remote region among a subtree of nodes, and that node."""
+    """The replication progress of the slowest node in a subtree of ``WatermarkTree``.
+
+    The remote ``region`` has all writes that ``node`` coordinated before ``until_ms``.
+    """
 
     region: str
     until_ms: int
@@ -148,7 +154,10 @@ class WatermarkTree(Component):
         return Work.IDLE
 
     async def _send_watermarks_directly(self) -> None:
-        """Send this node's watermark to each node of another region that accepted its check-in."""
+        """Send this node's watermark to the nodes of the other regions.
+
+        Nodes that have not accepted this node's check-in are skipped (rule 1).
+        """
         watermarks = {
             peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions

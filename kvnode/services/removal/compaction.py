@@ -6,11 +6,11 @@ partition that receives no more writes.
 Rules
 -----
 1. Partitions are compacted once there is at least one removed record for every three that remain.
-   LevelDB reclaims much of the space by itself, and forcing it earlier costs more than it returns:
-   LevelDB first flushes its write buffer, and then rewrites all tables that overlap it, which span
-   all partitions.
+   LevelDB reclaims much of the space by itself, and an earlier compaction is not worth its cost.
+   Each compaction first flushes the write buffer, and then rewrites all tables that overlap the
+   flushed keys. Those tables span all partitions.
 2. For the same reason, small adjacent partitions are compacted as a group.
-3. One group is compacted at a time, and never while it is still being swept.
+3. One group is compacted at a time, and only after ``Sweep`` has finished removing its records.
 4. The removal counts are lost in a restart. That space is reclaimed with later removals.
 """
 

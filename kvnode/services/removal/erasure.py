@@ -7,9 +7,9 @@ in one or more *steps*.
 
 Rules
 -----
-1. A pass starts when the oldest mark is nearly half the deadline old, so that one rewrite covers
-   many drops and the other half is left for the work. Neighbouring nodes start at different times,
-   because replicas drop the same content at the same moment.
+1. A pass starts when the age of the oldest mark approaches half the erasure deadline. Waiting lets
+   one rewrite cover many removals, and leaves half of the time for the rewrite. Neighbouring nodes
+   start at different times, because replicas drop the same content at the same moment.
 2. If the node learns of a delete late, the content is due for erasure immediately. A minimum time
    between passes keeps that from causing continuous rewrites.
 3. A step rewrites adjacent slots together, because each step also flushes the write buffer and
@@ -131,9 +131,9 @@ class Erasure(Component):
         return Work.IDLE if self.interval_s > 0 else Work.BUSY
 
     async def erase_now(self, document_ids: Sequence[bytes]) -> int:
-        """Immediately rewrite all files that may still hold the removed content of some documents.
+        """Immediately rewrite all files that may still hold the given documents' content.
 
-        Returns the number of bytes written. Raises NotExpunged.
+        Returns the number of bytes written. Raises NotExpunged if the files could not be rewritten.
         """
         ranges = self._key_ranges_of(
             [slot for slot in NON_RECORD_SLOTS if self._residue.is_marked(slot)]

@@ -2,9 +2,9 @@
 
 Tombstones are grouped into *buckets* by the time at which their retention ends. Once a bucket is
 *purged*, every replica removes its tombstones. Before that, the nodes must prove that none of them
-holds a copy of a document without its tombstone. All replicas compare digests of their deleted
-records: if these are equal, every replica has exactly the tombstones to be purged. Anti-entropy
-repair is what makes them equal.
+still has a live copy of a deleted document. All replicas compare digests of their deleted records:
+if these are equal, every replica has exactly the tombstones to be purged. Anti-entropy repair is
+what makes them equal.
 
 One node, the *proposer*, sends a proposal to every node of every region. Each node responds with a
 veto or with a *promise*, which is a durably stored vote for the purge. The proposer is the
@@ -16,15 +16,15 @@ Rules
    clock jump does not count as elapsed time (``kvnode.clocks.guard``).
 2. A replica promises a purge only if it is not fenced and durably holds exactly the same records in
    those buckets as the proposer. Any node, replica or not, vetoes while it holds a hint for the
-   partition, or unshipped writes that are no newer than the tombstones. A missing response counts
-   as a veto, because that node may hold a hint or lack a tombstone.
+   partition. It also vetoes while its outbox has writes that are no newer than the tombstones. A
+   missing response counts as a veto, because that node may hold a hint or lack a tombstone.
 3. The purge is announced only after all nodes have promised it. The records are then removed
    (``kvnode.services.removal.sweep``).
 4. A node that has been unreachable for longer than the tombstone retention is *absent*. It is left
    out, because tombstones can't be kept forever. Since it never promised the purge, it is fenced
    and rebuilt when it returns (``kvnode.services.membership.checkin``). Only a node's own region
-   can declare it absent, and all responding nodes there must agree, because from outside an absent
-   node looks like a network partition. So a region that is cut off blocks every purge until it is
+   can declare it absent, and all responding nodes there must agree. Other regions can't tell a
+   failed node from a network partition. So a region that is cut off blocks every purge until it is
    reachable again or declared gone.
 5. A region that is declared gone is left out once every other participant has confirmed that it
    knows this. A node that did not know could still accept that region's copy of a purged document.
@@ -33,7 +33,8 @@ Rules
 6. A purge needs a majority of the partition's replicas in each region. Otherwise an isolated node
    would consider all others absent, and its purge would fence the nodes that carried on without it.
 7. Nothing is purged during a layout change, or while nodes may have different layouts. Old and new
-   replicas repair against each other, and must have purged to the same point for that.
+   replicas are repaired against each other, which requires that they have purged the same
+   tombstones.
 8. Each veto is recorded with its reason and the time since which the partition has been blocked,
    until the purge succeeds or another node becomes the proposer.
 """
@@ -63,9 +64,9 @@ class Proposal(msgspec.Struct, frozen=True):
     """A proposed purge of one partition, with a digest of the records that it would remove."""
 
     partition: int
-    #: The bucket up to which the proposer has already purged.
+    #: The time bucket up to which the proposer has already purged.
     after: int
-    #: The bucket up to which the proposer wants to purge.
+    #: The time bucket up to which the proposer wants to purge.
     bucket: int
     digest: int
     newest_deleted_ms: int
@@ -112,7 +113,7 @@ class Agreement:
     def replica_veto(self, proposal: Proposal) -> str | None:
         """Return why this replica can't agree to a purge, or None if it can.
 
-        The result is valid only until the next ``await``, so the caller must store its vote
+        The replica's state can change at the next ``await``, so the caller must store its vote
         immediately.
         """
         partition = proposal.partition
@@ -130,8 +131,8 @@ class Agreement:
     def pending_writes_veto(self, proposal: Proposal) -> str | None:
         """Return a veto reason if this node holds writes that could resurrect a purged document.
 
-        Such writes are hints for the partition, or outbox entries that are no newer than the
-        tombstones. Returns None if there are none.
+        These writes are hints for the partition, and outbox entries that are no newer than the
+        tombstones to be purged. Returns None if the node has no such writes.
         """
         if self._replica.hints.has_hints_in_partition(proposal.partition):
             return "hints"
@@ -141,9 +142,10 @@ class Agreement:
         return None if shipped else "outbox"
 
     def promise(self, proposal: Proposal) -> str | None:
-        """Store this replica's vote for a purge and return None, or return the reason for a veto.
+        """Vote on a proposed purge. Return the reason for a veto, or None if this node agrees.
 
-        The caller must wait until the vote is durable before it responds to the proposer.
+        A vote in favour is stored. The caller must wait until it is durable before responding to
+        the proposer.
         """
         if proposal.bucket > self._lifecycle.first_bucket_to_compare():
             # This clock is wrong or has jumped, or the proposer's is ahead.
@@ -177,7 +179,7 @@ class Agreement:
 
 
 class Veto(msgspec.Struct):
-    """The node that blocks a partition's purge, its reason, and since when it has been blocked."""
+    """A blocked purge of a partition: which node blocks it, why, and since when."""
 
     node: NodeId
     reason: str
@@ -272,9 +274,10 @@ class Purge(Component):
     ) -> tuple[NodeId, str] | None:
         """Return a node whose response blocks the purge, with the reason, or None.
 
-        A node blocks the purge if it vetoes, or if ``aware`` lacks it because it may not know which
-        regions are gone. A node that does not respond blocks it too, unless its own region reports
-        it as absent. Each region also needs a majority of its replicas (rules 2 and 4 to 6).
+        ``aware`` contains the nodes that know which regions are declared gone. A node blocks the
+        purge if it vetoes or is not in ``aware``. An unresponsive node blocks it too, unless its
+        own region reports that it has been down for longer than the tombstone retention. In each
+        region, a majority of the replicas must also have responded (rules 2 and 4 to 6).
         """
         unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}

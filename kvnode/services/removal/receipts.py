@@ -1,4 +1,4 @@
-"""``EraseRequests`` serves ERASE, which removes a document from this node's files immediately.
+"""``EraseRequests`` removes a document from this node's files immediately, on an ERASE request.
 
 Rules
 -----
@@ -6,8 +6,9 @@ Rules
    that missed the delete.
 2. The node responds immediately with its progress, and the sender repeats the request until the
    work has finished. So a restart of either side loses nothing: the work simply starts again.
-3. The node reports success only after the tombstone is durable, no row has the content any more,
-   and all files that may have had it were rewritten (``kvnode.services.removal.erasure``).
+3. The node reports success only when three conditions hold. The tombstone is durable. No database
+   row (record, hint, outbox entry or quarantined copy) still has the content. All files that may
+   have had the content have been rewritten (``kvnode.services.removal.erasure``).
 4. A create that was still in flight may leave a new hint in the meantime. So the rows are searched
    again after the rewrite, and both steps are repeated until nothing is found.
 """
@@ -82,9 +83,10 @@ class EraseRequests(Component):
         connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
 
     def request(self, document_id: bytes, tombstone: Tombstone) -> Progress:
-        """Start erasing a document unless already requested, and return the progress.
+        """Start erasing a document, unless that was already requested. Return the progress.
 
-        Raises StoreError.
+        Raises StoreError if too many erasures are in progress, or if the cluster's data format does
+        not support erasure yet.
         """
         self._replica.format.require_v2("erasure")
         request = document_id, tombstone

@@ -1,19 +1,22 @@
 """``CopyReview`` drops erased and expired content from hints, the outbox and the quarantine.
 
 These three stores hold *copies* of documents outside the main records (``kvnode.replica.copies``),
-so erasing a record does not reach them. The review also removes hashes of content: from the log of
-idempotency key conflicts, and from the votes of partitions that have moved to other nodes.
+so erasing a record does not erase them. The review also removes content hashes (fingerprints) from
+two places: the log of idempotency key conflicts, and the stored votes of partitions that have moved
+to other nodes.
 
 Rules
 -----
-1. All copies are reviewed four times per erasure deadline, and after each start.
+1. A *round* reviews all copies. Rounds run after each start, and then at intervals of a quarter of
+   the erasure deadline.
 2. To learn whether a document was erased, a node that serves its partition checks its own record.
    Any other node queries the replicas in its region. If none of them responds, the round is
    repeated soon.
-3. An erased copy is replaced by the tombstone, so that its target still learns of the delete.
+3. A copy of an erased document is replaced by the tombstone, so that the copy's recipient still
+   learns of the delete.
 4. An expired copy is dropped when no replica would store it any more.
-5. A tombstone does not erase a document that was created after the tombstone was due to be purged,
-   because that is a new document under the same key.
+5. An idempotency key can be reused after its tombstone's purge time. A copy that was created after
+   that time is a new document, so the tombstone does not erase it.
 """
 
 import asyncio
@@ -134,8 +137,8 @@ class CopyReview(Component):
     def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
         """Look up the current record of a copy's document, and return the pending responses.
 
-        The local replica responds if it serves the partition. Otherwise the region's other replicas
-        are queried (rule 2).
+        If this node serves the partition, its own record is used. Otherwise the region's other
+        replicas are queried (rule 2).
         """
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded)
@@ -156,7 +159,7 @@ def _is_found_or_absent(response: Outcome) -> bool:
 
 
 def _decode_or_empty(document_id: bytes, encoded: bytes) -> Record:
-    """Return a record, or an empty one if it is corrupt or of a later release."""
+    """Decode a record. Return an empty record if it is corrupt or from a newer release."""
     try:
         return decode(document_id, encoded)
     except StoreError:

@@ -5,15 +5,15 @@ A copy is *stale* if it arrives after a purge that may have removed its document
 
 Rules
 -----
-1. If any replica has a record of the document, then it was either never purged or is known to be
+1. If any replica has a record of the document, that record shows whether the document is live or
    deleted. The stale copy is merged with the replicas' records, and only the result is stored. If
-   that result is already purged, nothing is stored, whereas the stale copy alone would have
-   resurrected the document.
-2. A copy is marked as an *orphan*, which an operator must resolve, only when every other replica
-   confirms that it has no record.
-3. While any replica can't confirm that, nothing is decided, and the replicas are queried again
-   later. The same holds if a purge happens or a region's state changes during the query, because a
-   different set of responses may be valid then.
+   the result is a tombstone that has already been purged, nothing is stored. Storing the stale copy
+   alone would have resurrected the document.
+2. If every other replica confirms that it has no record, the copy is marked as an *orphan*. An
+   operator must then decide whether to keep it.
+3. If no replica has a record but some can't confirm its absence, nothing is decided, and the
+   replicas are queried again later. The same holds if a purge happens or a region's state changes
+   during the query, because a different set of responses may be valid then.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,11 @@ _COPIES_PER_RUN: Final = 64
 
 
 class StaleCopyResolver(Component):
-    """Merges quarantined copies back into the store, or marks them as orphans for an operator."""
+    """Resolves quarantined copies of documents that may have been purged.
+
+    If another replica has the document, the copy is merged into the store. If no replica has it,
+    the copy is marked as an orphan, and an operator must decide.
+    """
 
     name = "inquiry"
 

@@ -9,9 +9,10 @@ Rules
 1. EXPIRING records are removed when their bucket has ended, with a margin for clock skew. By then
    no replica serves them, and a stale copy of one expires by itself.
 2. DELETED records are removed when their bucket is purged, which all replicas have agreed to
-   (``kvnode.services.removal.purge``), but never before their own deadline. A fenced replica did
-   not take part, and may be the only one that knows of a delete. It therefore keeps its tombstones
-   until it has been repaired against the other replicas (``kvnode.replica.lifecycle``).
+   (``kvnode.services.removal.purge``), but never before their retention has ended. A fenced replica
+   (one that is waiting to be rebuilt) did not take part in the purge, and may be the only replica
+   that knows of a delete. It therefore keeps its tombstones until it has been repaired against the
+   other replicas (``kvnode.replica.lifecycle``).
 """
 
 from typing import Final
@@ -91,7 +92,7 @@ class Sweep(Component):
         )
 
     def _first_kept_buckets(self, partition: int, first_retained_bucket: int) -> dict[Family, int]:
-        """Return the oldest bucket that must be kept, for expiring records and for tombstones."""
+        """Return the oldest time bucket to keep, separately for TTL records and tombstones."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
         first_deleted = min(state.purged_up_to, lifecycle.first_bucket_to_compare())
@@ -110,9 +111,10 @@ class Sweep(Component):
     def _remove_from_bucket(
         self, bucket: Bucket, first_retained_bucket: dict[Family, int], limit: int
     ) -> int:
-        """Remove up to ``limit`` records of a bucket, or reset its digest if it is empty.
+        """Remove up to ``limit`` records from a time bucket.
 
-        Returns the amount of work done, counted in records.
+        If the bucket is already empty, its Merkle tree digest is reset instead. Returns the amount
+        of work done, counted in records.
         """
         records = self._replica.records
         found = records.in_bucket(bucket, b"", limit)
@@ -153,7 +155,10 @@ class Sweep(Component):
         self._last_logged_counts = (self.purged_count, self.expired_count)
 
     def sample_removed_id(self, family: Family, document_id: DocumentId, before_ms: int) -> None:
-        """Retain a removed id for verification, and evict the oldest if there are too many."""
+        """Add a removed document's id to the sample that ``RemovalVerifier`` checks.
+
+        If the sample is full, its oldest id is evicted.
+        """
         sampled = self.sampled[family]
         sampled[document_id] = before_ms
         if len(sampled) > _SAMPLE_SIZE:

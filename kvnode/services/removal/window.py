@@ -10,10 +10,11 @@ Rules
    The current setting is used, so lowering the window also applies to earlier deletes.
 2. Each replica sets the erased flag on its own copy, and keeps the tombstone's times. So all
    replicas arrive at the same record without exchanging messages.
-3. An erased record has version 2, so nothing is erased until the cluster's format allows that.
-4. A round reads only the buckets that have changed since their last scan, or in which content has
-   become due since. Scanning takes at most 5 % of the time, unless more is needed to meet the
-   erasure deadline.
+3. Erased records use record version 2, so nothing is erased until the cluster's data format allows
+   that version.
+4. Tombstones are grouped into time buckets. A scan skips a bucket if it is unchanged since the last
+   scan and none of its content is due for erasure. Scanning takes at most 5 % of the time, unless
+   more is needed to meet the erasure deadline.
 """
 
 from collections.abc import Iterator
@@ -110,10 +111,10 @@ class RecoveryWindow(Component):
         self._next_round_at_s = started_s + (round_interval_s if past_ms > 0 else 0)
 
     def _erase_overdue_content(self, bucket: Bucket) -> Iterator[float]:
-        """Erase the content in a bucket whose recovery window has ended, one page at a time.
+        """Erase the overdue content in one time bucket of deleted records, a page at a time.
 
-        After each page, yields the earliest time at which more of that page's content must be
-        erased.
+        Content is overdue once its recovery window or TTL has ended. After each page, yields the
+        earliest time at which any of the page's remaining content is due.
         """
         records, after = self._replica.records, b""
         while page := records.in_bucket(bucket, after, _RECORDS_PER_RUN):
@@ -135,8 +136,7 @@ class RecoveryWindow(Component):
     def _erase_if_window_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
         """Erase a deleted record's content if its recovery window or TTL ended by ``past_ms``.
 
-        Returns the time at which the content must be erased later, or inf if nothing is left to
-        erase.
+        If the content is not due yet, returns the time at which it will be. Otherwise returns inf.
         """
         tombstone, ends_ms = record.tombstone, self._lifecycle.content_expiry_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:

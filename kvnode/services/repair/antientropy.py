@@ -6,8 +6,8 @@ Rules
    the interval. A round is complete if no difference remained. Its start time is then reported as
    the time of the last repair.
 2. A peer that is down or stops responding is retried with exponential backoff.
-3. Fenced partitions have priority, followed by those for which another service has requested a
-   repair (``kvnode.services.repair.ledger``).
+3. Fenced partitions, which are waiting to be rebuilt, have priority. Next come the repairs that
+   other services have requested (``kvnode.services.repair.ledger``).
 4. Replicas in other regions are repaired too, but less often.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
@@ -57,7 +57,10 @@ class Round(msgspec.Struct):
 
 
 class AntiEntropy(Component):
-    """Schedules anti-entropy repair with other replicas, including those of moving partitions."""
+    """Schedules anti-entropy repair with the other replicas of this node's partitions.
+
+    During a layout change, it also runs the repairs that move partitions between nodes.
+    """
 
     name = "anti-entropy"
     interval_s = _POLL_INTERVAL_S
@@ -82,7 +85,10 @@ class AntiEntropy(Component):
         self.layout_changed()
 
     def layout_changed(self) -> None:
-        """Recompute the shared partitions. Running rounds continue with those still shared."""
+        """Recompute which partitions this node shares with each peer.
+
+        A repair round that is in progress skips the partitions that are no longer shared.
+        """
         shared: dict[NodeId, list[int]] = {peer: [] for peer in self._transfer_peers()}
         for partition in self._rings.partitions_of(self._node):
             for peer in self._rings.owners(partition):
@@ -102,7 +108,7 @@ class AntiEntropy(Component):
         self.rounds = rounds
 
     def repair_now(self) -> Job:
-        """Start a round with every peer, and return the job that tracks them.
+        """Start a repair round with every peer, and return the job that tracks these rounds.
 
         Running rounds are restarted, so that the job covers all writes made before this call.
         """

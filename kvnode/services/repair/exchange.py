@@ -8,18 +8,18 @@ Rules
    branches that differ, down to leaves and buckets (*segments*), so its cost depends on the size of
    the difference.
 2. For each segment that differs, the ids and digests of both sides are compared. Records that the
-   peer lacks are pushed, and the response contains anything that the peer has in addition. Records
-   that are missing here are fetched.
+   peer lacks or that differ are pushed. The peer merges each record, and returns the result if that
+   differs from the record it received. Records that are missing here are fetched.
 3. Both sides are replicas of the partition and have taken part in its purges. So the records that
    they send are never quarantined as stale copies.
 4. A replica that is fenced (waiting to be rebuilt) only receives: it pushes nothing, and nothing is
    fetched from it. If it alone has a document that may have been purged, it moves that document to
    its quarantine, and does so durably before the partition is unfenced.
 5. A session ends early when it reaches its rate limit, even within a partition. It always repairs
-   something first, because comparing the roots alone may reach a low limit. The next session finds
-   the rest, as well as any records whose transfer failed. A partition counts as repaired only if no
-   transfer failed.
-6. A record that can't be merged because either copy is from a later release does not count as a
+   at least one batch. Otherwise, under a low rate limit, comparing the roots alone could use up
+   every session's budget. The next session finds the rest, as well as any records whose transfer
+   failed. A partition counts as repaired only if no transfer failed.
+6. A record that can't be merged because either copy is from a newer release does not count as a
    failure. Otherwise its partition could never be rebuilt or handed over.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
@@ -147,8 +147,8 @@ class RepairSession(Component):
         #: The partitions that matched or were fully repaired.
         self.complete: list[int] = []
         self.fenced_on_peer: list[int] = []
-        #: The bucket up to which both sides had purged when the current partition's repair started,
-        #: or None before the first repair.
+        #: The time bucket up to which both sides had purged tombstones when the current partition's
+        #: repair started, or None before the first repair.
         self._purged_up_to_bucket: int | None = None
         #: The partitions that were left incomplete because the byte budget was exhausted.
         self.unfinished: list[int] = []
@@ -184,7 +184,7 @@ class RepairSession(Component):
             raise PeerLost(f"malformed response: {error}") from error
 
     def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
-        """Apply the peer's purge state for one partition, and compare the Merkle tree roots.
+        """Record how far the peer has purged a partition, and compare the Merkle tree roots.
 
         ``row`` is one row of the peer's response to COMPARE. Returns the partition, and whether
         both replicas match.
@@ -229,7 +229,7 @@ class RepairSession(Component):
     async def _pages(
         self, segments: deque[Segment]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
-        """Yield the local records and the peer's digests for each page of the segments."""
+        """Yield (local records, peer's digests) for the given Merkle tree ranges, page by page."""
         prefetched: deque[tuple[Segment, bytes, asyncio.Future[Outcome]]] = deque()
         while segments or prefetched:
             while segments and len(prefetched) < _PREFETCHED_PAGES:
@@ -262,7 +262,7 @@ class RepairSession(Component):
                 prefetched.appendleft((segment, upto, pending))
 
     async def _differing_segments(self, partition: int, first_expiring: int) -> list[Segment]:
-        """Return a partition's buckets and Merkle tree leaves that differ from the peer's."""
+        """Return a partition's time buckets and Merkle tree leaves that differ from the peer's."""
         reader = self._reader
         our_buckets = reader.buckets(partition, first_expiring)
         (rows,) = await self._request(Op.BUCKETS, [partition, first_expiring], _ROW_BYTES)
@@ -295,7 +295,7 @@ class RepairSession(Component):
     async def _reconcile(self, partition: int, difference: Difference, *, pull: bool) -> bool:
         """Merge the differing records on both sides, and return whether all succeeded.
 
-        Large records may reach the rate limit. The ids that were not fetched then stay in
+        If large records exhaust the rate limit, fetching stops early, and the remaining ids stay in
         ``difference.pull``.
         """
         succeeded = True

@@ -1,4 +1,4 @@
-"""Hinted handoff: delivers the writes that a node missed once it is back.
+"""Hinted handoff: when a node is available again, delivers the writes that it missed.
 
 Rules
 -----
@@ -6,10 +6,10 @@ Rules
    not changed since it was sent. A copy that the target has quarantined is durable too.
 2. Targets don't wait for each other: each has its own batch in flight, and all share one rate
    limit.
-3. A target's hints are sent in rounds, and each batch starts after the previous one, so rejected
-   hints don't block the others. If an entire batch fails, the target is retried with exponential
-   backoff until a delivery succeeds.
-4. A hint that is corrupt on this disk is dropped and counted. A hint from a later release is sent
+3. A target's hints are sent in rounds. Each batch continues after the last id of the previous
+   batch, so rejected hints don't block the others. If an entire batch fails, the target is retried
+   with exponential backoff until a delivery succeeds.
+4. A hint that is corrupt on this disk is dropped and counted. A hint from a newer release is sent
    unchanged, and stays until a node accepts it.
 5. An expired hint is dropped only once some replica has its document. If all replicas were down
    during a write, hints are its only copies. They are therefore kept, however old they are, until a
@@ -46,7 +46,11 @@ HINTS_PER_BATCH: Final = 128
 
 
 class _Delivery(NamedTuple):
-    """A hint in flight to its target, or to another replica if it has expired or was moved."""
+    """A hint that is being delivered.
+
+    The receiver is normally the hint's target. It can be another replica if the hint has expired,
+    or if the target no longer owns the partition.
+    """
 
     receiver: NodeId
     document_id: DocumentId
@@ -232,7 +236,10 @@ class Handoff(Component):
         return batch
 
     def _choose_receiver(self, target: NodeId | None, partition: PartitionId) -> NodeId | None:
-        """Return the live node to send a hint to: its target if given, or else any replica."""
+        """Return the node that should receive a hint, or None if no suitable node is up.
+
+        That node is ``target``. If ``target`` is None, it is any other replica of the partition.
+        """
         owners = self._rings.by_region[self._region].voters(partition)
         receivers = (
             [owner for owner in owners if owner != self._node] if target is None else [target]
@@ -240,7 +247,7 @@ class Handoff(Component):
         return next(filter(self._is_up, receivers), None)
 
     def _is_stored_locally(self, document_id: DocumentId, record: bytes) -> bool:
-        """Return whether this node's own replica already has everything in a hinted record."""
+        """Return whether this node stores the hinted record, or a record that supersedes it."""
         if not self._replica.serves(partition_of(document_id, self._rings.partitions)):
             return False
         try:

@@ -109,8 +109,10 @@ class RepairLedger(Component):
     def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
         """Report which partitions have been repaired with a region, and schedule missing repairs.
 
-        Each row is [partition, sequence number from an earlier response or nil]. Returns the
-        current sequence number and one flag per row. Raises ValueError.
+        Each row is [partition, sequence number]. Only repairs that started after that sequence
+        number count, and None stands for the current number. Returns the current sequence number,
+        and for each row whether its partition has been repaired. Raises ValueError if the request
+        is invalid.
         """
         if region not in self._rings.by_region:
             raise ValueError(f"no such region: {region!r}")
@@ -134,7 +136,7 @@ class RepairLedger(Component):
 
     @property
     def has_priority_work(self) -> bool:
-        """Whether any partition is fenced or has a pending or requested repair."""
+        """Whether any partition must be rebuilt, or needs a repair ahead of schedule."""
         fenced = any(self._replica.fenced)
         return bool(
             fenced
@@ -182,7 +184,7 @@ class RepairLedger(Component):
         return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
     def _repairs_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
-        """Return, by partition, the repairs that a peer needs because its hints were lost.
+        """Return the repairs that must make up for lost hints to a peer, keyed by partition.
 
         Only partitions that both nodes still replicate are included.
         """
@@ -221,7 +223,10 @@ class RepairLedger(Component):
         self.fence(self._rings.partitions_of(self._node))
 
     def fence(self, partitions: Iterable[PartitionId]) -> None:
-        """Fence partitions until they are rebuilt. Repairs that started earlier don't count."""
+        """Stop serving partitions until they have been rebuilt from other replicas.
+
+        Repairs that started before this call don't count toward the rebuild.
+        """
         for partition in partitions:
             self._replica.set_fenced(partition, True)
             self._rebuild_sources.pop(partition, None)
@@ -244,8 +249,8 @@ class RepairLedger(Component):
     def unfence_all(self) -> Job:
         """Let all fenced partitions serve again without a rebuild, at an operator's request.
 
-        This is the way out when all replicas are fenced (rule 6). Raises Refused if this node's
-        region is declared gone.
+        An operator needs this when all replicas are fenced, so that none can be rebuilt (rule 6).
+        Raises Refused if this node's region is declared gone.
         """
         if self._replica.region_states.is_own_region_gone:
             raise Refused(

@@ -1,8 +1,8 @@
-"""Ends the probation of rebuilt partitions, so that they can vote in read-once takes again.
+"""Lets a rebuilt replica vote on read-once requests again, once that is safe.
 
-A *take* reads and erases a document, and needs the votes of a majority of replicas. A replica that
-has lost its disk has forgotten its votes, so it is on *probation* and may not vote
-(``kvnode.replica.probation``).
+A read-once request, or *take*, reads and erases a document. It needs the votes of a majority of
+replicas. A replica that has lost its disk has also lost its votes, so it is on *probation* and may
+not vote (``kvnode.replica.probation``).
 
 Rules
 -----
@@ -28,7 +28,7 @@ IN_FLIGHT_TAKES_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
 
 
 class ProbationReview(Component):
-    """Requests repairs for rebuilt partitions, and then lets them vote in read-once takes again."""
+    """Repairs rebuilt partitions, and then lets this node vote on their read-once requests."""
 
     name = "probation"
     interval_s = 1.0
@@ -59,7 +59,7 @@ class ProbationReview(Component):
         return Work.IDLE
 
     def _has_enough_repairs(self, partition: PartitionId, after: int) -> bool:
-        """Return whether a partition has been repaired against enough replicas to vote (rule 1).
+        """Return whether a partition has had enough repairs to end its probation (rule 1).
 
         Only repairs with a sequence number above ``after`` count. If there are too few, the missing
         repairs are requested.

@@ -3,13 +3,14 @@
 Rules
 -----
 1. A pass reads all records, a few at a time, and then waits for the interval.
-2. A corrupt record is never merged into: it is replaced by a valid copy from another replica. Until
-   a copy is found, the record stays as it is, is counted, and reads of it return "unknown".
+2. A corrupt record is replaced by a valid copy from another replica, and never merged with it.
+   Until a copy is found, the record stays as it is, is counted, and reads of it return "unknown".
 3. Each Merkle tree leaf's digest is recomputed from the records that were read, unless a write to
    the leaf is in flight. The digest then omits records that the disk can no longer return, so
-   anti-entropy fetches them again. Buckets are checked after the leaves, because a corrupt record
-   and its replacement may belong to different digests.
-4. A record of a later release is left unchanged, and so is the digest that includes it.
+   anti-entropy fetches them again. Tombstones and expiring records are hashed in time *buckets*
+   instead of leaves. Buckets are checked after the leaves, because a corrupt record and its
+   replacement may belong to different digests.
+4. A record from a newer release is left unchanged, and so is the digest that includes it.
 5. A large bucket is read over several calls of ``run_once``. Its digest is corrected only if the
    bucket has not changed in the meantime.
 """
@@ -41,7 +42,7 @@ _Page = list[tuple[DocumentId, bytes]]
 
 
 class _BucketCheck(msgspec.Struct):
-    """The progress of recomputing one bucket's digest."""
+    """The progress of recomputing the digest of one time bucket of records."""
 
     bucket: Bucket
     #: The bucket's digest in the Merkle trees when the check started.
@@ -68,7 +69,7 @@ class Scrub(Component):
 
     @property
     def progress(self) -> float:
-        """The fraction of the leaves that the current pass has read."""
+        """The fraction of the Merkle tree leaves that the current scrub pass has read."""
         return self._next_leaf / LEAVES
 
     async def run_once(self) -> Work:
@@ -114,9 +115,10 @@ class Scrub(Component):
             await self._replica.durable()
 
     def _check_bucket(self, check: _BucketCheck) -> int:
-        """Recompute a bucket's digest, and correct it if needed. Return the number of records read.
+        """Recompute a time bucket's digest from its records, and correct it if needed.
 
-        The digest is left unchanged if any record in the bucket is unreadable.
+        The digest is left unchanged if any record in the bucket is unreadable. Returns the number
+        of records read.
         """
         records, bucket = self._replica.records, check.bucket
         if records.forest.digest_of_bucket(bucket) != check.digest_at_start:
@@ -147,7 +149,7 @@ class Scrub(Component):
         return count
 
     def _check_leaves(self, corrupt: list[DocumentId]) -> int:
-        """Check the next leaves, and append the ids of their corrupt records to ``corrupt``.
+        """Verify the next Merkle tree leaves, and add the ids of corrupt records to ``corrupt``.
 
         Returns the number of bytes read.
         """

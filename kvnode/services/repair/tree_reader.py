@@ -11,7 +11,7 @@ Rules
 2. The trees' digests include records that are not durable yet, but listings contain only durable
    records. The differences that this causes disappear by the next repair.
 3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
-   omit records of a later release, which stay on disk.
+   omit records from a newer release, which stay on disk.
 4. Pages are also limited in bytes, and a page that was truncated for its size is flagged. Only
    version 2 records can make a page that large, so peers of an earlier release never see the flag.
 """
@@ -59,7 +59,7 @@ class TreeReader:
         self.partitions = replica.records.forest.partitions
 
     def root(self, partition: int, first_expiring: int) -> int:
-        """Return the root digest of a partition, excluding expired and purged buckets."""
+        """Return a partition's Merkle tree root, excluding expired and purged records."""
         first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to
         return self._records.forest.root(partition, first_expiring, first_deleted)
 
@@ -76,8 +76,8 @@ class TreeReader:
     ) -> None:
         """Compare a peer's Merkle tree roots with this node's, and respond with those that differ.
 
-        A partition that is fenced or has no lease here is always reported, because its records may
-        be incomplete.
+        A partition that this node may not serve (it is fenced or has no lease) is always reported,
+        because its records may be incomplete.
         """
         first_expiring, rows = fields
         check_bucket(first_expiring)
@@ -130,7 +130,7 @@ class TreeReader:
         connection.reply(request_id, [rows, True] if is_truncated else [rows], 32 * len(rows))
 
     def children(self, spans: Iterable[Span]) -> list[bytes]:
-        """Return the packed digests of each span's children in the Merkle tree."""
+        """For each given Merkle tree node, return the digests of its children as packed bytes."""
         forest = self._records.forest
         return [
             digests_to_bytes(forest.digest_of_span(child) for child in span.children())
@@ -138,7 +138,7 @@ class TreeReader:
         ]
 
     def buckets(self, partition: int, first_expiring: int) -> dict[Bucket, int]:
-        """Return the digests of a partition's buckets, excluding expired and purged ones."""
+        """Return the digests of a partition's time buckets, except expired and purged ones."""
         forest = self._records.forest
         firsts = {
             EXPIRING: first_expiring,
@@ -162,10 +162,11 @@ class TreeReader:
     def list_page(
         self, segment: Segment, after: bytes, upto: bytes | None
     ) -> tuple[dict[DocumentId, bytes], DocumentId | None]:
-        """Return one page of a segment's records, after ``after`` and through ``upto``.
+        """Return one page of the records in a Merkle tree range.
 
-        An ``upto`` of None means the end of the segment. The second result is the last id if the
-        page is full and more may follow, and None otherwise.
+        The page starts after the id ``after``. It ends at the id ``upto`` (inclusive), or at the
+        end of the range if ``upto`` is None. The second result is the page's last id if the page is
+        full, and None otherwise.
         """
         last = None if upto is None else record_key(upto)
         found: dict[DocumentId, bytes] = {}
@@ -188,10 +189,11 @@ class TreeReader:
     def read_batch(
         self, segment: Segment, after: bytes, limit: int
     ) -> tuple[list[tuple[DocumentId, bytes]], int, bytes | None]:
-        """Read at most ``limit`` records of a segment, or about PAGE_BYTES, after a given id.
+        """Read the next records of a Merkle tree range, starting after the id ``after``.
 
-        Returns the valid records that belong to the segment, the number of records read, and the id
-        after which to continue, which is None at the end.
+        Reading stops after ``limit`` records or about PAGE_BYTES. Returns the range's valid
+        records, the number of records read, and the id to pass as ``after`` next time. That id is
+        None at the end of the range.
         """
         if isinstance(segment, Span):
             rows = self._records.in_span(segment, after, limit)
@@ -230,7 +232,10 @@ def segment_to_wire(segment: Segment) -> list[int]:
 
 
 def span_from_wire(raw: object) -> Span:
-    """Decode a span from [first leaf, width]. Raises ValueError if it is malformed."""
+    """Decode a range of Merkle tree leaves from [first leaf, width].
+
+    Raises ValueError if the range is invalid.
+    """
     first, width = msgspec.convert(raw, tuple[int, int])
     if width < 1 or width & (width - 1) or first % width or not 0 <= first <= LEAVES - width:
         raise ValueError(

@@ -13,7 +13,7 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Grant, Reason, Rejected, Scope, Unverifiable, Verifier
 
 _LOG_LINES_PER_S: Final = 5
-#: Reasons to reject a request, in addition to the reasons to reject a token.
+#: Further labels for ``rejection_counts``. ``Reason`` has the labels for invalid tokens.
 _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY = "missing", "scope", "too-many"
 
 
@@ -85,7 +85,7 @@ class Authenticator:
         return grant
 
     def require(self, grant: Grant, scope: Scope) -> None:
-        """Raise ScopeMissing unless ``grant``, the permissions of a token, includes ``scope``."""
+        """Raise ScopeMissing unless the token's permissions (``grant``) include ``scope``."""
         if scope not in grant.scopes:
             self._count_rejection(_REASON_SCOPE, grant.name)
             raise ScopeMissing(scope)

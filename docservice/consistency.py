@@ -29,7 +29,7 @@ class InvalidConsistency(StoreError):
 
 
 class Quorums(msgspec.Struct, frozen=True):
-    """How many replicas a request needs for reading and for writing, as options for the store."""
+    """A request's read options and write options, each with its number of required replicas."""
 
     read: ReadOptions
     write: WriteOptions
@@ -42,9 +42,10 @@ def quorums_of(
     w: Quorum | None = None,
     sloppy: bool | None = None,
 ) -> Quorums:
-    """Convert query parameters to quorum sizes. Raises InvalidConsistency.
+    """Convert a request's consistency parameters to quorum sizes. Raises InvalidConsistency.
 
-    A parameter that is None uses the cluster's default. ``consistency`` sets both quorums.
+    The cluster's default applies to each parameter that is None. ``consistency`` overrides both
+    ``r`` and ``w``.
     """
     if consistency is not None:
         r = w = QUORUM_OF_LEVEL[consistency]

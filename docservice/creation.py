@@ -31,11 +31,11 @@ BATCH_BYTES_MAX: Final = BATCH_RECORDS_MAX * V1_CONTENT_BYTES_MAX
 class NewDocument(msgspec.Struct, frozen=True, gc=False):
     """A document that a client wants to create."""
 
-    #: Text is stored as UTF-8, so it is the same document as those bytes.
+    #: Text is stored as UTF-8, so a string and its UTF-8 bytes create the same document.
     content: str | bytes
     #: The TTL, at least 1. With None the document lives until it is deleted.
     ttl_s: int | None = None
-    #: 1 to 255 bytes in UTF-8. A repeated key gets the first response again.
+    #: The idempotency key, 1 to 255 bytes in UTF-8. Repeating it returns the first response.
     key: str | None = None
     attributes: Attributes = NO_ATTRIBUTES
     #: Whether the create fails if its key has a document, even one with the same content.
@@ -43,9 +43,9 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_short_text(new: NewDocument) -> bool:
-    """Whether a document is short text with no attributes, and is not an exclusive create.
+    """Whether a document is text of at most 2 KiB, without attributes or the exclusive flag.
 
-    Such a document fits version 1 of the record format, the only one that the native core builds.
+    Such a document fits version 1 of the record format. The native core builds only that version.
     """
     content = new.content
     return (
@@ -57,10 +57,9 @@ def is_short_text(new: NewDocument) -> bool:
 
 
 def normalised(new: NewDocument) -> NewDocument:
-    """Convert a document's content to the type that indicates its record format.
+    """Return the document with ``str`` content if it fits record version 1, else with ``bytes``.
 
-    The content becomes ``str`` if the document fits record version 1, and ``bytes`` if it needs
-    version 2.
+    Later steps choose the record version by the type of the content.
     """
     content = bytes_of(new.content)
     if (
@@ -80,8 +79,8 @@ def bytes_of(content: str | bytes) -> bytes:
 def split_into_batches(wanted: Sequence[NewDocument]) -> list[list[int]]:
     """Group documents into write batches, and return each batch as a list of indexes.
 
-    The documents must have passed through ``normalised``. Those that fit record version 1 get their
-    own batch, so that they are stored even if the cluster does not yet allow version 2.
+    Documents with ``str`` content (record version 1) get their own batch, so that they are stored
+    even if the cluster does not allow version 2 yet. The other documents are split by size.
     """
     plain: list[int] = []
     batches, size = [plain], BATCH_BYTES_MAX + 1
@@ -157,7 +156,10 @@ def _is_utf8(content: bytes) -> bool:
 
 
 def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
-    """Hash a create's content checksum, TTL and attributes, to tell a retry from key reuse."""
+    """Return a hash of a document's checksum, TTL and attributes.
+
+    A repeated idempotency key is a retry if this hash is the same, and a conflict otherwise.
+    """
     return hashlib.blake2b(
         checksum + ttl_s.to_bytes(8, "big") + attributes, digest_size=FINGERPRINT_BYTES
     ).digest()

@@ -1,28 +1,29 @@
 """The document service: creates, reads and deletes documents, independently of any protocol.
 
 A *take* reads a document and erases it in one step. A *keyed* create has an idempotency key, and a
-*replay* is a keyed create that repeats an earlier one. A *session* lists the document states that a
-client has already observed (``docservice.session``).
+*replay* is a keyed create that repeats an earlier one. A *session* records whether each document
+was live or deleted when the client last saw it (``docservice.session``).
 
 Rules
 -----
 1. The service is stateless, so every instance returns the same result. Each tenant has its own
-   service (``of``), which takes and returns that tenant's ids (``docservice.tenants``).
+   service object, which accepts and returns that tenant's ids (``docservice.tenants``).
 2. The service generates each document's id. Without an idempotency key, the id consists of the time
-   and random bits, in a partition that this process can write without another hop. With a key, the
-   id is derived from it, so that a retry on any node in any region finds the same record.
+   and random bits. It is placed in a partition that this process stores, which saves a network hop.
+   With a key, the id is derived from the key, so that a retry on any node in any region finds the
+   same record.
 3. A document's status is computed when its record is read. A document therefore expires everywhere
    at the same instant, whether or not its record has been removed yet.
 4. A keyed create returns the stored record, which may come from an earlier request.
 5. A delete writes a tombstone without reading first, even for an unknown id, because the create may
    still be in flight. Only an id with a timestamp in the future is looked up first.
-6. A call with a session never returns an older state than the session has seen. If the session has
-   seen the delete, no replica is read. If it has seen the document, additional replicas are read
-   only if the first ones lack it.
+6. A client with a session never gets an older state than it has already received. If its session
+   lists the document as deleted, no replica is read. If it lists the document as live, additional
+   replicas are read only if the first ones lack it.
 7. A conditional delete reads first. A delete is irreversible, so that read needs a majority of the
    replicas at any consistency level: a single replica may lack the document, or hold content that
-   is about to lose a key conflict. A deleted document that met the condition is deleted again, so
-   that a client can retry after a lost response.
+   is about to lose a key conflict. If the document is already deleted but its content matches the
+   condition, the delete succeeds again. A client can therefore retry after a lost response.
 8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
 9. A take returns a document to at most one caller, and erases it. It ignores the request's
    consistency level, because only a majority of the replicas can choose that caller.
@@ -183,7 +184,7 @@ class DocumentService:
 
     Args:
         secret: The cluster's secret. It is needed only for tenants other than the default one.
-        counts: The metrics that count the calls to the store.
+        counts: The metrics for the calls to the store.
         own: This process's database, which ``read_local`` reads.
         events: Logs creates and deletes.
     """
@@ -202,7 +203,7 @@ class DocumentService:
         events: DocumentEvents | None = None,
     ) -> None:
         self._store = TenantStore(store, clock, counts)
-        #: The name of the tenant, and what its ids are XORed with in the store.
+        #: The tenant's name, and the mask that is XORed with its ids to get the stored ids.
         self.tenant, self.mask = DEFAULT_TENANT, bytes(DOCUMENT_ID_BYTES)
         self._tenant_services: dict[str, DocumentService] = {}
         self._clock = clock
@@ -215,7 +216,7 @@ class DocumentService:
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: The minimum time before a record can be purged, unless the document has a TTL.
         self.retention_min_ms = max(self._retention_ms, self._clock_skew_ms)
-        #: The tag of this region.
+        #: The two-byte hash of this region's name.
         self.region = region_tag(region)
         self._secret = secret
         #: The number of copies of each document.
@@ -239,7 +240,7 @@ class DocumentService:
     def of(self, tenant: str) -> "DocumentService":
         """Return the document service for ``tenant``, creating and caching it if necessary.
 
-        Only the default tenant's service can return the services of other tenants.
+        Call this on the default tenant's service, which holds the cache.
         """
         if tenant == self.tenant:
             return self
@@ -258,7 +259,7 @@ class DocumentService:
         return service
 
     def id_of_key(self, idempotency_key: str) -> DocumentId:
-        """Return the id of this tenant's document with an idempotency key."""
+        """Return the document id that is derived from an idempotency key of this tenant."""
         return self._id_of_key(self._cluster_id, self.tenant, idempotency_key)
 
     def create(
@@ -332,8 +333,8 @@ class DocumentService:
     ) -> Sequence[Created | StoreError]:
         """Create a batch of documents that need version 2 of the record format.
 
-        This only calls ``_create_batch``. It exists because the store batches together the writes
-        that use the same function, and the two record versions must not share a batch.
+        The two record versions must not share a batch. The store groups writes by the function that
+        performs them, so this wrapper around ``_create_batch`` keeps them apart.
         """
         return await self._create_batch(creations, options, deadline_s)
 
@@ -368,7 +369,10 @@ class DocumentService:
         return results
 
     def _early_rejection(self, new: NewDocument, session: Session) -> StoreError | None:
-        """Return an error if the content is too large or the session knows the key is deleted."""
+        """Return the error for a create that can be rejected without the store, or None.
+
+        The content may be too large, or the session may list the key's document as deleted.
+        """
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.rows:
@@ -406,7 +410,7 @@ class DocumentService:
         built: tuple[DocumentId, Create],
         result: Result,
     ) -> Created | StoreError:
-        """Turn the store's write result into ``Created``, update the session, and log it."""
+        """Convert a write's result to ``Created``, update the session, and log the create."""
         (_, session, origin), (document_id, wanted) = creation, built
         if not isinstance(result, Stored):
             if isinstance(result, KeyDeleted):
@@ -424,10 +428,10 @@ class DocumentService:
     async def rewrite_to_quorum(
         self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
     ) -> None:
-        """Rewrite an existing document that has an idempotency key, to reach a write quorum.
+        """Store an existing document again, to make sure that a write quorum has it.
 
-        This is needed because the original create may have timed out after reaching only one
-        replica. Raises StoreError.
+        The document must have an idempotency key. Its original create may have timed out after
+        reaching only one replica. Raises StoreError.
         """
         records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
         single_result_or_raise(
@@ -571,11 +575,10 @@ class DocumentService:
     ) -> bool:
         """Whether an id has a timestamp in the future and no replica has a record for it.
 
-        No tombstone is written for such an id, because storing it would slow down creates after
-        each restart (``kvnode.replica.presence``). The id can belong to a real document only if a
-        node's clock was wrong, so the replicas are checked.
-
-        Raises StoreError if no record is found while a replica is unreachable.
+        Deleting such an id writes no tombstone, because that tombstone would slow down creates
+        after each restart (``kvnode.replica.presence``). The replicas are checked because a node
+        with a wrong clock may have given the id to a real document. Raises StoreError if no record
+        is found and a replica is unreachable.
         """
         if minted_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False

@@ -3,10 +3,12 @@
 Rules
 -----
 1. ``documents_per_s`` in the section ``[log]`` limits the lines per second, for creates and deletes
-   separately. The next line reports how many were left out, as ``unlogged``. Metrics count all.
+   separately. The field ``unlogged`` of the next line reports how many lines were suppressed. The
+   metrics count every document.
 2. A line has the document's id, sizes and times, but never its content or an idempotency key. The
    protocol's adapter adds the ids of the request and of its trace.
-3. The id is the one that the client knows. The line names the tenant, unless it is the default one.
+3. A line has the client-visible id, not the stored id. It names the tenant, except for the default
+   tenant.
 """
 
 from collections.abc import Callable, Mapping
@@ -34,9 +36,9 @@ class DocumentEvents:
         )
 
     def skip_creates(self, count: int) -> bool:
-        """Skip logging ``count`` creates if the log rate limit is reached.
+        """Return True if the log rate limit is reached, so that these creates are not logged.
 
-        Returns True if they were skipped. The next log line then reports them as ``unlogged``.
+        In that case ``count`` is added to the field ``unlogged`` of the next log line.
         """
         return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 

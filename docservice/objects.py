@@ -22,7 +22,10 @@ from kvnode.work import start
 
 
 class Unchanged(msgspec.Struct, frozen=True, gc=False):
-    """The result of a put whose key already held the same content, now stored on a quorum."""
+    """The result of a put whose key already held the same content.
+
+    A write quorum of the replicas has the document.
+    """
 
     document_id: DocumentId
     create: Create
@@ -31,8 +34,8 @@ class Unchanged(msgspec.Struct, frozen=True, gc=False):
 def with_majority_writes(quorums: Quorums, copies: int) -> Quorums:
     """Raise the write quorum to at least a majority, so that only one of two racing puts wins.
 
-    This also gives read-your-writes within the region without a session, because a read reports
-    "not found" only if a majority of the replicas lack the document.
+    Clients in the same region then also read their own writes without a session token. A read
+    reports "not found" only if a majority of the replicas lack the document.
     """
     quorum = max(quorums.write.quorum, copies // 2 + 1)
     return Quorums(quorums.read, msgspec.structs.replace(quorums.write, quorum=quorum))

@@ -53,7 +53,7 @@ class Process:
     Args:
         settings: The settings from the cluster file. Some limits are lowered to fit the machine.
         certificates: The process's TLS certificates, or None if TLS is off.
-        tables: Whether the process has a database, which needs file descriptors too.
+        tables: Whether the process has a database, whose table files need descriptors too.
 
     Raises:
         CannotStart: The open file limit leaves no descriptors for clients.
@@ -113,7 +113,7 @@ class Process:
         counts: CoordinatorMetrics | None = None,
         own: OwnDisk | None = None,
     ) -> AsyncIterator[Listener]:
-        """Serve the document and admin APIs until the block exits, then finish open requests.
+        """Serve the document and admin APIs inside a ``with`` block, then shut down gracefully.
 
         Args:
             ports: The document API port and the operations port. The Redis port is derived from

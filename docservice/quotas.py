@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. A quota applies to one node: how many requests, and how many bytes of bodies in both directions,
-   a tenant may use each second. Each operation of a bulk request counts as a request.
+1. A quota limits a tenant's requests per second and bytes per second on each node. Both request and
+   response bodies count. Each operation of a bulk request counts as a request.
 2. A request can be rejected only before it starts. Its actual cost is charged afterwards, so a
    tenant can overdraw its quota, and must then wait longer.
 3. The first TENANT_LABELS_MAX tenants get their own metric label. All others are counted together.
@@ -60,7 +60,7 @@ class _TokenBucket:
         self._last_refill_s = now_s
 
     def wait_s(self, now_s: float) -> float:
-        """Refill the bucket, and return the seconds until a token is available (<= 0: now)."""
+        """Refill the bucket, and return the seconds until it has a token (<= 0 if it has one)."""
         if not self._rate_per_s:
             return -math.inf
         self.available = min(

@@ -5,9 +5,10 @@ returns a ``Caller``. The adapter then calls a method of ``Caller.documents``, c
 against the quota in ``Caller.account``, and formats the result. Every protocol thus gets
 authentication, quotas, tenants, sessions, events, metrics and batching.
 
-Callers are cached by token, and the least recently used are evicted first. An entry is valid until
-its token expires, or until revocations, quotas or an identity provider's keys change. A token's
-signature is verified again only after the keys have changed (``kvnode.capacity.tokenchecks``).
+``Caller`` objects are cached by token, and the least recently used are evicted first. An entry is
+valid until its token expires, or until revocations, quotas or an identity provider's keys change. A
+token's signature is verified again only after the keys have changed
+(``kvnode.capacity.tokenchecks``).
 """
 
 from collections.abc import Callable

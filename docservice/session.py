@@ -8,9 +8,10 @@ The client sends the token of its last response with its next request, to any no
 Rules
 -----
 1. A token lists the ENTRIES_MAX documents that the client has most recently read or written, each
-   as live or as deleted. A "not found" adds no entry, because absence is not a state.
-2. After a client has seen a document, it gets that document or its deletion. After it has seen the
-   deletion, it never gets the document again.
+   as live or as deleted. A "not found" response adds no entry, because the document may still
+   arrive.
+2. Once a client has seen a document, later reads return that document or "deleted". Once it has
+   seen the deletion, no read returns the document again.
 3. Once a deleted document is purged, however, its idempotency key may create a new one. A document
    counts as new if it was created after the entry's ``until_ms``, and then it replaces the deleted
    one in the token. Clocks differ by at most ``clock_skew_ms``, so a document's creation time can
@@ -19,8 +20,9 @@ Rules
    ids under which a tenant's documents are stored.
 5. A client may use one session for several tenants, because their document ids differ.
 
-A token is MAGIC, rows of equal size with the newest first, and the tag, in base64. The size of each
-part is a multiple of three, so there is no padding, and a row is found without decoding the others.
+A token is the base64 encoding of MAGIC, one fixed-size row per entry (newest first), and an HMAC
+tag. The size of each part is a multiple of three, so there is no padding, and a row is found
+without decoding the others.
 
 Source: Terry et al., "Session guarantees for weakly consistent replicated data", PDIS 1994; the tag
 is HMAC-SHA256 (RFC 2104), truncated.
@@ -64,8 +66,8 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     region: bytes
     #: When it was seen, in seconds since 1970.
     seen_s: int
-    #: For a live document, the time before which it can't be purged. For a deleted one, any
-    #: document with this id that was created up to this time is the deleted one.
+    #: For a live document, the time before which it can't be purged. For a deleted document, a
+    #: cutoff: only a document with the same id that was created later counts as new.
     until_ms: int
     #: This and the next field identify a live document; see ``kvnode.record.SeenCreate``.
     created_at_ms: int = 0
@@ -73,20 +75,20 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def seen_create(self) -> SeenCreate | None:
-        """Identifies the document version that the client saw, or None if it saw a deletion."""
+        """The identity of the document version that the client saw; None if it saw a deletion."""
         if self.deleted:
             return None
         return SeenCreate(self.created_at_ms, self.checksum_head, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
-        """Whether a replica's ``record`` is stale: it lacks the document that the client saw."""
+        """Whether a replica's ``record`` is older than the live document that the client saw."""
         seen_create = self.seen_create
         return seen_create is not None and not seen_create.is_in(record)
 
     def forbids(self, create: Create) -> bool:
-        """Whether ``create`` must be hidden from the client, which has already seen it deleted.
+        """Whether the client has seen this document deleted, and so must not receive it again.
 
-        A newer document that reuses the same key is not hidden.
+        This is false for a newer document that reuses the same idempotency key.
         """
         return self.deleted and create.created_at_ms <= self.until_ms
 
@@ -144,19 +146,20 @@ class Session(msgspec.Struct, gc=False, eq=False):
     entries never evicts the token's entries during the request.
     """
 
-    #: The rows of the client's token, and those that this request has added, newest first.
+    #: The encoded entries from the client's token (``received``) and from this request's results
+    #: (``noted``), each newest first.
     received: bytes = b""
     noted: bytes = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:
-        """Return the state in which the client last saw a document, or None if it never did."""
+        """Return the session's entry for a document, or None if it has none."""
         for rows in (self.noted, self.received):
             if rows and (at := _find_row(rows, document_id)) >= 0:
                 return _unpack_entry(rows, at)
         return None
 
     def note(self, document_id: bytes, known: SessionEntry) -> None:
-        """Record the state of a document that the current response reports to the client."""
+        """Record whether a document is live or deleted, for the session token of the response."""
         before = self.known(document_id)
         if before is not None:
             known = join(before, known)

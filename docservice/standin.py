@@ -65,7 +65,7 @@ class _AdvancingClock(SystemClock):
 
 
 class Url(str):
-    """The URL of a test server. It also provides a bearer ``token``, and ``advance`` for time."""
+    """The URL of a test server, with a bearer ``token`` and a method to ``advance`` its clock."""
 
     __slots__ = ("_clock", "token")
 

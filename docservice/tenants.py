@@ -1,11 +1,9 @@
 """``TenantStore`` connects one tenant's document service to the shared store.
 
 To keep tenants apart, a document is stored under its client-visible id XOR a secret per-tenant mask
-(``kvnode.topology.ids``, rule 4). ``TenantStore`` applies that mask, except on creates, whose
-records already have stored ids.
-
-It also records the duration and outcome of each call in the metrics, and a span for each document
-if the request is traced.
+(``kvnode.topology.ids``, rule 4). ``TenantStore`` applies that mask. Creates are the exception,
+because their ids arrive already masked. It also records the duration and outcome of each call in
+the metrics. For a traced request, it records a span for each document.
 """
 
 from collections.abc import Awaitable, Coroutine, Sequence
@@ -59,7 +57,7 @@ class TenantStore:
         self.mint_partition, self.batch = store.mint_partition, store.batch
 
     def of(self, tenant: str, mask: int) -> "TenantStore":
-        """Return the view of the same store for another tenant."""
+        """Return a ``TenantStore`` for another tenant, on the same underlying store."""
         return TenantStore(self._store, self._clock, self._metrics, tenant, mask)
 
     def stored_id(self, document_id: bytes) -> bytes:

@@ -160,10 +160,11 @@ def _check_last_crash(directory: Path, log: Log) -> None:
 
 
 def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
-    """Mark the database as corrupt and re-execute this process, which then sets it aside.
+    """Mark the database as corrupt, and re-execute this process to start with an empty one.
 
-    If a database was set aside before, this only marks the database and returns. The disk may be
-    failing, and an operator must decide whether to keep using it.
+    The new process moves the corrupt files to another directory. If that has happened before on
+    this node, this function only marks the database and returns. The disk may be failing, and an
+    operator must decide whether to keep using it.
     """
     before = has_set_aside(directory)
     mark_corrupt(directory, reason)

@@ -6,8 +6,9 @@ attribute only takes a new field in that class.
 
 Rules
 -----
-1. The encoding is canonical, because the fingerprint covers it: fields are in class order, defaults
-   are omitted, and empty attributes are encoded as zero bytes. Add new fields at the end.
+1. Equal attributes must have equal bytes, because a record's fingerprint hashes them. So fields are
+   in class order, defaults are omitted, and empty attributes are encoded as zero bytes. Add new
+   fields at the end.
 2. Decoding ignores unknown fields, so this release can serve documents written by a later one.
 """
 
@@ -33,17 +34,18 @@ MediaType = Annotated[
 class Attributes(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """The attributes that clients set and read."""
+    """The metadata of a document that clients set and read, such as its media type."""
 
     media_type: MediaType | None = None
 
 
 class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
-    """The attributes in a record: the client's, plus those that the service adds."""
+    """A document's metadata as stored: the client's attributes plus internal fields."""
 
     #: Whether the content is not valid UTF-8.
     binary: bool = False
-    #: The document's key, for export. Only documents that need record version 2 anyway have it.
+    #: The document's key, for export. It is stored only if the document needs record version 2 for
+    #: another reason.
     key: str | None = None
     #: Random bytes that distinguish two creates with the same content, so that only one succeeds.
     nonce: bytes = b""
@@ -52,7 +54,7 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     def of(
         cls, given: Attributes, *, binary: bool, key: str | None, nonce: bytes
     ) -> "StoredAttributes":
-        """Combine a client's attributes with those of the service."""
+        """Build the stored attributes from a client's attributes and the internal fields."""
         return cls(**msgspec.structs.asdict(given), binary=binary, key=key, nonce=nonce)
 
     @property

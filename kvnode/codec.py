@@ -15,8 +15,8 @@ Rules
    same records at different times therefore do not repair each other.
 5. An EXPIRING bucket is obsolete once its end has passed on every clock. No coordination is needed,
    because any stale copy expires by itself.
-6. A DELETED bucket is obsolete only once the partition has been purged past it
-   (``kvnode.replica.lifecycle``).
+6. A DELETED bucket is obsolete only once the replicas have agreed to purge the partition's
+   tombstones up to that bucket (``kvnode.replica.lifecycle``).
 7. A record uses version 1 whenever it fits. Version 2 adds attributes, larger content and erasure.
    Every version starts with the CRC and the version number, so a record from a later release can be
    distinguished from a corrupt one.
@@ -127,7 +127,7 @@ def verify(document_id: bytes, encoded: bytes) -> None:
 
 
 def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
-    """Check a record with a valid CRC whose version is not 1."""
+    """Validate a record whose version is not 1. The caller has already checked its CRC."""
     if version > VERSION:
         msg = (
             f"record has version {version}, and this release reads up to {VERSION}: "
@@ -152,7 +152,7 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
 
 
 def version_of(encoded: bytes) -> int:
-    """Return the version of a record whose CRC is valid."""
+    """Return the format version of an encoded record. The CRC must have been checked."""
     return encoded[_CRC.size]
 
 
@@ -167,7 +167,7 @@ def has_tombstone(encoded: bytes) -> bool:
 
 
 def fingerprint_of(encoded: bytes) -> bytes:
-    """Return the fingerprint in the header of an encoded record."""
+    """Return an encoded record's fingerprint: the hash of its checksum, TTL and attributes."""
     return encoded[_FINGERPRINT_OFFSET : _FINGERPRINT_OFFSET + FINGERPRINT_BYTES]
 
 

@@ -107,7 +107,7 @@ class KeyReused(StoreError):
 
 
 class Contested(StoreError):
-    """A replica withheld its vote for a create, so the idempotency key needs a full election."""
+    """A replica did not vote for a create, so its idempotency key needs a separate voting round."""
 
     code = "contested"
     retryable = True
@@ -127,14 +127,17 @@ class Fenced(StoreError):
 
 
 class NotOwner(StoreError):
-    """This node does not own the document's partition, so the sender's ring differs."""
+    """This node is not a replica of the document's partition. The sender has a different layout."""
 
     code = "not-owner"
     retryable = True
 
 
 class StaleCopy(StoreError):
-    """A record may belong to a purged document, so it was quarantined instead of merged."""
+    """A record was quarantined instead of merged, because its document may have been deleted.
+
+    The tombstone that would prove this may already have been purged.
+    """
 
     code = "late-copy"
 
@@ -154,8 +157,8 @@ class CannotStart(StoreError):
 
 
 class DatabaseCorrupt(CannotStart):
-    """A database's files are corrupt. Such a database is set aside, never repaired in place."""
+    """A database's files are corrupt. The node moves them away, and never repairs them in place."""
 
 
 class ConfigError(Exception):
-    """A cluster file, secret file or setting is invalid. The message has the problem and fix."""
+    """A cluster file, secret file or setting is invalid. The message explains how to fix it."""

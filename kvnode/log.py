@@ -164,7 +164,7 @@ class Sampler:
         return suppressed
 
     def suppress_if_over_limit(self, now_s: float, count: int) -> bool:
-        """Suppress ``count`` events if the limit is already reached, and return whether it was."""
+        """If the rate limit is reached, count ``count`` events as suppressed and return True."""
         is_full = now_s - self._window_start_s < 1.0 and self._admitted_count >= self._per_s
         if is_full:
             self._suppressed_count += count

@@ -1,8 +1,8 @@
 """``Node`` builds all components of a storage node, and starts and stops them in order.
 
 The simulation builds the same node with its own engine, disk, clock and entropy. ``Node.start``
-shows the start-up order: check that the database belongs to this node, start a new incarnation,
-load the stored state, listen, connect to peers, and run the services.
+shows the start-up order: check that the database belongs to this node, record this start (a new
+*incarnation*), load the stored state, listen, connect to peers, and run the services.
 
 When the layout changes, the node recomputes all state that was derived from it.
 
@@ -10,12 +10,11 @@ Rules
 -----
 1. The recomputation contains no ``await``, so its writes are committed in the same batch as the
    layout itself.
-2. Partitions that this node gains are fenced, which means that they serve no reads until they are
-   rebuilt, because any old records that it has of them may differ from those of the current
-   replicas.
-3. Partitions that this node loses are marked as fenced if they were fenced or had no lease at that
-   moment. Their records may be outdated, so they are handed over as hints, which the receiver
-   checks (``kvnode.services.layout.transfer``, rule 5).
+2. Partitions that this node gains are *fenced*: they serve no reads until they are rebuilt. The
+   node may still have old records of them, which can differ from the current replicas' records.
+3. A partition that this node loses is marked as fenced if it was not readable at that moment,
+   because it was fenced or its lease had expired. Its records may be outdated, so they are handed
+   over as hints, which the receiver checks (``kvnode.services.layout.transfer``, rule 5).
 """
 
 import asyncio

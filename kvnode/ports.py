@@ -14,7 +14,7 @@ PAGE_BYTES: Final = 2 * 1024 * 1024
 
 
 class Clock(Protocol):
-    """The source of time. It has three clocks, which are not interchangeable."""
+    """The source of time: a wall clock and two monotonic clocks, which are not interchangeable."""
 
     def wall_ms(self) -> int:
         """Return Unix time. It may jump, so use it only for stored times, never for measuring."""
@@ -45,7 +45,7 @@ class Entropy(Protocol):
 
 
 class Salvage(NamedTuple):
-    """The readable part of a key range that may contain corrupt blocks."""
+    """The key-value pairs that could be read from a key range, and the gaps left by corruption."""
 
     #: The key-value pairs in key order, each with the key's newest value.
     pairs: list[tuple[bytes, bytes]]
@@ -73,4 +73,4 @@ class Disk(Protocol):
         """
 
     def check(self) -> None:
-        """Measure free space, and allocate or release the ballast."""
+        """Measure free space, and create or delete the ballast file (an emergency reserve)."""

@@ -41,7 +41,7 @@ class Signals:
 
     Args:
         file: The log that SIGHUP and SIGUSR1 reopen.
-        end: Called with the signal's name if a signal terminates the process before it serves. It
+        end: Called with the signal's name if a termination signal arrives during start-up. It
             must not return.
     """
 
@@ -130,7 +130,7 @@ def run_program(
 
     Args:
         kind: ``node`` or ``docservice``. It prefixes the event names, and is a key in every line.
-        name: The value of that key.
+        name: The node's id or the service's port, which is logged as the value of that key.
         refusal: An additional exception type that is reported like CannotStart.
     """
     events = EventRing(SystemEntropy().random_bytes(4).hex())

@@ -10,10 +10,10 @@ Rules
 2. The create with the smaller (created_at_ms, checksum) wins. One id can have two different creates
    only if an idempotency key was sent to two nodes that had not seen each other's create.
 3. The tombstone with the larger purge_at_ms wins. Any tombstone hides any create.
-4. Both orders are total, because all other fields break ties. If the order of arrival decided,
+4. In rules 2 and 3, the remaining fields break any tie. If the order of arrival decided ties,
    replicas could diverge permanently.
 5. An erasing tombstone drops the create: its content, checksum, fingerprint and attributes. Erasure
-   is a separate flag, which the winning tombstone inherits from the losing one.
+   is a separate flag. A merged tombstone has it if either of the two had it.
 
 Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section 2.2.
 """
@@ -58,7 +58,7 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     attributes: bytes = b""
 
     def order(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
-        """Return the key by which creates are compared. The smaller one wins."""
+        """Return the sort key that resolves a conflict between two creates. The smaller wins."""
         return (
             self.created_at_ms,
             self.checksum,
@@ -79,7 +79,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A replica's state of one document. At least one of the two parts is present."""
+    """A replica's state of one document: its create, its tombstone, or both."""
 
     create: Create | None = None
     tombstone: Tombstone | None = None
@@ -112,7 +112,7 @@ class SeenCreate(msgspec.Struct, frozen=True, gc=False):
         return [self.created_at_ms, self.checksum_head, self.region]
 
     def is_in(self, record: Record | None) -> bool:
-        """Return whether a record contains this create, or a state that supersedes it."""
+        """Return whether ``record`` is at least as new as the version that the client has read."""
         if record is None:
             return False
         if record.tombstone is not None or record.create is None:

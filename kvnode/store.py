@@ -4,8 +4,8 @@ It is implemented by ``kvnode.coordinator.coordinator.Coordinator`` inside a nod
 ``kvnode.client.ClusterClient`` in a standalone document service, and by an in-memory store for
 tests (``docservice.standin``). Another distributed engine would be a further implementation.
 
-This module also holds what they share: the options and results of a call, which include its quorum
-counts, and the rule for a second create with the same idempotency key.
+This module also defines the options and results of the calls, and checks a create that repeats an
+idempotency key.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -41,7 +41,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
     #: The create that the caller has already seen. An older state is returned only if all replicas
     #: agree on it.
     seen: SeenCreate | None = None
-    #: The request of a failed ``OwnDisk.confirm``, which the store takes over for this read.
+    #: The peer request that a failed ``OwnDisk.confirm`` has already sent. This read reuses it.
     started: object = None
 
 
@@ -135,7 +135,10 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
 
 
 class UniformResults(Sequence[Stored]):
-    """The results of a batch whose records were all stored unchanged, with equal quorum counts."""
+    """The results of a batch write in which every record was stored unchanged.
+
+    All records have the same acknowledgement counts, so the counts are kept only once.
+    """
 
     def __init__(
         self, records: Sequence[tuple[bytes, Record]], acked: int, required: int, copies: int
@@ -150,7 +153,7 @@ class UniformResults(Sequence[Stored]):
         return Stored(self._records[index][1], self.acked, self.required, self.copies, self.hints)
 
     def of(self, creates: Sequence[Create]) -> list[Stored]:
-        """Return the results for the given documents, without decoding their records."""
+        """Build a ``Stored`` for each of ``creates``, which avoids decoding the batch's records."""
         acked, required, copies = self.acked, self.required, self.copies
         return [Stored(Record(create), acked, required, copies, 0) for create in creates]
 
@@ -209,7 +212,7 @@ class Counts(msgspec.Struct):
 
 
 def describe_gone(until_ms: int, now_ms: int) -> str:
-    """Describe why a key's document is gone, and when the key can be reused.
+    """Format the message for a deleted or expired document, including when its key is reusable.
 
     Args:
         until_ms: The tombstone's purge time, or the time at which the document expired.
@@ -222,10 +225,10 @@ def describe_gone(until_ms: int, now_ms: int) -> str:
 
 
 def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
-    """Return the original create for a request that repeats an idempotency key.
+    """Check a create that repeats an idempotency key, and return the key's original document.
 
-    The tombstone is checked first, because a replica that has only the tombstone must give the same
-    result as one that also has the create.
+    The tombstone is checked first, so that the result is the same whether or not this replica also
+    has the deleted content.
 
     Raises:
         KeyDeleted: The key's document was deleted or has expired.
@@ -265,8 +268,8 @@ class OwnDisk(Protocol):
     ) -> None:
         """Complete a read at quorum 2 by checking that a peer has a record with the same header.
 
-        ``can_read_locally`` must hold for the partition. ``done`` is called once, after this
-        returns.
+        Call this only if ``can_read_locally`` is true for the partition. ``done`` is called exactly
+        once, and never before this method returns.
         """
 
 
@@ -282,9 +285,9 @@ class DocumentStore(Protocol):
     """
 
     def mint_partition(self) -> int | None:
-        """Return a partition for a new document id that this process can write locally.
+        """Choose a partition that this process stores, in which to generate a new document id.
 
-        None means that any partition will do.
+        Returns None if the store has no preference.
         """
 
     def batch(
@@ -296,14 +299,15 @@ class DocumentStore(Protocol):
         deadline_s: float,
         done: Done[R],
     ) -> None:
-        """Queue an item for ``write``, batched with concurrent items if that saves work.
+        """Queue an item, to be passed to ``write`` in one batch with other concurrent items.
 
-        ``write`` then builds all their records at once, and passes them to one ``create``. The
-        result goes to a callback, because a future for each item would slow down every create.
+        ``write`` builds the records of the whole batch, and stores them with one ``create``. The
+        item's result goes to the callback ``done``, because a future for each item would slow down
+        every create.
 
         Args:
-            document_id: The item's stored id, or None if it has yet to be minted. A batch never
-                contains the same id twice.
+            document_id: The item's stored id, or None if it has not been generated yet. A batch
+                never contains the same id twice.
         """
 
     async def create(
@@ -324,9 +328,10 @@ class DocumentStore(Protocol):
         """
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
-        """Read a document, merging the replicas' responses. A local read may not suspend.
+        """Read a document, merging the replicas' responses.
 
-        ``Fetched.record`` is None only if a majority of the replicas report it as absent.
+        ``Fetched.record`` is None only if a majority of the replicas report it as absent. A local
+        read may complete without suspending.
 
         Raises:
             ReadTimeout: Too few replicas responded in time.

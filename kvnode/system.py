@@ -35,7 +35,7 @@ def exit_immediately(code: int) -> NoReturn:
 class SystemEntropy:
     """An implementation of ``kvnode.ports.Entropy`` that uses the kernel's random numbers.
 
-    It reads a page at a time, because a system call for each id would cost more than the id itself.
+    It fetches 4 KiB at a time, because one system call per id would be most of an id's cost.
     """
 
     def __init__(self) -> None:

@@ -58,7 +58,7 @@ DOCUMENT: Final = "document"
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A finished span. The order of the fields is their order on the wire."""
+    """A finished trace span. It is sent as an array, so the order of the fields must not change."""
 
     trace_id: bytes
     span_id: bytes
@@ -193,11 +193,11 @@ class Tracer:
         return True
 
     def admits(self) -> bool:
-        """Return whether the rate limit allows a new trace. Clients could request too many."""
+        """Return whether the rate limit allows a new trace, even one that a client requests."""
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
     def admits_unsampled_span(self) -> bool:
-        """Return whether the rate limit allows a span for a slow or failed unsampled request."""
+        """Return whether the rate limit allows a span for a slow or failed untraced request."""
         return self._unsampled_span_limiter.admit(self.clock.monotonic_s()) is not None
 
     def begin(

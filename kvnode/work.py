@@ -65,9 +65,9 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
 
 
 async def await_callback(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
-    """Call ``begin`` with a callback, and await the callback's argument.
+    """Call the callback-style function ``begin``, and wait for the result that it reports.
 
-    If that argument is an exception, it is raised.
+    If the result is an exception, it is raised.
     """
     future: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
     # The waiting caller may have been cancelled.
@@ -81,7 +81,8 @@ async def await_callback(begin: Callable[[Callable[[T | Exception], None]], None
 async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
     """Run coroutines concurrently, and return their results in order.
 
-    Each starts before the next one is taken from ``coroutines``. They must catch their exceptions.
+    Each coroutine starts before the next is taken from the iterable. The coroutines must catch
+    their own exceptions.
     """
     results: dict[int, T] = {}
     works: list[Work[T] | None] = []

@@ -5,8 +5,9 @@ Rules
 1. A path is compared exactly as it was sent. It is never percent-decoded or normalised, so a path
    with dots or encoded slashes does not match an id. Only ids may be in upper or lower case (RFC
    9562, section 4); responses have them in lower case.
-2. Every exception is caught here and becomes the response that the problem catalogue defines. An
-   unexpected exception is logged and gets status 500.
+2. Every exception is caught here and becomes the error response that
+   ``docservice.client.errors.CATALOGUE`` defines. An unexpected exception is logged and gets status
+   500.
 3. A request's timeout starts when its body is complete. The deadline is passed to the store
    unchanged.
 4. In a secure cluster the token is checked first, and the body is read only if it is valid. From
@@ -100,7 +101,7 @@ class MissedLocalRead(msgspec.Struct):
 
 
 class _CreateCall(msgspec.Struct):
-    """The state of a create request whose headers are valid, kept between its callbacks."""
+    """The parsed headers and other state of a POST /documents, passed between its callbacks."""
 
     request: Request
     caller: Caller
@@ -175,7 +176,7 @@ class DocumentApi:
         return self.complete(reply, route, request, caller)
 
     def complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
-        """Finish a response: set its metrics route, add CORS headers, and count it in the quota."""
+        """Label a response with its route, add CORS headers, and charge its size to the quota."""
         reply.route, cors = route, self.replies.cors
         if cors is not None and not reply.code:
             reply.head += cors.lines(request.headers).encode()
@@ -248,7 +249,10 @@ class DocumentApi:
     async def _take(
         self, request: Request, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
-        """Read a document and erase it. The request is fully validated first, as this is final."""
+        """Serve a take, which returns a document and erases it.
+
+        Erasing can't be undone, so the whole request is validated first.
+        """
         headers, documents, replies = request.headers, caller.documents, self.replies
         if request.method != "POST":
             raise method_not_allowed(request.method, "POST")

@@ -121,7 +121,7 @@ class DocumentApplication:
         return reply
 
     def observe(self, request: Request | None, response: Reply, started_s: float) -> None:
-        """Count a response, and record a span if the request was slow or failed."""
+        """Add a response to the metrics, and record a trace span if it was slow or a 5xx error."""
         seconds, status = self._now_s() - started_s, response.status
         method = request.method if request and request.method in METHODS else OTHER_METHOD
         self._metrics.observe(method, response.route, status, seconds, response.native)
@@ -129,7 +129,7 @@ class DocumentApplication:
             self._traces.record_untraced(request, response, started_s, seconds)
 
     def tick(self) -> None:
-        """Add the fast-path reads since the last tick to the metrics."""
+        """Add the buffered durations of fast-path reads to the metrics. Called periodically."""
         if self._local_reads is not None:
             self._local_reads.flush_metrics()
 

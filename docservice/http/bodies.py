@@ -144,7 +144,7 @@ class BulkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A bulk request whose operations are not decoded yet, so that each can fail alone."""
+    """A bulk request with undecoded operations, so that an invalid one does not fail the rest."""
 
     operations: list[msgspec.Raw]
 
@@ -192,7 +192,7 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one operation. ``status`` determines the other fields."""
+    """The result of one operation of a bulk request. ``status`` determines the other fields."""
 
     #: The status that the same operation would have had as a separate request.
     status: int
@@ -257,14 +257,14 @@ class BodyWriter:
         self.create_result: _Encode = core.create_result_json if core else create_result_json
 
     def document(self, document_id: bytes, create: Create) -> bytes:
-        """Encode a document as JSON. One with attributes is always encoded in Python."""
+        """Encode a document as JSON. The native core is not used for a document with attributes."""
         return (document_json if create.attributes else self._encode_text_document)(
             document_id, create
         )
 
 
 def create_bytes_max(content_bytes_max: int) -> int:
-    """Return the size limit of a create's body, large enough for fully escaped content."""
+    """Return the size limit of a create's JSON body, allowing for an escape of every byte."""
     return CREATE_BYTES_MAX + _JSON_ESCAPE_BYTES * (content_bytes_max - V1_CONTENT_BYTES_MAX)
 
 
@@ -289,7 +289,7 @@ def _decode_base64(content: str) -> bytes:
 
 
 def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
-    """Return the fields that every response about a document has."""
+    """Return a document's id, timestamps and checksum, as the fields of a JSON response."""
     expires_at_ms = create.expires_at_ms
     return {
         "id": format_document_id(document_id),
@@ -398,7 +398,7 @@ def _decode(
 
 
 def _syntax_error(part: bytes, length: int) -> str:
-    """Check whether JSON that failed validation is also malformed. Return the cause, or ""."""
+    """Return the syntax error in JSON that msgspec has rejected, or "" if it is well-formed."""
     try:
         if length > CREATE_BYTES_MAX:
             # Building its values could take seconds, so only the syntax is checked.

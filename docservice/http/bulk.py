@@ -50,9 +50,9 @@ from kvnode.work import run_concurrently
 #: The limit on operations in flight, shared by all bulk requests. Without it, several large
 #: requests could keep the event loop busy for seconds while other clients wait.
 CONCURRENT_MAX: Final = 256
-#: The most content that operations in flight may be fetching, at ``documents.content_bytes_max``.
+#: The limit on content in flight, assuming that every document has the maximum size.
 IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: Holds OPERATIONS_MAX documents of the default size, whatever their content.
+#: Large enough for OPERATIONS_MAX documents of the default maximum size, even if fully escaped.
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
@@ -91,7 +91,7 @@ class BulkRequest(msgspec.Struct):
 
 
 class BulkRunner:
-    """Executes the bulk requests of one listener, and limits their operations in flight."""
+    """Executes bulk requests, and limits the total number of their operations in flight."""
 
     def __init__(self, service: Service, replies: ReplyWriter) -> None:
         self._service = service
@@ -197,10 +197,10 @@ class BulkRunner:
         results: list[_Result] = []
 
         def remote_reads() -> Iterator[Coroutine[Any, Any, _Result]]:
-            """Serve the reads that this node can serve locally, and yield a coroutine for others.
+            """Serve each read locally if possible, and otherwise yield a coroutine for it.
 
-            The caller starts each coroutine immediately. That keeps the order of the session's
-            entries the same with and without the native core.
+            The caller starts each coroutine immediately. The session's entries therefore have the
+            same order with and without the native core.
             """
             for operation in operations:
                 try:
@@ -261,7 +261,7 @@ def _check_response_size(request: BulkRequest) -> None:
 def _next_group(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
-    """Return the first operations that can run as one task: creates, gets, or a single delete."""
+    """Return the leading operations that can share a task: creates, gets, or a single delete."""
     if isinstance(operations[0], GetOperation):
         return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))
     keys: set[str] = set()

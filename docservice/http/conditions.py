@@ -2,8 +2,9 @@
 
 Rules
 -----
-1. The order is that of RFC 9110, section 13.2.2. If-Match comes first, or If-Unmodified-Since
-   without it. If-None-Match comes next; without it, reads use If-Modified-Since.
+1. The order is that of RFC 9110, section 13.2.2. If-Match is checked first; if it is absent,
+   If-Unmodified-Since is checked instead. If-None-Match is checked next; if it is absent, a read
+   checks If-Modified-Since instead.
 2. A document never changes. So its entity tag is its checksum, and it was last modified when it was
    created, rounded down to the whole seconds of HTTP dates.
 3. A delete is rejected if its If-Match or If-None-Match can't be parsed, because ignoring the
@@ -87,7 +88,7 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
 
 
 def _precondition(headers: Headers, *, strict: bool) -> Condition | None:
-    """Build a predicate from If-Match or, failing that, If-Unmodified-Since. None if absent."""
+    """Build a predicate from If-Match, or else If-Unmodified-Since. None if both are absent."""
     if IF_MATCH in headers:
         tags = _parse_etags(headers, IF_MATCH, strict=strict)
         if not tags:

@@ -4,7 +4,8 @@ Preconditions, tokens and origins are parsed in ``conditions``, ``credentials`` 
 
 Rules
 -----
-1. The most common value of a header is recognised by a comparison, without parsing.
+1. For speed, each header is first compared with its most common value, and parsed only if it
+   differs.
 2. A header that changes the effect of a request, such as a key or a timeout, is rejected if it is
    invalid or repeated. A traceparent has no such effect, so an invalid one is ignored.
 3. A query parameter that is unknown, empty or repeated is rejected. Otherwise a client that
@@ -192,7 +193,7 @@ def _single_value(headers: Headers, name: str) -> str:
 
 
 def require_json_accepted(headers: Headers) -> None:
-    """Reject a request whose Accept excludes JSON."""
+    """Reject a request whose Accept header excludes JSON."""
     value = headers.get(ACCEPT)
     if value is None or value in _COMMON_ACCEPTS:
         return

@@ -9,8 +9,8 @@ Rules
 -----
 1. The caller is already authenticated. The query and the headers are checked by the same
    functions as in ``DocumentApi``.
-2. If anything is invalid, or the document is not live in this node's database, nothing has changed.
-   The request continues in ``DocumentApi``, which reports any error.
+2. If anything is invalid, or the document is not live in this node's database, the fast path has no
+   effect. The request continues in ``DocumentApi``, which reports any error.
 3. At R=2 the response is sent only after a peer has confirmed that it has the same record
    (``kvnode.coordinator.confirmation``). Otherwise it is discarded, and the request continues in
    ``DocumentApi`` with its original deadline.
@@ -146,7 +146,8 @@ class LocalReads:
     ) -> None:
         """Complete a read with quorum 2 by checking that a peer has the same record.
 
-        If it does, the ``prepared`` response goes to ``done``. Otherwise a normal read is started.
+        If the peer has it, ``done`` is called with the ``prepared`` response. Otherwise a normal
+        read is started.
         """
         exchange, route, _, _, caller = read
         partition, stored_id, header, head, body = prepared

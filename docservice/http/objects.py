@@ -10,7 +10,8 @@ Rules
    the key can still be used.
 3. Writes need a majority, unless the query asks for another consistency. Unknown parameters are
    ignored.
-4. A PUT never overwrites: it returns 201, 200 for the same bytes, and otherwise 409.
+4. A PUT never overwrites. It returns 201 for a new key, 200 if the key already has the same
+   content, and otherwise 409.
 """
 
 from collections.abc import Callable

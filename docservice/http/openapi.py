@@ -1,7 +1,8 @@
 """Describes the API as an OpenAPI 3.1 document.
 
 The schemas are generated from the types in ``docservice.http.bodies``, and the errors of each call
-come from the problem catalogue. This module adds the parameters and the descriptions.
+come from ``docservice.client.errors.CATALOGUE``. This module adds the parameters and the
+descriptions.
 
 Source: OpenAPI Specification 3.1.1.
 """

@@ -4,7 +4,8 @@ Rules
 -----
 1. A page loads no scripts, styles, fonts or images from elsewhere. Its Content-Security-Policy
    forbids that, and allows the scripts and styles within the page by their hashes.
-2. Pages are built when the listener starts. Only a problem's page is filled in per request.
+2. Pages are built when the listener starts. Only the page that explains an error code is rendered
+   for each request.
 """
 
 import base64
@@ -93,7 +94,7 @@ def _template(name: str) -> str:
 
 
 def _problem_rows(*, secure: bool) -> str:
-    """Format the catalogue of problems as the rows of an HTML table."""
+    """Format the API's error codes as the rows of an HTML table."""
     return "\n".join(
         f'<tr><td>{kind.status}</td><td><a href="{TYPE_PREFIX}{kind.code}">{kind.code}</a></td>'
         f"<td>{html.escape(kind.title)}</td>"

@@ -5,9 +5,10 @@ Rules
 1. A response states what is wrong with the request. It quotes only the offending name or value,
    shortened and escaped (``quoted``), and only in the body. It never quotes the content of a
    document, an idempotency key or a token.
-2. Clients decide by ``outcome`` whether and how to retry: ``not_applied``, ``unknown`` or
-   ``applied``. If the store raised the error, ``outcome`` and ``retryable`` come from that error.
-3. ``type`` is a path on this server, which shows the explanation from this catalogue.
+2. The field ``outcome`` is ``not_applied``, ``unknown`` or ``applied``. Clients use it to decide
+   whether and how to retry. If the store raised the error, ``outcome`` and ``retryable`` come from
+   that error.
+3. The field ``type`` is the path of a page on this server that explains the error.
 """
 
 from typing import Final

@@ -3,8 +3,9 @@
 Rules
 -----
 1. Keys are fetched every REFRESH_S. They are fetched sooner after a failed fetch, or when a token
-   names an unknown key, because the provider may have rotated its keys. Whatever clients send,
-   fetches are at least FETCH_INTERVAL_MIN_S apart, or RETRY_S while there are no keys at all.
+   names an unknown key, because the provider may have rotated its keys. Fetches are at least
+   FETCH_INTERVAL_MIN_S apart, so clients can't trigger a flood of them. While there are no keys at
+   all, the interval is RETRY_S.
 2. A fetch has a deadline, and reads at most KEYS_BYTES_MAX. Redirects are not followed, because the
    settings name the one address that is trusted.
 3. If a fetch fails, the previous keys stay valid, however long the provider is unavailable. A node

@@ -5,8 +5,8 @@ Rules
 1. Headers have a fixed order. They contain only validated parts of the request, such as an id, an
    origin or a media type, so a client can't inject a header line.
 2. The server adds Connection and Date, and omits the body after a HEAD request.
-3. Every response gets a new X-Request-Id, never the client's. The ``instance`` of a problem ends
-   with this id.
+3. Every response gets a new X-Request-Id, never the client's. In an error body, the field
+   ``instance`` ends with this id.
 """
 
 from collections.abc import Callable
@@ -60,7 +60,7 @@ _REQUEST_ID: Final = "X-Request-Id: "
 _PAGES: Final = (ROOT, DOCS, OPENAPI)
 _REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _REPRESENTATION: Final = "Preference-Applied: return=representation\r\n"
-#: A problem may quote its request, so browsers must not interpret it as a page.
+#: An error body may quote the request, so browsers must not interpret it as a page.
 _PROBLEM_HEADERS: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
 )
@@ -98,7 +98,7 @@ class Reply(Response, gc=False):
 
 
 class ReplyWriter:
-    """Builds the responses of one listener, and generates their request ids."""
+    """Builds the HTTP responses of the document API, and generates their request ids."""
 
     def __init__(
         self,
@@ -225,7 +225,7 @@ class ReplyWriter:
         return Reply(204, head.encode())
 
     def add_content_location(self, reply: Reply, document_id: bytes) -> Reply:
-        """Add the document's path to the response to a request by key."""
+        """Add a Content-Location header with the document's id, for a request by key."""
         reply.head += f"Content-Location: /documents/{format_document_id(document_id)}\r\n".encode()
         return reply
 
@@ -295,7 +295,7 @@ class ReplyWriter:
         return f"Stele-Session: {self._tokens.write(session)}\r\n"
 
     def new_request_id(self) -> str:
-        """Return the X-Request-Id for one response."""
+        """Generate a unique value for a response's X-Request-Id header."""
         self._request_id_counter += 1
         return f"{self._id_prefix}{self._request_id_counter:x}"
 

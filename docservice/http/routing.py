@@ -22,7 +22,7 @@ _BITS_PER_DIGIT: Final = 4
 
 
 class RoutingHints:
-    """Formats the header Stele-Routing.
+    """Formats the Stele-Routing header, which lists the partitions that this node serves.
 
     Args:
         own: This process's replica. A document service without one sends no header.

@@ -1,6 +1,6 @@
 """Builds and starts the data listener, which serves the document API over HTTP.
 
-Storage nodes and stateless document services both run it, each over its own kind of store.
+Both storage nodes and standalone document services run this listener.
 """
 
 import asyncio

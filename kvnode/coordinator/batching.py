@@ -5,16 +5,16 @@ because it lies behind ``kvnode.store.DocumentStore``.
 
 Rules
 -----
-1. Items share a batch if they have the same writer and options, and nearly the same timeout. The
-   batch gets the earliest of their deadlines.
+1. Items share a batch if they have the same write function and options, and nearly the same
+   timeout. The batch gets the earliest of their deadlines.
 2. A batch has at most BATCH_RECORDS_MAX items, and no id twice. A repeated id starts the next
    batch.
 3. A batch starts in the next iteration of the event loop. Under recent concurrent load it waits
    BATCH_DELAY_S instead, because clients that got their responses together send their next requests
-   together. The delay is regained later, because the disk commit of a batch does not wait for
-   further writes (``kvnode.storage.commit``).
-4. Items with different owners start together, and so share messages and commits. But each group is
-   a write of its own, so a slow node delays only the documents that it owns.
+   together. The delay is offset by the batch's disk commit, which does not wait for further writes
+   (``kvnode.storage.commit``).
+4. Items with different owners start together, and so share messages and commits. But each set of
+   owners gets a separate write, so a slow node delays only the documents that it owns.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _QUEUES_MAX: Final = 256
 
 
 class _Queue:
-    """The items that wait for the next batch with the same writer, options and timeout."""
+    """The items that wait for a batch. They share a write function, options and timeout."""
 
     __slots__ = (
         "callbacks",

@@ -1,7 +1,8 @@
-"""``Confirmation`` is the first step of a read at R=2 whose caller already has the local record.
+"""The fast path of a read at R=2: one peer confirms that it has the same record as this node.
 
-Nearly always the nearest peer has the same record. It then only confirms the header, and the caller
-can send the response that it has prepared, without a ``Read``, a coroutine or a decoded record.
+The caller has read the local record and prepared its response. The nearest peer nearly always has
+the same record, and only needs to compare the record's header. The caller can then send the
+response without creating a ``Read`` or a coroutine, and without decoding the record.
 
 Rules
 -----
@@ -9,8 +10,8 @@ Rules
    it. Equal headers mean equal records (``kvnode.codec``). Two replicas then have the record on
    disk, and no read repair is needed.
 2. In every other case the caller starts an ordinary read: if the peer has another record, fails,
-   or is slower than usual, or if the partition is moving. That read takes the request over
-   (``Read.resume``), so the attempt costs neither a round trip nor a part of the deadline.
+   or is slower than usual, or if the partition is moving. That read reuses the FETCH that was
+   already sent (``Read.resume``), so the failed attempt adds no round trip and no delay.
 """
 
 from contextvars import copy_context
@@ -65,7 +66,7 @@ class Confirmation:
         self._options, self._done = options, done
         # Connections and timers call back in their own context, which may have a request's span.
         self._variables = copy_context()
-        #: The callback of the read that has taken the request over.
+        #: The callback of the ordinary read that now waits for the peer's response.
         self._reader: OnOutcome | None = None
         self.header, self.request_deadline_s = header, deadline_s
         #: The peer's response, or None while it is outstanding.
@@ -84,11 +85,11 @@ class Confirmation:
         self._hedge_number = context.hedge_sweep.add(self)
 
     def expire(self) -> None:
-        """Have the caller start an ordinary read, which takes this request over."""
+        """Tell the caller to fall back to an ordinary read, which reuses this peer request."""
         self._variables.run(self._done, replace(self._options, started=self))
 
     def forward(self, reader: OnOutcome) -> None:
-        """Pass the peer's response to ``reader``: now if it has arrived, and otherwise later."""
+        """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
         if self.outcome is None:
             self._reader = reader
         else:

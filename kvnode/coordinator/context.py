@@ -30,7 +30,7 @@ _HEDGE_TICK_S: Final = 0.005
 
 
 class RequestContext:
-    """The parts of a node that requests share.
+    """The node's components that all requests use: its clock, replica, ring and connections.
 
     Args:
         copies: The number of copies of each document in this region.
@@ -65,7 +65,8 @@ class RequestContext:
         self.merges = MergeBatcher(self.loop, transport)
         self.peers = transport
         self.counts = Counts()
-        #: Until when elections expect a primary not to vote (``kvnode.coordinator.idempotency``).
+        #: Until this time, elections assume that some replica can't vote
+        #: (``kvnode.coordinator.idempotency``).
         self.voter_unavailable_until_s = -inf
 
     def straggler_deadline_s(self, deadline_s: float) -> float:
@@ -82,10 +83,9 @@ class RequestContext:
     ) -> Exceptions:
         """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.
 
-        ``flat`` alternates document ids and encoded records.
-
-        Returns, by position, the error for each rejected record and the merged record where it
-        differs from the one given.
+        ``flat`` is a list of alternating document ids and encoded records. The result maps a
+        record's position to an error if it was rejected, or to the merged record if that differs
+        from the input. Other records are omitted.
         """
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None

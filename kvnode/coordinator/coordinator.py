@@ -106,10 +106,10 @@ class Coordinator:
         deadline_s: float,
         done: Done[R],
     ) -> None:
-        """Combine concurrent writes, as ``kvnode.store.DocumentStore`` describes.
+        """Queue a write, so that concurrent writes can be sent as one batch.
 
-        An item is written at once if it can't share a write: if it is traced, needs a quorum in
-        each region, or needs a full election.
+        An item skips the queue if it is traced, needs a quorum in each region, or needs a full
+        election for its idempotency key (``kvnode.coordinator.idempotency``).
         """
         group: Hashable = None
         can_share = not options.each_region and CURRENT.get() is None
@@ -150,7 +150,7 @@ class Coordinator:
     async def _create_if_format_enabled(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create one document, or return an error if it needs a format that is not enabled yet.
+        """Create one document, unless its record version needs ``stele upgrade finalize`` first.
 
         The error is returned instead of raised, so that the other documents in the batch still
         succeed.
@@ -236,7 +236,7 @@ class Coordinator:
         return fetched
 
     def _look_up_locally(self, document_id: bytes) -> tuple[bool, tuple[Record, bytes] | None]:
-        """Return whether the local replica may serve a document, and its record if it has one."""
+        """Return whether this node may serve a document locally, and the local record if any."""
         if self.can_read_locally(partition_of(document_id, self._partitions)):
             try:
                 return True, self.context.replica.get(document_id)
@@ -247,7 +247,7 @@ class Coordinator:
     async def _write_back(
         self, document_id: bytes, record: Record | None, required: int, deadline_s: float
     ) -> None:
-        """Store the record that a read is about to return, while its partition changes owners.
+        """Write a read's result to a quorum, because its partition is moving between nodes.
 
         Otherwise a later read could reach a quorum of different replicas and miss the record. This
         extends read repair (``kvnode.coordinator.read``, rule 4) to both the old and the new
@@ -295,7 +295,8 @@ class Coordinator:
             raise wrong_clock_error(context.clock_guard)
         if context.replica.out_of_space:
             raise self._disk_low_error()
-        # The take itself finds out how many owners respond, and one tombstone is enough to lose.
+        # No quorum is required here. The take counts the responding replicas itself, and a single
+        # replica with a tombstone is enough to report "deleted".
         rejection = self.writes.rejection(self.writes.plan_of(document_id, sloppy=False), 0)
         if rejection is not None:
             raise rejection
@@ -311,7 +312,9 @@ class Coordinator:
         *,
         count_quarantined: bool = True,
     ) -> "asyncio.Future[Sequence[Result]]":
-        """Store a record from another region on a majority of its owners here, without hints.
+        """Store a record from another region on a majority of this region's replicas.
+
+        Hints do not count toward that majority.
 
         Args:
             count_quarantined: Whether a copy in quarantine counts as stored

@@ -1,10 +1,10 @@
-"""Elects and stores the bodies of new idempotency keys in one round trip.
+"""Stores documents with new idempotency keys in one round trip, including the replicas' vote.
 
 When clients send different request bodies with one idempotency key, the replicas elect one body. A
 full election (``kvnode.coordinator.idempotency``) needs one round trip for the votes and another
-for the write. With at most three owners, two votes are a majority. So an owner that coordinates
-stores its own vote first, and then sends the record with VOTE_MERGE. A peer that votes for the same
-body knows that the body has won, and stores the record in the same commit as its vote.
+for the write. With at most three owners, two votes are a majority. So a coordinator that is itself
+an owner stores its own vote first, and then sends the record with VOTE_MERGE. A peer that votes for
+the same body knows that the body has won, and stores the record in the same commit as its vote.
 
 Rules
 -----
@@ -36,15 +36,16 @@ _OWNERS_MAX: Final = 3
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
-    """Return whether a write plan allows an idempotency key election in one round trip.
+    """Return whether the replicas can vote on an idempotency key in one round trip.
 
-    All replicas must be up, and this node together with any one peer must form a majority of them.
+    All replicas must be up, and this node must be one of them. This node and any one peer must form
+    a majority.
     """
     return plan.is_healthy and plan.local is not None and 1 < len(plan.targets) <= _OWNERS_MAX
 
 
 class FastElection:
-    """Votes on and stores a batch of creates with idempotency keys, in one round trip.
+    """Stores a batch of creates with idempotency keys, and collects votes in the same round trip.
 
     Args:
         may_continue: Returns whether ``plan`` is still current and this node may still write.
@@ -65,7 +66,7 @@ class FastElection:
         self._options = options
         self._write_deadline_s = deadline_s
         self._may_continue = may_continue
-        #: A full election does not need this node's disk, so a slow one is not awaited for longer.
+        #: When to give up. A full election can succeed without this node's disk, which may be slow.
         self.deadline_s = context.straggler_deadline_s(deadline_s)
         self._timeout_handle = context.sweep.add(self)
         self._is_finished = False
@@ -78,7 +79,7 @@ class FastElection:
         )
 
     def start(self) -> None:
-        """Cast this node's votes, and send the records when the votes are durable."""
+        """Store this node's vote for each record, and then send the records to the peers."""
         replica, flat = self._context.replica, self._records.flat
         try:
             is_contested = bool(
@@ -92,7 +93,7 @@ class FastElection:
             replica.when_durable(self._send, deferrable=False)
 
     def expire(self) -> None:
-        """Fall back to a full election, because the local disk or the peers are too slow."""
+        """Fall back to separate voting and writing, because the disk or the peers are too slow."""
         self._finish(None)
 
     def _send(self) -> None:

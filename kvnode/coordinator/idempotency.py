@@ -1,11 +1,10 @@
-"""The election that decides between two different bodies sent with one idempotency key.
+"""Lets the replicas elect one request body when different bodies use the same idempotency key.
 
 A document's id is derived from its key (``kvnode.topology.ids``), so a retry on any node finds the
-same record. That record either satisfies the retry or causes a different body to be rejected.
-
-In the strong mode, where W is more than half of N, a body is stored only after it has won an
-election. Otherwise a body that reached one replica and was never acknowledged could later displace
-an acknowledged one, because ``merge`` keeps the earlier of two creates.
+same record. A retry with the same body gets that record, and a different body is rejected. If the
+write quorum W is more than half of the N replicas, a body is stored only after it has won an
+election. Otherwise an unacknowledged body on a single replica could later displace an acknowledged
+body, because ``merge`` keeps the earlier of two creates.
 
 Rules
 -----
@@ -26,8 +25,8 @@ Rules
 
 So at most one body is elected and stored for a key until its document is removed.
 
-Source: the acceptor's promise in Lamport, "Paxos Made Simple" (2001), with a single ballot: the
-body of a key, unlike a register, is chosen once.
+Source: the acceptor's promise in Lamport, "Paxos Made Simple" (2001), with a single ballot, because
+a key's body is chosen only once.
 """
 
 import asyncio
@@ -57,7 +56,9 @@ _WINNER_TIMEOUT_S: Final = 1.5
 def election_verdict(
     fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False
 ) -> Verdict:
-    """Return whether the body with this fingerprint has won, given the votes received so far.
+    """Return whether a request body has won the vote on an idempotency key, lost, or must wait.
+
+    ``fingerprint`` is the hash of the body, and ``votes`` are the hashes voted for so far.
 
     Args:
         voters: The number of replicas that may vote.
@@ -77,7 +78,7 @@ def election_verdict(
 async def hold_election(
     context: RequestContext, ring: Ring, document_id: bytes, fingerprint: bytes, deadline_s: float
 ) -> Record | None:
-    """Have the replicas of one region vote on a document's body.
+    """Have one region's replicas vote on which request body to store for an idempotency key.
 
     Returns:
         None if this body has won, or the record that a replica already holds.
@@ -184,7 +185,10 @@ def _request_vote(
 
 
 def _parse_vote(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None] | None:
-    """Return the fingerprint that a replica voted for and its record, or None on failure."""
+    """Return the body hash that a replica voted for, and its stored record if it has one.
+
+    Returns None if the request failed or the record can't be decoded.
+    """
     if isinstance(outcome, Lost):
         return None
     voted, held = outcome

@@ -5,11 +5,12 @@ same, and is rejected otherwise. When the write quorum W is a majority of the N 
 *elect* one body per key, so that concurrent creates can't both succeed. There are three paths, from
 the cheapest to the most general:
 
-1. With W up to half of N, an owner that has no record for the keys writes them as one batch, and
-   checks the replicas' responses afterwards.
-2. With a larger W, such an owner holds a fast election (``kvnode.coordinator.fast_election``).
-3. Otherwise each key is looked up, put to a full election if W requires one
-   (``kvnode.coordinator.idempotency``), and written by itself.
+1. If W is at most half of N, and this node is a replica with no record for the keys, it writes them
+   as one batch. It checks the replicas' responses for conflicts afterwards.
+2. If W is larger, such a replica votes and writes in one round trip
+   (``kvnode.coordinator.fast_election``).
+3. Otherwise each key is handled separately: a lookup, then a full election if W is a majority
+   (``kvnode.coordinator.idempotency``), then the write.
 """
 
 import asyncio
@@ -68,16 +69,16 @@ class KeyedCreates:
         self._in_flight: dict[bytes, asyncio.Future[None]] = {}
 
     def needs_election(self, options: WriteOptions) -> bool:
-        """Return whether W is a majority, so that only one body per key may be acknowledged."""
+        """Return whether W is a majority, in which case the replicas vote on a key's body."""
         return options.quorum > self._context.copies // 2
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Create documents, after waiting for any creates of the same keys in flight on this node.
+        """Create documents, after waiting for this node's earlier creates with the same keys.
 
-        Without the wait, each create would find its key unused. If W needs no election, all of them
-        could then be acknowledged.
+        Without the wait, concurrent creates would each find the key unused. If W is less than a
+        majority, there is no election, so all of them could be acknowledged.
         """
         ids, in_flight = records.ids, self._in_flight
         if not in_flight.keys().isdisjoint(ids):
@@ -110,7 +111,7 @@ class KeyedCreates:
     async def _create_group(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Create documents that have the same owners, by the cheapest path that is safe."""
+        """Create documents that have the same replicas, in one batch if that is safe."""
         results: Sequence[Result] | None = None
         create = self._look_up_and_create
         if options.each_region:
@@ -133,14 +134,14 @@ class KeyedCreates:
         ]
 
     def _is_key_unused_locally(self, document_id: bytes) -> bool:
-        """Return whether the local replica may serve a document id, and has no record for it."""
+        """Return whether this node serves the id's partition and has no record for the id."""
         is_authoritative, held = self._look_up_locally(document_id)
         return is_authoritative and held is None
 
     def _start_fast_election(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> FastElection | None:
-        """Start an election in one round trip, or return None if a full election is needed.
+        """Start to vote and write in one round trip, or return None if that is not possible.
 
         A traced create always uses a full election, so that its trace shows each vote.
         """
@@ -186,7 +187,11 @@ class KeyedCreates:
     async def _create_after_fast_election(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create one document after a failed fast election, in which a peer may have stored it."""
+        """Create one document with a full election, after the one-round-trip attempt failed.
+
+        A peer may have stored the document in that attempt, so a failure now has an unknown
+        outcome.
+        """
         try:
             return await self._create_new(document_id, record, options, deadline_s)
         except (KeyReused, KeyDeleted, WriteTimeout) as error:
@@ -198,7 +203,7 @@ class KeyedCreates:
     async def _create_new(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
-        """Store a document for a key that seems unused. Raises StoreError."""
+        """Store a document whose idempotency key was not found in use. Raises StoreError."""
         if self.needs_election(options):
             record = await self._elect(document_id, record, options, deadline_s)
         stored = await self._writes.put(document_id, record, options, deadline_s)
@@ -206,7 +211,7 @@ class KeyedCreates:
         return stored
 
     async def _look_up(self, document_id: bytes, deadline_s: float) -> Record | None:
-        """Return one replica's record for a key; None if there is none or no replica responds."""
+        """Read a document from any one replica. Returns None if it is absent or none responds."""
         is_authoritative, held = self._look_up_locally(document_id)
         if is_authoritative:
             return held[0] if held is not None else None
@@ -219,7 +224,7 @@ class KeyedCreates:
     async def _elect(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Record:
-        """Ensure that no other body can be acknowledged for this key.
+        """Have the replicas vote, so that only one request body is acknowledged for this key.
 
         Returns:
             The record to store: the given record, or the one that a replica holds already.

@@ -25,7 +25,8 @@ from kvnode.topology.ring import ReplicaTarget, Ring, fallback_nodes, preference
 HEDGE_QUANTILE: Final = 0.95
 #: The estimate for a peer that was never measured.
 INITIAL_LATENCY_ESTIMATE_S: Final = 0.02
-#: The shortest wait before a hedged request. A shorter delay may be caused by this process itself.
+#: The shortest wait before a hedged request. A response that is late by less than this may have
+#: been delayed by this process itself.
 HEDGE_DELAY_MIN_S: Final = 0.005
 #: A step, as a share of the estimate.
 _ESTIMATE_STEP_FRACTION: Final = 0.05
@@ -66,7 +67,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     #: How many acknowledgements are required beyond W while owners change
     #: (``kvnode.topology.layout``).
     extra_acks: int = 0
-    #: Primaries whose acknowledgements don't count, because they are still being filled.
+    #: New primaries that are still receiving the partition. Their acknowledgements don't count.
     filling: tuple[NodeId, ...] = ()
     #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
     is_healthy: bool = False
@@ -113,7 +114,7 @@ class Placement:
         self.adopt(ring, zones)
 
     def adopt(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
-        """Switch to a new ring and the zones of its members, and drop all plans."""
+        """Switch to a new ring and its members' zones, and discard the cached request plans."""
         self.ring = ring
         self._zones = zones
         owned = frozenset(ring.partitions_of(self.self_node) if self.self_node else ())
@@ -127,14 +128,14 @@ class Placement:
         self._set_live_nodes(self._find_live_nodes())
 
     def refresh(self) -> None:
-        """Drop the plans that are out of date because peers or latencies have changed."""
+        """Discard the cached read orders, and the write plans too if a peer went up or down."""
         up = self._find_live_nodes()
         if up != self._live_nodes:
             self._set_live_nodes(up)
         self._read_plans.clear()
 
     def peer_changed(self, node: NodeId) -> None:
-        """Drop all plans if the given node has gone up or down."""
+        """Discard the cached request plans if the given node has gone up or down."""
         if node in self._zones and self._is_up(node) != (node in self._live_nodes):
             self._set_live_nodes(self._live_nodes ^ {node})
 
@@ -153,7 +154,7 @@ class Placement:
         return len(self._zones) == copies and not self.ring.moves
 
     def owns(self, partition: int) -> bool:
-        """Whether this node is a primary of the partition."""
+        """Whether this node is one of the partition's replicas."""
         return self._owns_partition[partition]
 
     def write_plan(self, partition: PartitionId, *, sloppy: bool) -> WritePlan:
@@ -166,8 +167,8 @@ class Placement:
     def read_plan(self, partition: PartitionId, *, sloppy: bool) -> tuple[ReplicaTarget, ...]:
         """Return the nodes that a read may query: nearest first, and nodes that are down last.
 
-        With ``sloppy``, fallback nodes for primaries that are down follow the readers that are up,
-        because they may hold hints.
+        With ``sloppy``, the list includes a fallback node for each replica that is down, because it
+        may hold hints. Fallback nodes come after the replicas that are up.
         """
         order = self._read_plans.get((partition, sloppy))
         if order is None:
@@ -181,7 +182,7 @@ class Placement:
         return order
 
     def quorum_share(self, required: int) -> float:
-        """The share of partitions that have at least ``required`` primaries up."""
+        """Return the fraction of partitions that have at least ``required`` replicas up."""
         share = self._quorum_share_cache.get(required)
         if share is None:
             share = self.ring.quorum_share(required, self._live_nodes.__contains__)
@@ -189,7 +190,7 @@ class Placement:
         return share
 
     def under_replicated(self) -> int:
-        """The number of partitions that have a primary down."""
+        """Return the number of partitions that have a replica down."""
         return self.ring.under_replicated(self._live_nodes.__contains__)
 
     def _fallbacks_of(self, partition: PartitionId) -> tuple[NodeId, ...]:

@@ -10,11 +10,11 @@ Rules
 2. A node counts once, however often it responds and in whichever roles (replica, fallback node).
 3. A fallback node's hint counts toward W unless the request is strict. The write's durability then
    depends on that hint.
-4. A record that was found counts, whichever node has it. A response of "absent" counts only from a
-   replica that currently serves the partition. The read's result is "absent" only when a majority
-   of the N replicas, and at least R, report that. The remaining replicas must also have responded
-   or timed out, because one of them may have the only copy of a document that was just
-   acknowledged.
+4. A response with a record counts toward R, whichever node sent it. A response of "absent" counts
+   only if it comes from a replica that currently serves the partition. The read's result is
+   "absent" only when a majority of the N replicas, and at least R, report that. The remaining
+   replicas must also have responded or timed out, because one of them may have the only copy of a
+   document that was just acknowledged.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
@@ -33,10 +33,10 @@ class Verdict(Enum):
 
 
 class WriteTally:
-    """Counts durable acknowledgements toward W.
+    """Counts a write's acknowledgements toward the write quorum W.
 
-    ``open_count`` is the number of nodes that were sent the write and have not responded. The
-    caller may still add more.
+    ``open_count`` is the number of nodes that were sent the write and have not responded. It grows
+    if the caller sends the write to further nodes.
     """
 
     def __init__(self, required: int, open_count: int = 0) -> None:
@@ -53,7 +53,7 @@ class WriteTally:
         self.open_count += 1
 
     def acknowledge(self, node: NodeId, *, hint: bool) -> None:
-        """Count ``node``, which has the write on disk."""
+        """Count an acknowledgement from ``node``, which has the write on disk."""
         self.open_count -= 1
         if node not in self.acked_by:
             self.acked_by.append(node)
@@ -61,7 +61,7 @@ class WriteTally:
             self.hints += hint
 
     def fail(self, *, maybe_stored: bool) -> None:
-        """Count a node that rejected the write, or that did not respond and may have stored it."""
+        """Count a node without a valid acknowledgement. ``maybe_stored``: it may have the write."""
         self.open_count -= 1
         self.unknown += maybe_stored
 
@@ -106,7 +106,10 @@ class ReadTally:
 
     @property
     def verdict(self) -> Verdict:
-        """The state of the read quorum. REACHED without any record found means "absent"."""
+        """Whether the read quorum is REACHED, LOST or PENDING.
+
+        If it is REACHED and no node had a record, the document is absent.
+        """
         answered = self.found + self.absent
         if self.found:
             reached = answered >= self.required

@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. A read queries as many replicas as R still needs, nearest first. After a miss it queries all the
-   others, because absence is never guessed. It then waits for every healthy replica
-   (``RequestContext.straggler_deadline_s``), as a very recent write may be on only one.
+1. A read queries as many replicas as R still needs, nearest first. If one of them lacks the
+   document, it queries all the others before it reports "absent". It then waits for every healthy
+   replica (``RequestContext.straggler_deadline_s``), as a very recent write may be on only one.
 2. If a replica takes longer than its 95th percentile, the read hedges by querying one more. The
    same applies to repairs that the result waits for (rule 4).
 3. The responses are merged. Replicas that returned an older record or none get the merged record
@@ -13,8 +13,8 @@ Rules
    Otherwise a later quorum could miss what this read has returned. Usually they already have it.
    For a deleted document, any tombstone counts.
 5. A client that has seen the document gets the same state or a newer one. While the merged record
-   is older, the read goes on to every replica. It returns an older state only if all owners have
-   responded.
+   is older than that, the read queries further replicas. It returns an older state only if all
+   owners have responded.
 
 Source of rule 4: Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems",
 JACM 1995: a reader writes back what it read.
@@ -93,7 +93,7 @@ class Read:
         self._advance()
 
     def resume(self, confirmation: Confirmation) -> None:
-        """Start like ``start``, but use the request that a confirmation has already sent."""
+        """Start the read, reusing the request to a peer that the R=2 fast path has already sent."""
         is_slow = confirmation.outcome is None
         # The local record or the plan may have changed since. A request that is still outstanding
         # must also fail in time for this read, whose deadline may be earlier.
@@ -156,9 +156,10 @@ class Read:
         self._repair_when_complete()
 
     def _verdict(self) -> Verdict:
-        """Return the tally's verdict, unless the merged record is older than the client's session.
+        """Return whether the read quorum is REACHED, LOST or PENDING, allowing for the session.
 
-        In that case more replicas are queried, and the read is LOST if any owner does not respond.
+        If the client has seen a newer state than the merged record, every replica must respond. The
+        read is LOST if one does not.
         """
         verdict = self._tally.verdict
         if verdict is not Verdict.REACHED or not self._is_behind():
@@ -221,14 +222,18 @@ class Read:
             context.counts.read_repairs += 1
 
     def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:  # noqa: ARG002
-        """Count a replica that was repaired, or could not be (``kvnode.rpc.merges.Sender``)."""
+        """Handle a replica's response to a read repair (``kvnode.rpc.merges.Sender``)."""
         self._repairs_in_flight -= 1
         self._holders += not isinstance(exceptions.get(0), Lost)
         if self._being_repaired is not None and not self.answer.done():
             self._await_repair(self._being_repaired)
 
     def _await_repair(self, merged: Record) -> None:
-        """Finish once R replicas have the merged record. Query more if too few can be repaired."""
+        """Finish the read if R replicas have the merged record, or else wait for the repairs.
+
+        If no request is left in flight, this queries another replica, or fails the read if there is
+        none.
+        """
         if self._holders >= self._tally.required:
             self._stop_timer()
             self._succeed(merged)
@@ -249,7 +254,11 @@ class Read:
     # Querying replicas --------------------------------------------------------------------------
 
     def _wanted_in_flight(self) -> int:
-        """Return how many requests should be in flight: what R still needs, or all after a miss."""
+        """Return how many requests to replicas should be in flight.
+
+        Normally that is the number of responses that R still needs. It is all replicas if the
+        responses so far lack the document, or are older than the client's session.
+        """
         tally = self._tally
         responses = tally.found + tally.absent
         if responses and (not tally.found or self._is_behind()):
@@ -313,7 +322,7 @@ class Read:
         self._advance()
 
     def _take(self, target: ReplicaTarget, record: Record | None, encoded: bytes | None) -> None:
-        """Count a replica's record, or its report that there is none, and merge it."""
+        """Count a replica's response, and merge its record (None if absent) into the result."""
         if target.hint_for is None:
             self._owner_records.append((target.node, record))
             self._owner_responses += 1
@@ -371,5 +380,5 @@ class Read:
 
 
 def _contains(held: Record, wanted: Record) -> bool:
-    """Whether ``held`` contains everything that ``wanted`` does."""
+    """Whether the record ``held`` is at least as new as the record ``wanted``."""
     return held is wanted or merge(held, wanted) is held

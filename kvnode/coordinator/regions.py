@@ -42,7 +42,7 @@ Rules for ``each_quorum``
     if every region reports that. A tombstone decides the read, whatever the other regions hold.
 11. With an idempotency key, the replicas of each region elect the body before any region stores it.
     The regions vote one after the other, in the order of the cluster file. A body that loses in the
-    first region therefore takes no votes in the others, and at most one body per key is ever
+    first region therefore gets no votes in the others, and at most one body per key is ever
     acknowledged at this level.
 12. Quorums within one region overlap. So a quorum read in any region sees a write at this level,
     and a read at this level sees the quorum writes of every region.
@@ -76,7 +76,7 @@ _TIMEOUT_CODES: Final = (*_READ_TIMEOUT_CODES, WriteTimeout.code)
 
 
 class _RegionResult(msgspec.Struct, frozen=True):
-    """One region's part of a request: its acknowledgement counts, and its record or error."""
+    """One region's response to a request: its acknowledgement counts, and a record or an error."""
 
     region: str
     acked: int
@@ -133,7 +133,7 @@ class OtherRegions:
     """Reads documents from other regions when this region may be behind (rules 1 to 7).
 
     Args:
-        slack_ms: How long before its create an id may have been generated (rule 4).
+        slack_ms: How much older than its write an id's timestamp may be (rule 4).
     """
 
     def __init__(self, context: RequestContext, watermarks: Watermarks, slack_ms: int) -> None:
@@ -151,7 +151,7 @@ class OtherRegions:
         return self.context.replica.region_states.others
 
     def possible_origins(self, document_id: bytes) -> list[str]:
-        """Return the regions that may have created a document that has not arrived here yet."""
+        """Return the regions whose replication lag could explain why a document is missing here."""
         at_ms = minted_ms(document_id)
         if not at_ms:
             return []
@@ -184,8 +184,8 @@ class OtherRegions:
             read_here: Reads from the replicas of this region only.
 
         Raises:
-            Unavailable, ReadTimeout: A region did not respond, and no other region has the state
-            that the session has seen.
+            Unavailable, ReadTimeout: A region did not respond, and all the others are behind the
+                session.
         """
         seen = options.seen
         assert seen is not None
@@ -229,7 +229,7 @@ class OtherRegions:
         required: int,
         deadline_s: float,
     ) -> tuple[Fetched | None, Unavailable | None]:
-        """Query all of ``regions`` in parallel, and stop once the responses are sufficient.
+        """Read from ``regions`` in parallel, until a record at least as new as ``seen`` arrives.
 
         Returns:
             The merged responses, and the error of the first region that failed.

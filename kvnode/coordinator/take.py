@@ -1,9 +1,9 @@
 """Read-once: a take returns a document to at most one caller, and erases it.
 
 A take has two phases. First it reserves the document on its replicas and reads it there, which
-changes nothing on any disk. Then it stores a tombstone that erases the content, and each replica
-whose reservation is still valid votes for the take (``kvnode.replica.reservations``). The tombstone
-is repaired, moved, shipped and purged like any other, so a take leaves no other state.
+changes nothing on any disk. Then it stores a tombstone that erases the content. Each replica whose
+reservation is still valid responds with a vote for this take (``kvnode.replica.reservations``). The
+tombstone is repaired, replicated and purged like any other, so a take leaves no other state.
 
 Rules
 -----
@@ -14,16 +14,16 @@ Rules
 2. The second phase starts only with reservations from such a majority, a live document, and enough
    time to finish. Until then a failure is "unavailable", and the document is intact. From then on a
    failure is "write-timeout", and the document may be lost.
-3. Concurrent takes must not split the reservations between them. So a take reserves the first
-   replica that responds, in an order that all nodes share, before it contacts the others. A take
-   that finds the document reserved releases its own reservations, and retries after a pause.
+3. Concurrent takes must not split the reservations between them. So every take tries the replicas
+   one by one in the same order, and contacts the rest only after one has granted a reservation. A
+   take that finds the document reserved releases its own reservations, and retries after a pause.
 4. A tombstone on any replica ends a take with "deleted". The tombstone is first written to a
    majority in this region, as in a quorum read, so that the caller does not find the document
    afterwards.
 5. A document is absent if a majority in every region has no record, and all other replicas have
-   responded or had time to. Nothing is written for an absent or expired document.
+   responded or timed out. Nothing is written for an absent or expired document.
 6. The second phase is also an ordinary delete, which sends the tombstone to the other replicas,
-   stores hints and fills the outbox. The winner does not depend on its result.
+   stores hints and fills the outbox. The result of that delete does not affect which take wins.
 7. A take finishes within TAKE_TIMEOUT_MAX_S. Rebuilt replicas and layout changes rely on that limit
    when they wait for earlier takes to finish.
 """
@@ -53,7 +53,7 @@ _RETRY_DELAY_MAX_S: Final = 0.1
 
 
 class WriteInRegion(Protocol):
-    """The signature of ``Writes.start``, which stores records in this region."""
+    """The type of a function that stores records in this region, such as ``Writes.start``."""
 
     def __call__(
         self,
@@ -66,7 +66,7 @@ class WriteInRegion(Protocol):
 
 
 class Electorate(NamedTuple):
-    """The replicas that vote on a take in one region, and the number of votes required."""
+    """A region's replicas of a document, and how many must agree to a take (read-once)."""
 
     region: str
     epoch: int
@@ -78,7 +78,7 @@ class Electorate(NamedTuple):
 
 
 def electorates_of(context: RequestContext, document_id: bytes) -> list[Electorate]:
-    """Return the replicas that vote on a take in each active region, sorted by region name."""
+    """Return a document's replicas and required majority in each active region, by region name."""
     partition = partition_of(document_id, context.rings.partitions)
     states, found = context.replica.region_states, []
     for region in sorted([states.own, *states.others]):
@@ -113,7 +113,7 @@ async def take(
 
 
 class _Attempt:
-    """One attempt to take a document, identified to the replicas by a random token."""
+    """One attempt to reserve and erase a document. A random token identifies it to the replicas."""
 
     def __init__(
         self,
@@ -146,7 +146,7 @@ class _Attempt:
         self._state_changed: asyncio.Future[None] | None = None
 
     async def run(self, record: Record, reserve_until_s: float) -> Taken | None:
-        """Return the result of the take, or None if the document is reserved for another take."""
+        """Reserve and erase the document. Returns None if a concurrent request has reserved it."""
         try:
             await self._reserve(reserve_until_s)
             found = self._merged_record
@@ -259,7 +259,7 @@ class _Attempt:
                 self._request(node, Op.RELEASE, [], lambda _: None)
 
     async def _replicate_tombstone(self, tombstone: Record) -> None:
-        """Write an existing tombstone to a majority, without waiting long for it (rule 4)."""
+        """Copy a replica's tombstone to a majority, and wait briefly for the write (rule 4)."""
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
         await self._write(records, self._majority_write_options(), until_s, shipped=True)
@@ -294,7 +294,7 @@ class _Attempt:
         return self._result(records[0][1], self._voted_nodes, found.create)
 
     def _remaining_s(self) -> float:
-        """Return the seconds left for this take, counting time in system suspend too (rule 7)."""
+        """Return the seconds until the deadline. Time in system suspend counts too (rule 7)."""
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)

@@ -5,9 +5,10 @@ Rules
 1. A node whose clock is wrong coordinates no writes, and serves only reads whose result does not
    depend on the time.
 2. After all clocks have jumped back, it is unknown whether the old or the new time is right, so a
-   write must be safe in both cases. A tombstone is dated by the later time. A document with a TTL
-   is rejected, because it would expire early if the clocks jump forward again. A document that
-   appears older than a purge is also rejected, because its replicas would quarantine it.
+   write must be safe in both cases. A tombstone gets the later of the two times. A document with a
+   TTL is rejected, because it would expire early if the clocks jump forward again. A document is
+   also rejected if its creation time falls in a period whose tombstones may have been purged,
+   because its replicas would quarantine it as a stale copy.
 """
 
 from kvnode.clocks.guard import ClockGuard

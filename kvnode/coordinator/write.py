@@ -14,20 +14,20 @@ Rules
 3. A target that fails before the outcome is known is replaced by the next fallback node, which
    keeps a hint. Without a fallback node the coordinator keeps the hint itself. With a sloppy
    quorum, a hint counts toward W, but each node counts only once.
-4. A failed write is "unavailable" only if it has left nothing anywhere. If any hint was kept or
-   any replica reached, its outcome is "unknown".
-5. While a partition moves to a new primary, neither that node's acknowledgement nor a hint for it
-   counts, until the node is known to have the earlier records (``kvnode.topology.layout``).
+4. A failed write is "unavailable" only if no node has stored anything. If a hint was stored or the
+   write may have reached a replica, its outcome is "unknown".
+5. A new primary counts toward W only once it is known to have the partition's earlier records.
+   Until then, a hint for it does not count either (``kvnode.topology.layout``).
 6. If there are other regions, the write is in this node's outbox before it is acknowledged
-   (``kvnode.replica.outbox``), unless it was shipped from another region. For a shipped write, a
-   copy that a replica has quarantined counts toward W, because it is durable and will be resolved
-   later.
+   (``kvnode.replica.outbox``), unless it is a *shipped* write, which came from another region. For
+   a shipped write, a copy that a replica has quarantined counts toward W, because it is durable and
+   will be resolved later.
 7. A client's delete that has reached W still waits for all other healthy owners
    (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
    them. A create need not wait, because a read queries all owners before it returns "absent".
 8. A client's write is not acknowledged if this node's clock may have given it a wrong timestamp
    (``kvnode.coordinator.timestamps``). An owner that has quarantined the document or ignored the
-   tombstone does not count. It would treat a hint in the same way, so none is kept.
+   tombstone does not count. It would treat a hint in the same way, so no hint is stored for it.
 """
 
 import asyncio
@@ -58,7 +58,8 @@ class Write:
 
     Args:
         records: Documents with their ids. All have the same owners.
-        shipped: Whether the records were replicated here, and so need no outbox entry (rule 6).
+        shipped: Whether the records come from another region or replica instead of a client. They
+            then need no outbox entry (rule 6).
         count_quarantined: Whether a copy that a replica has quarantined counts toward the quorum.
     """
 
@@ -80,7 +81,7 @@ class Write:
         self.until_s = until_s
         self.shipped = shipped
         self.count_quarantined = count_quarantined
-        #: Whether the timestamps hold even though the clock is suspect; see rule 8.
+        #: Whether the timestamps are known to be safe even if the clock is suspect; see rule 8.
         self._timestamps_checked = shipped
         self.span = CURRENT.get()
         #: Whether the response waits for more than W; see rule 7.
@@ -94,7 +95,7 @@ class Write:
         self.is_outbox_durable = shipped or not context.replica.outbox.regions
         #: Whether the outbox has them, on disk or not.
         self.is_in_outbox = False
-        #: Counts for all documents that have no ``DocumentWrite``, and whether they are complete.
+        #: The shared tally of the documents that are not tracked individually.
         self._tally = WriteTally(options.quorum, len(plan.targets))
         self._is_quorum_reached = False
         #: The documents that are tracked individually, by position.
@@ -107,8 +108,8 @@ class Write:
         """Store the documents locally, and send them to the other owners.
 
         Args:
-            already_sent: The caller has sent them to the peers of a healthy plan, and passes each
-                peer's response to ``on_sent``.
+            already_sent: The caller has already sent the documents to the other owners, and will
+                pass each response to ``on_sent``. The plan must have all owners up.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
         if context.clock_guard.is_suspect and not self._check_timestamps():
@@ -128,7 +129,7 @@ class Write:
             self._append_to_outbox(absent)
 
     def _start_batch(self, *, already_sent: bool) -> Container[int]:
-        """Send all documents together. Returns the positions that are not stored locally."""
+        """Send the documents as one batch. Returns the indexes of those not stored on this node."""
         context, plan, flat, span = self.context, self.plan, self.records.flat, self.span
         needed = len(plan.targets) if self.waits_for_all_replicas else self.options.quorum
         absent: Container[int] = ()
@@ -183,7 +184,7 @@ class Write:
         self._complete_all_if_ready()
 
     def expire(self) -> None:
-        """Handle a deadline: stop waiting for replicas beyond W, or else fail with a timeout."""
+        """Handle the timer: stop waiting for slow replicas, or fail the write at its deadline."""
         if self.waits_for_all_replicas:
             self.waits_for_all_replicas = False
             self.deadline_s = self.until_s
@@ -293,7 +294,10 @@ class DocumentWrite:
             self.tally.acknowledge(node, hint=False)
 
     def start(self) -> None:
-        """Send the document to every target, and keep hints for down replicas with no fallback."""
+        """Send the document to every target node.
+
+        If a replica is down and has no fallback node, this node stores the hint for it.
+        """
         for _ in self._plan.down_without_fallback:
             self._count_pending_hint()
         # Nodes that the response does not wait for may defer their commit.
@@ -374,8 +378,8 @@ class DocumentWrite:
     def _next_fallback(self) -> NodeId | None:
         """Return the next unused fallback node for this document, or None if there is none.
 
-        Reads search for hints on the fallback nodes of the document's own partition. The batch's
-        plan can't be used, because it belongs to the batch's first document.
+        The node must be a fallback for the document's own partition, because reads search for hints
+        only there. The batch's plan lists the fallbacks of its first document, so it can't be used.
         """
         if self._fallbacks is None:
             placement, targets = self._context.placement, self._plan.targets

@@ -33,7 +33,7 @@ class Writes:
         self.is_member = True
 
     def plan_of(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
-        """Return the nodes that a write of a document goes to now."""
+        """Return the nodes to which a write of this document would be sent now."""
         partition = partition_of(document_id, self._partitions)
         return self._context.placement.write_plan(partition, sloppy=sloppy)
 
@@ -91,7 +91,7 @@ class Writes:
         return await self._each_region.write(document_id, write_here, deadline_s)
 
     def rejected(self, count: int, error: StoreError) -> "asyncio.Future[Sequence[Result]]":
-        """Return the completed future of a write whose records all fail with the same error."""
+        """Return an already completed future that holds ``error`` for each of ``count`` records."""
         results: asyncio.Future[Sequence[Result]] = self._context.loop.create_future()
         results.set_result([error] * count)
         return results
@@ -120,7 +120,10 @@ async def _write_groups(
     options: WriteOptions,
     deadline_s: float,
 ) -> Sequence[Result]:
-    """Write all groups of positions concurrently, and return the results in the records' order."""
+    """Write each group of records concurrently, and return the results in the original order.
+
+    Each group is a list of indexes into ``records``.
+    """
 
     async def write_group(positions: list[int]) -> Sequence[Result]:
         return await write(records.select(positions), options, deadline_s)

@@ -1,4 +1,4 @@
-"""The native core: optional C++ versions of the steps that cost Python the most.
+"""The native core: optional C++ implementations of the steps that are slowest in Python.
 
     core.cc            the module ``kvnode.native.core``, which is built with the installation
     database.cc        the Python classes for LevelDB, compatible with plyvel
@@ -18,9 +18,9 @@
                        tokens and JSON documents; each names its Python counterpart
     blake2b.cc, crc32c.cc, sha256.h    hashes
 
-Each function either does one step completely, or declines and changes nothing. Python can do every
-step itself, with the same result. The core has no clock and no randomness of its own, and no
-request affects how it treats the next.
+Each function either completes its step, or changes nothing and leaves the step to Python. Every
+step has a Python implementation with the same result. The core has no clock and no randomness of
+its own, and one request does not affect how the next is handled.
 """
 
 from importlib import import_module

@@ -43,7 +43,7 @@ class _TokenRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _QuotaRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of ``POST /admin/tenants/NAME`` (0 = unlimited)."""
+    """The body of ``POST /admin/tenants/NAME``: a tenant's rate limits (0 = unlimited)."""
 
     requests_per_s: Annotated[float, msgspec.Meta(ge=0)] = 0
     bytes_per_s: Annotated[float, msgspec.Meta(ge=0)] = 0
@@ -81,9 +81,9 @@ def _require_secure(node: Node) -> None:
 
 
 def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any]:
-    """Install and store a renewed certificate, and return when each certificate expires.
+    """Install and save a renewed TLS certificate, and report the node's certificate expiry times.
 
-    Raises Malformed if the certificate is unusable, and Refused if it cannot be stored.
+    Raises Malformed if the certificate is unusable, and Refused if it cannot be saved.
     """
     assert node.certificates is not None
     try:
@@ -177,9 +177,10 @@ async def _commit_change(node: Node, event: str, **fields: object) -> AccessView
 
 
 async def restore_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
-    """Import tokens and quotas from a backup, and return how many were new. Raises Malformed.
+    """Import token and quota entries from a backup, and return how many were new.
 
-    An insecure cluster stores the entries too, because it may be made secure later.
+    A cluster without authentication stores the entries too, because it may enable authentication
+    later. Raises Malformed if an entry is invalid.
     """
     try:
         new_count = node.access_sync.import_entries(entries)

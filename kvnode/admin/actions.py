@@ -95,7 +95,7 @@ def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
 
 
 async def declare_region(node: Node, region: str, *, gone: bool) -> RegionsView:
-    """Record an operator's declaration that a region is lost (``gone``) or has returned.
+    """Record that an operator has declared a region lost (``gone=True``) or back in service.
 
     Returns the state of all regions once the change is on disk. Raises Refused if this node is not
     allowed to make the declaration.

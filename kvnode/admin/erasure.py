@@ -5,8 +5,8 @@ cross-region replication deliver it to nodes that are down. The caller then repe
 poll for progress.
 
 Every request sends the ERASE RPC to all nodes, which start erasing or report their progress
-(``kvnode.services.removal.receipts``). A poll includes the erasure's timestamp, from which the
-tombstone is rebuilt. This node therefore keeps no state, and any node can serve the next poll.
+(``kvnode.services.removal.receipts``). A poll includes the erasure's timestamp, which is enough to
+rebuild the tombstone. This node therefore keeps no state, and any node can serve the next poll.
 """
 
 from datetime import UTC, datetime

@@ -5,13 +5,13 @@ An event is one line of the log. The stream uses server-sent events.
 Rules
 -----
 1. Events are numbered from 1 without gaps, and the last EVENTS_KEPT are kept. Numbering restarts
-   with the process, so an event id also contains the incarnation, which identifies the process run.
+   with the process, so an event id also identifies the run of the process (its *incarnation*).
 2. The server keeps only each reader's position, and no per-reader queue that could grow. A reader
    is disconnected and counted if its next event was evicted, or if it reads nothing for
    READER_STALL_TIMEOUT_S. Logging never waits for a reader.
 3. A reader resumes after the event in its Last-Event-ID header, and learns how many events it
-   missed. A new reader first gets all events in memory. The comment ``live`` follows, and then new
-   events every POLL_INTERVAL_S.
+   missed. A new reader first gets all events in memory. The server then sends the comment line
+   ``: live``, and after that it sends new events every POLL_INTERVAL_S.
 4. After HEARTBEAT_S without an event, a comment is sent, so that both sides detect a dead
    connection.
 
@@ -71,7 +71,7 @@ class EventRing:
         return f"{self._incarnation}-{event.number}"
 
     def resume(self, last_id: str | None) -> tuple[int, int]:
-        """Find where a reader resumes after the event ``last_id``.
+        """Find the position from which to stream to a reader whose last event was ``last_id``.
 
         Returns the position, and the number of events that the reader missed because they were
         evicted. If ``last_id`` is absent or predates a restart, the reader starts at the oldest

@@ -1,9 +1,9 @@
 """The health checks of a node.
 
 A failing readiness check makes ``/readyz`` report the node as not ready, with a reason. The other
-checks produce *findings*: problem reports with a code and advice (``kvnode.views.findings``). Some
-problems need the reports of several nodes to identify the faulty one, so their findings are left to
-``kvnode.views.doctor``.
+checks produce *findings*: problem reports with a code and advice (``kvnode.views.findings``). For
+some problems, the faulty node can be identified only by comparing the reports of several nodes.
+``kvnode.views.doctor`` produces those findings.
 """
 
 from collections.abc import Iterator, Sequence
@@ -186,7 +186,10 @@ def failure_texts(checks: list[Check], weight: Weight) -> list[str]:
 
 
 def can_serve_degraded(checks: list[Check]) -> bool:
-    """Whether a node can still serve some requests, as a last resort while no node is ready."""
+    """Whether a node that is not ready can still serve some requests.
+
+    A load balancer uses such a node as a last resort, while no node is ready.
+    """
     unready = {
         result.name for result in checks if result.trouble and result.weight is Weight.UNREADY
     }
@@ -253,7 +256,7 @@ def disconnected_s(node: Node, peer: NodeId) -> float:
 
 
 def _link_problem(node: Node) -> str:
-    """Report members that are disconnected from this node, but that other nodes still reach."""
+    """Describe the peers that this node cannot reach although other nodes can, or return ""."""
     if not node.layouts.is_member:
         return ""
     membership, now_s = node.gossip.membership, node.clock.monotonic_s()
@@ -315,7 +318,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
 
 
 def _purge_findings(node: Node) -> Iterator[Finding]:
-    """Report each node that has blocked a purge for PURGE_STUCK_S."""
+    """Report each node that has blocked the purging of tombstones for at least PURGE_STUCK_S."""
     since_ms: dict[tuple[NodeId, str], int] = {}
     for veto in node.background.purge.vetoes.values():
         blocker = veto.node, veto.reason

@@ -7,12 +7,12 @@ Rules
 -----
 1. Without TLS, ``/admin/`` and ``/ui`` are served only under loopback host names, to prevent DNS
    rebinding. With ``insecure = true``, IP addresses and the nodes' host names are accepted too.
-   With TLS, another site has no certificate for its name, and ``kvnode.admin.operators``
-   authenticates.
+   With TLS this check is not needed: the node's certificate does not match an attacker's host name,
+   and ``kvnode.admin.operators`` authenticates the requests.
 2. A request that changes state is rejected if the browser marks it as cross-origin, in
    Sec-Fetch-Site or (older browsers) in Origin. curl, ``stele`` and other programs send neither.
 3. Two clusters on one machine may be configured with the same ports, so each response names its
-   cluster. A request that names another cluster is rejected; one that names none is served.
+   cluster. A request that names another cluster is rejected. Naming the cluster is optional.
 4. This server must respond while the HTTP API is overloaded, so it has its own connection limit.
    Above CONNECTIONS_MAX, the oldest idle connection is closed. At CONNECTIONS_HARD_MAX, when
    nearly all are busy, new ones are rejected.
@@ -193,7 +193,7 @@ class AdminListener:
 
     @property
     def port(self) -> int:
-        """The port to which the socket is bound, even if port 0 was requested."""
+        """The port that the server listens on. If port 0 was requested, the OS has chosen it."""
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
@@ -220,7 +220,10 @@ class AdminListener:
 
     @web.middleware
     async def _screen_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Reject cross-site requests and those for another cluster, and map errors to statuses."""
+        """Reject a request if it is cross-site or is meant for another cluster.
+
+        This middleware also converts the handler's exceptions into HTTP error responses.
+        """
         self._busy_connections.add(request.protocol)
         own_id = self._operations.cluster_id
         try:
@@ -434,7 +437,10 @@ def _readiness(checks: list[Check]) -> dict[str, Any]:
 
 
 def decode_body(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type is only known at run time)
-    """Decode a JSON request body as ``body_type``; ``bytes`` skips decoding. Raises Malformed."""
+    """Decode a JSON request body as ``body_type``. Raises Malformed if the body is invalid.
+
+    If ``body_type`` is ``bytes``, the body is returned unchanged.
+    """
     try:
         return body if body_type is bytes else msgspec.json.decode(body, type=body_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -7,12 +7,12 @@ Rules
    balancers use them.
 2. A node's certificate grants access only to the status snapshot that consoles poll.
 3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
-   SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the first token revokes both.
+   SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the token ends the session too.
 4. An operator file holds an operator's client certificate. It is revoked like a token, under the
    name that ``name_of_operator`` returns.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
-6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). Certificates are
-   always accepted.
+6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). The limit does not
+   apply to certificates.
 """
 
 from collections.abc import Mapping
@@ -50,7 +50,7 @@ _TOO_MANY_INVALID_TOKENS: Final = (
 
 
 class AuthError(Exception):
-    """A request failed authentication or authorisation. The message is a sentence.
+    """A request failed authentication or authorisation. The message is sent to the client.
 
     Args:
         status: The HTTP status: 401 without valid credentials, 403 if other credentials are needed,
@@ -160,9 +160,10 @@ class Operators:
             raise AuthError(f"Credentials cannot be checked yet: {error}.", 503) from error
 
     def begin_session(self, token: str, address: str) -> tuple[str, int]:
-        """Exchange an operator's token for a cookie value. Return it and its lifetime in seconds.
+        """Exchange an operator's token for a session cookie.
 
-        Raises AuthError if the token is not valid for operators.
+        Returns the cookie's value and its lifetime in seconds. Raises AuthError if the token is not
+        valid for operators.
         """
         return self._sign_short_lived(self.check(token, address), SESSION_S)
 

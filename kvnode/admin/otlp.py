@@ -43,7 +43,7 @@ Send = Callable[[Sequence[Span]], bool]
 
 
 class OtlpExporter:
-    """Queues finished spans, and sends them in batches from a worker thread until ``stop``."""
+    """Queues finished spans, and sends them to an OpenTelemetry collector in batches."""
 
     def __init__(self, send: Send, *, queue_max: int, log: Log) -> None:
         self._send = send

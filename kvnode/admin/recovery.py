@@ -42,8 +42,9 @@ async def recover(
 ) -> RecoveredView:
     """Create a new document with the content of a deleted one. Raises Malformed or Refused.
 
-    ``document_id`` and the returned id are client-visible ids, without the tenant's mask.
-    ``operator`` is the authenticated user's name, or empty in a cluster without authentication.
+    ``document_id`` and the returned id are the ids that clients see, not the tenant-specific ids
+    under which documents are stored. ``operator`` is the authenticated user's name, or empty in a
+    cluster without authentication.
     """
     request = decode_body(body or b"{}", _RecoveryRequest)
     now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)

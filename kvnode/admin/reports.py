@@ -174,7 +174,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
 
 
 def quarantine(node: Node) -> nodes.QuarantineView:
-    """Report the stale copies that the node has quarantined."""
+    """Report the node's quarantine, which holds stale copies of possibly deleted documents."""
     store = node.replica.quarantine
     return nodes.QuarantineView(
         asked=store.counts[State.ASKED],
@@ -218,7 +218,10 @@ def backup(node: Node) -> BackupInfo:
 
 
 def conflicts(node: Node) -> dict[str, Any]:
-    """Report how many key conflicts this node has recorded, and list the newest."""
+    """Report the conflicts in which one idempotency key was used for different contents.
+
+    The response has the number of conflicts that this node has recorded, and lists the newest.
+    """
     recorded = node.replica.conflicts
     return {
         "held": len(recorded),

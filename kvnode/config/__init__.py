@@ -1,11 +1,16 @@
 """The files that configure a node: the cluster file, the cluster secret, and credentials.
 
-    clusterfile.py   reads the cluster file        validation.py    checks settings together
-    template.py      writes it, with comments      ports.py         the ports that it assigns
-    tomlfile.py      parses TOML, explains errors  encodings.py     detects a file's encoding
-    secret.py        reads the cluster secret      nodefile.py      reads a secure cluster's files
-    writing.py       writes both of those          credentials.py   all that a process starts with
-    commands.py      the ``stele`` commands that address a cluster's directory
+    clusterfile.py   reads the cluster file
+    template.py      writes the cluster file, with comments
+    validation.py    checks the rules that involve several settings
+    ports.py         lists the ports that the cluster file assigns
+    tomlfile.py      parses TOML, and explains errors
+    encodings.py     detects a file's text encoding
+    secret.py        reads the cluster secret
+    nodefile.py      reads the credentials in node files and operator files
+    writing.py       writes secret files, node files and operator files
+    credentials.py   loads the settings, secret and certificates of a process
+    commands.py      formats ``stele`` commands for a local cluster
 
 Invariant: an error is a ``ConfigError`` that names the place in the file and the allowed values.
 """

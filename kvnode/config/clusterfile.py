@@ -6,7 +6,7 @@ Rules
    a misspelt retention time would fall back to the default, and data would be purged too early.
 2. An error names the line in the file, and the allowed values (``kvnode.config.tomlfile``).
 3. A ``--config`` file overrides settings once, when the cluster is created. After that only the
-   cluster file applies, so two starts cannot differ by their arguments.
+   cluster file applies, so a restart with different arguments cannot change the settings.
 """
 
 import re
@@ -63,7 +63,10 @@ def apply_config_file(settings: ClusterSettings, config: Path) -> ClusterSetting
 def override_settings(
     settings: ClusterSettings, tables: Mapping[str, object], source: str, text: str = ""
 ) -> ClusterSettings:
-    """Return the settings with some keys replaced. ``source`` names their origin in errors."""
+    """Return the settings with the overrides in ``tables`` applied.
+
+    Error messages start with ``source``, which names the origin of the overrides.
+    """
     merged = msgspec.to_builtins(settings)
     for name, table in tables.items():
         known = merged.get(name)
@@ -74,7 +77,10 @@ def override_settings(
 
 
 def validate_settings(settings: ClusterSettings, source: str) -> ClusterSettings:
-    """Return the settings if they are valid. Raises ConfigError, which starts with ``source``."""
+    """Return the settings if they are valid.
+
+    Otherwise raise ConfigError, with a message that starts with ``source``.
+    """
     return _convert_and_validate(msgspec.to_builtins(settings), source)
 
 

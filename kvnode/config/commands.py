@@ -10,13 +10,13 @@ DEFAULT_ROOT: Final = Path("var")
 
 
 class LocalCommandStyle:
-    """Formats the ``stele`` commands in advice for the local cluster in directory ``root``."""
+    """Rewrites suggested ``stele`` commands to address the local cluster in directory ``root``."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
     def command(self, words: str) -> str:
-        """Rewrite a command such as ``stele start a2`` for this cluster, in backquotes."""
+        """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
         command = f"{stele_program()} {words.partition(' ')[2]}"
         if self._root != DEFAULT_ROOT:
             command += f" --var {shlex.quote(str(self._root))}"
@@ -30,7 +30,10 @@ def quote_path(path: Path) -> str:
 
 
 def stele_program() -> str:
-    """Return the shell command for this ``stele``: its bare name if PATH finds it, else a path."""
+    """Return the shell command that runs this installation of ``stele``.
+
+    This is just ``stele`` if PATH leads to this installation. Otherwise it contains a path.
+    """
     program = Path(sys.executable).with_name("stele")
     if not program.exists():
         return f"{shlex.quote(sys.executable)} -m cluster"

@@ -2,7 +2,7 @@
 
 Rules
 -----
-1. A byte-order mark decides, even if the user specified another encoding, because no text in
+1. A byte-order mark determines the encoding, even if the user specified a different one. No text in
    another encoding starts with those bytes. The mark is not part of the text.
 2. UTF-16 without a mark is detected if the text starts with two Latin-1 characters, because one
    byte of each is NUL (RFC 4627, section 3). That holds for all JSON, and for every table that

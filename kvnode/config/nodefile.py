@@ -1,7 +1,7 @@
 """Reads the credentials in the node files and operator files of a secure cluster.
 
-A node file is all that its host needs. An operator file gives access to the nodes' operations
-ports. Both are cluster files with two more tables:
+A node file configures one host's nodes. An operator file gives access to the nodes' operations
+ports. Both are cluster files with two additional tables:
 
     [trust]          authority: the certificate of the cluster's CA
                      secret: the cluster secret; only in node files
@@ -20,9 +20,6 @@ from kvnode.config.secret import decode_secret, permission_problem
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 from kvnode.security.identity import Credentials, Redacted
-
-# Imported on demand: every command reads these files, and cryptography and structlog are slow to
-# import.
 
 _TABLE_START: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
@@ -61,7 +58,8 @@ def read_trust_bundle(path: Path) -> TrustBundle | None:
 def read_tables_and_bundle(path: Path) -> tuple[dict[str, object], TrustBundle | None]:
     """Return a cluster file's unvalidated settings, and its credentials. Raises ConfigError.
 
-    The nodes are not parsed: a cluster may have a thousand nodes, and as many files to read.
+    The ``[[node]]`` tables are skipped for speed. A cluster may have a thousand node files, each of
+    which lists a thousand nodes.
     """
     raw = _parse_without_nodes(path)
     raw.pop("node", None)
@@ -92,6 +90,9 @@ def _parse_without_nodes(path: Path) -> dict[str, object]:
 
 
 def sole_credentials_name(path: Path) -> str | None:
-    """Return the name in a file's credentials if it has exactly one set, or else None."""
+    """Return the name of the node or operator whose credentials a file contains.
+
+    Returns None if the file has no credentials, or has those of several nodes.
+    """
     bundle = read_trust_bundle(path)
     return bundle.credentials[0].name if bundle and len(bundle.credentials) == 1 else None

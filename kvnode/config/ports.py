@@ -48,7 +48,10 @@ class Listener(msgspec.Struct, frozen=True):
 
 
 def listeners(settings: ClusterSettings) -> list[Listener]:
-    """Return the load balancer's ports: a default one, and then one that prefers each region."""
+    """Return the load balancer's client ports: the default port, then one port per region.
+
+    A region's port prefers the nodes of that region.
+    """
     port, names = settings.edge.port, settings.region_names
     return [
         Listener(EDGE, port, names[0]),

@@ -17,18 +17,17 @@ import msgspec
 
 from kvnode.errors import ConfigError
 
-# Imported on demand: every command reads these files, and cryptography and structlog are slow to
-# import.
-
-
 SECRET_BYTES: Final = 32
 
 
 def permission_problem(path: Path, file_stat: os.stat_result) -> str:
-    """Return the mode and a fix if other users can access a secret file, or "" if they cannot.
+    """Check that other users cannot access a file that contains secrets.
 
-    A file that root owns and nobody can write may be world-readable. Kubernetes, Docker and Podman
-    mount secrets that way, and the container cannot change the mode.
+    Returns "" if they cannot. Otherwise returns text for an error message, with the file's mode and
+    the fix.
+
+    A read-only file that belongs to root may be world-readable. Kubernetes, Docker and Podman mount
+    secrets that way, and the container cannot change the mode.
     """
     is_read_only = bool(os.statvfs(path).f_flag & os.ST_RDONLY)
     is_mounted = file_stat.st_uid == 0 and (is_read_only or not file_stat.st_mode & 0o222)
@@ -44,7 +43,8 @@ def permission_problem(path: Path, file_stat: os.stat_result) -> str:
 class ClusterIdentity(msgspec.Struct, frozen=True):
     """A cluster's id and secret. Both are random by default.
 
-    Document ids depend on them: the id maps keys to documents, and the secret separates tenants.
+    Document ids depend on both. The cluster id is used to derive a document id from an idempotency
+    key. The secret is used to keep the ids of different tenants apart.
     """
 
     cluster_id: str = msgspec.field(default_factory=partial(secrets.token_hex, 16))
@@ -53,7 +53,10 @@ class ClusterIdentity(msgspec.Struct, frozen=True):
 
 
 def read_secret(path: Path) -> bytes:
-    """Read a secret file, which only its owner may be able to access. Raises ConfigError."""
+    """Read the cluster secret from a file.
+
+    Raises ConfigError if the file is unreadable or invalid, or if other users can access it.
+    """
     try:
         with path.open("rb") as file:
             problem = permission_problem(path, os.fstat(file.fileno()))

@@ -238,7 +238,10 @@ _NODES_COMMENT = """\
 
 @lru_cache(maxsize=2)
 def render_cluster_file(settings: ClusterSettings) -> str:
-    """Return the text of a cluster file. Cached, because every host's file repeats it."""
+    """Return the text of a cluster file.
+
+    The result is cached, because every host's node file contains the same text.
+    """
     defaults = msgspec.to_builtins(ClusterSettings(cluster_id=settings.cluster_id, node=()))
     parts = [_FILE_HEADER.format(cluster_id=_format_toml(settings.cluster_id))]
     if settings.secure:
@@ -305,7 +308,10 @@ def _render_node(node: NodeSettings) -> str:
 
 
 def _format_toml(value: object) -> str:
-    """Format a value as TOML. Strings use JSON's escapes, and TOML also requires one for DEL."""
+    """Format a value as TOML.
+
+    Strings are escaped as in JSON. The DEL character is escaped too, because TOML requires it.
+    """
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     if isinstance(value, bool | str | tuple):
@@ -314,7 +320,10 @@ def _format_toml(value: object) -> str:
 
 
 def _unit_hint(key: str, value: object) -> str:
-    """Return a suffix such as `` (64 MiB)`` or `` (3 h)``, or "" for a small number."""
+    """Return a size or duration in a larger unit, such as `` (64 MiB)`` or `` (3 h)``.
+
+    The text is appended to a setting's comment. It is empty if the value is small.
+    """
     if not isinstance(value, int | float) or value < _UNIT_HINT_MIN:
         return ""
     hint = size(value) if "bytes" in key else duration(value) if key.endswith("_s") else ""

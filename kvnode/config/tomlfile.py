@@ -84,7 +84,9 @@ def parse_toml(text: str, source: object) -> dict[str, object]:
 
 
 def locate_key(text: str, path: Sequence[str | int]) -> str:
-    """Return the location of a key or table, such as ``line 7: ``, or "" if it is not found.
+    """Return an error prefix with the line of a key or table, such as ``line 7: ``.
+
+    Returns "" if the key or table is not found.
 
     Args:
         path: Such as ("replication", "copies"), ("node", 2, "zone") or ("node", 2).
@@ -165,7 +167,7 @@ def _type_at(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any
 
 
 def _describe_type(expected: inspect.Type) -> str:
-    """Describe the values that a type allows, to follow the words "must be"."""
+    """Describe the values that a type allows, such as "true or false", for an error message."""
     match expected:
         case inspect.BoolType():
             description = "true or false"

@@ -23,7 +23,7 @@ from kvnode.topology.settings import (
 
 
 def find_problems(settings: ClusterSettings) -> Iterator[str]:
-    """Yield a message for each violated rule that a single field's type cannot express."""
+    """Yield an error message for each problem in the settings that type checks cannot detect."""
     yield from _value_problems(settings)
     if not settings.node:
         yield "there is no [[node]]; add at least one."

@@ -13,8 +13,6 @@ from kvnode.config.template import render_cluster_file
 from kvnode.storage.disk import replace_file, write_synced
 from kvnode.topology.settings import ClusterSettings
 
-# Imported on demand: every command reads these files, and cryptography and structlog are slow to
-# import.
 _FILE_HEADERS: Final = {
     "node": "# Node file for {names}. Keep it secret: it grants access to all documents.\n",
     "service": "# Service file for {names}. Keep it secret: it grants access to all documents.\n",

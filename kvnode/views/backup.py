@@ -4,7 +4,7 @@ Backup messages use MessagePack, because they consist mostly of digests and enco
 are paginated: each has one page of records and the position at which to continue.
 
 The fields of a ``Line`` have the meanings given in ``kvnode.record``. Absent parts are omitted: a
-document that was never deleted has no ``deleted_at_ms``, and a bare tombstone has no ``content``.
+document that was never deleted has no ``deleted_at_ms``, and a tombstone may have no ``content``.
 
 A backup also holds token revocations and tenant quotas, as key-value pairs (``Entry``). If a key
 has two values, the greater one wins. Only nodes interpret the pairs (``kvnode.replica.access``).
@@ -16,7 +16,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-#: Families of records, as in ``kvnode.codec``.
+#: The record families of ``kvnode.codec``: documents without a TTL, with a TTL, and tombstones.
 LASTING, EXPIRING, DELETED = range(3)
 #: The limit on partitions per request for Merkle trees.
 TREES_MAX: Final = 64
@@ -76,9 +76,10 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def ends_at_ms(self) -> int:
-        """The time at which a live document expires, or a deleted one may be purged.
+        """The time from which this record may be removed.
 
-        It is 0 for a live document without a TTL, and for an erased document.
+        That is the expiry time of a live document, or the purge time of a deleted one. It is 0 for
+        a live document without a TTL, and for an erased document.
         """
         if self.deleted_at_ms is None:
             return self.expires_at_ms
@@ -130,9 +131,10 @@ def merge_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
 
 
 class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Selects a partition's records: some adjacent Merkle tree leaves, or a time bucket.
+    """A part of a partition's Merkle tree: either some adjacent leaves, or one time bucket.
 
-    Expiring and deleted records are grouped into buckets by the time at which they can be removed.
+    Leaves cover the documents that never expire. Expiring and deleted records are grouped into time
+    buckets instead, by the time at which they can be removed.
     """
 
     partition: int
@@ -188,7 +190,7 @@ class PageRequest(msgspec.Struct, tag="page", frozen=True):
 
 
 class HintedRequest(msgspec.Struct, tag="hinted", frozen=True):
-    """Requests the records that a node stores only for hinted handoff. The response is ``Rows``."""
+    """Requests the writes that a node stores for hinted handoff. The response is ``Rows``."""
 
     partition: int
     #: Continue after the hint with this target node and this id.
@@ -227,7 +229,7 @@ class Rows(msgspec.Struct, frozen=True):
     rows: list[Row]
     #: Ids that a majority of replicas in each region reported as unknown, and that no replica has.
     absent: list[bytes] = []
-    #: Ids that are just as unknown but cannot have been deleted, because no tombstone was purged
+    #: Ids that no replica has either, but that cannot have been deleted: no tombstone was purged
     #: since ``RecordsRequest.alive_ms``.
     lost: list[bytes] = []
     #: The next request's position: the remaining places, and the target and id to continue after.
@@ -239,7 +241,10 @@ class Rows(msgspec.Struct, frozen=True):
 
 
 def backup_entry(complete_to_ms: int) -> Entry:
-    """Build the key-value pair that tells nodes that all writes before a time are backed up."""
+    """Build the key-value pair that records on the nodes how recent the latest backup is.
+
+    The backup contains all writes before ``complete_to_ms``.
+    """
     return BACKUP_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
 
@@ -247,7 +252,7 @@ def backup_entry(complete_to_ms: int) -> Entry:
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Body of ``POST /admin/restore``: documents for which the receiving node is a replica."""
+    """Body of ``POST /admin/restore``: documents to restore, sent to one of their replicas."""
 
     lines: list[Line]
     #: The backup has every delete that was acknowledged before this time (0 = it may lack some).
@@ -277,6 +282,6 @@ class RestoreResult(msgspec.Struct):
     is_full: bool = False
 
     def add(self, other: "RestoreResult") -> None:
-        """Add another batch's counts to this result, except the count ``missed``."""
+        """Add another batch's counts to this result. Documents that failed are not added."""
         for name in ("restored", "known", "deletions", "still_deleted", "ended", "held_back"):
             setattr(self, name, getattr(self, name) + getattr(other, name))

@@ -3,12 +3,12 @@
 Rules
 -----
 1. A watermark is the time up to which another region's writes have arrived
-   (``kvnode.replica.watermarks``). Every reported watermark is valid for the whole receiving
-   region, so the latest one is used. A node that has just started reports an earlier one.
+   (``kvnode.replica.watermarks``). Each node reports a watermark that is valid for its whole
+   region, so the latest report is used. A node that has just started reports an earlier watermark.
 2. A write for another region waits in the queue (outbox) of the node that coordinated it. The count
    of queued writes is the sum over the responding nodes; the other nodes' queues are unknown.
-3. A region is cut off from another if none of its responding nodes reaches a node there. That state
-   starts when the last of them loses its connections.
+3. A region is cut off from another if none of its responding nodes reaches a node there. It counts
+   as cut off from the time at which its last node lost the connection.
 """
 
 from collections.abc import Mapping, Sequence
@@ -134,7 +134,7 @@ class RegionPair(msgspec.Struct, frozen=True):
 
     @property
     def is_behind(self) -> bool:
-        """Whether ``target`` lags by more than the normal replication delay."""
+        """Whether replication to the ``target`` region lags, is disconnected, or needs repair."""
         is_late = self.lag_s is None or self.lag_s > REPLICATION_LAG_WARNING_S
         return is_late or self.cut_off_since_ms is not None or self.comparisons_owed > 0
 

@@ -10,7 +10,7 @@ Rules
    it has rebuilt them from another replica. If no unfenced replica is up, it waits indefinitely.
 2. A problem of an entire region is reported once, not for each of its nodes. Nodes that are cut off
    from the same peers also share one finding.
-3. A node counts as running if it responds here, or if another node is connected to it.
+3. A node counts as running if it responds to the status request, or if a peer is connected to it.
 4. Network problems are listed first, because they cause pending hints, late repairs and lost
    quorums.
 5. Each host has its own cluster file, and some settings work only if all nodes agree: a node
@@ -75,8 +75,9 @@ class ClusterState(Enum):
 def cluster_state(views: Sequence[NodeView], edge: EdgeView | None = None) -> ClusterState:
     """Derive the overall state of a cluster from its members' findings and its load balancer.
 
-    Scripts depend on the state, so its meaning is stable across releases. Only what each member
-    reports counts. What ``diagnose`` infers from several nodes, such as a lagging region, does not.
+    Scripts depend on the state, so its meaning is stable across releases. The state is based only
+    on the members' own reports. It ignores the problems that ``diagnose`` infers by comparing
+    nodes, such as a lagging region.
     """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE
@@ -104,7 +105,7 @@ def diagnose(
 
     Args:
         owners: The replicas of each partition, by region. May be None if no node is fenced.
-        extra_findings: Findings from other sources, to be sorted in.
+        extra_findings: Findings from other sources, to include in the result.
     """
     fenced = list(_fencing_findings(owners or {}, views))
     stuck = {name for finding in fenced for name in finding.nodes}
@@ -133,8 +134,8 @@ def diagnose_subset(
 ) -> list[Finding]:
     """Diagnose a selection of a cluster's nodes, and return the findings, most severe first.
 
-    Problems between nodes cannot be diagnosed without all nodes, so the nodes' own warning texts
-    are reported instead. ``extra_findings`` has findings from other sources, to include too.
+    Problems between nodes can be diagnosed only from the responses of all nodes, so this function
+    reports each node's own warnings instead. ``extra_findings`` are added to the result.
     """
     findings = list(extra_findings)
     for view in views:
@@ -154,7 +155,10 @@ def _sort_by_severity(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def suspected_peers(view: NodeView) -> dict[str, str]:
-    """Return the peers that a node considers suspect, dead or unreachable, each with that state."""
+    """Return the peers that a node sees as unhealthy.
+
+    The result maps each peer's id to its state: "suspect", "dead" or "unreachable".
+    """
     members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
     return {
         member.id: "unreachable" if member.state == "alive" else member.state
@@ -169,8 +173,8 @@ def _suspected_peer_findings(
 ) -> Iterator[Finding]:
     """Report the nodes that their peers consider failed or unreachable.
 
-    A node that was queried directly is reported only if ``others``, the findings so far, do not
-    already show that the cluster is degraded.
+    ``others`` are the findings so far. If they already show that the cluster is degraded, the nodes
+    in ``views`` are not reported again.
     """
     queried, is_explained = {view.node.id for view in views}, _has_member_problem(views, others)
     suspecting: dict[str, list[str]] = {}
@@ -210,7 +214,7 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
 def _fencing_findings(
     owners_by_region: Mapping[str, Owners], views: Sequence[NodeView]
 ) -> Iterator[Finding]:
-    """Report the partitions that nodes do not serve until they have rebuilt them.
+    """Report fenced partitions, which a node does not serve until it has rebuilt its copy.
 
     Partitions that have no healthy replica to rebuild from are reported first.
     """
@@ -246,7 +250,7 @@ def _fencing_findings(
 
 
 def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report each node that has missed writes, which other nodes store for hinted handoff."""
+    """Report each node that has missed writes and is waiting for hinted handoff."""
     counts: dict[str, dict[str, int]] = {}
     for view in views:
         for target, held in view.status.hints.items() if view.status else ():
@@ -256,7 +260,7 @@ def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Find regions in which the loss of one zone leaves documents without a majority of copies.
+    """Report each region in which losing one zone would leave some documents without a quorum.
 
     A region with a single zone does not use zones, and is not reported.
     """
@@ -316,9 +320,10 @@ def _disconnected_peers(status: NodeStatus) -> dict[str, float]:
 
 
 def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
-    """Return the nodes that are running but cannot reach each other.
+    """Map each running node to the running peers that it cannot reach.
 
-    Pairs of regions that are completely cut off are omitted, because they get their own finding.
+    If two regions are completely cut off from each other, the links between them are omitted,
+    because that problem gets its own finding.
     """
     region_of = {view.node.id: view.node.region for view in views}
     statuses = {

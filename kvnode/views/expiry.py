@@ -36,7 +36,7 @@ def expiry_warning(
 
 
 def certificate_findings(name: str, warnings: Iterable[CertificateWarning]) -> Iterator[Finding]:
-    """Convert certificate warnings into findings about a node or an operator file."""
+    """Convert certificate warnings into findings about ``name``, a node or an operator file."""
     for warning in warnings:
         severity = Severity.CRITICAL if warning.has_ended else Severity.WARNING
         yield make_finding(

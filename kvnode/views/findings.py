@@ -79,8 +79,8 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     Findings with the same code and severity are merged if their values are equal, or if there are
     more than LISTED_MAX of them.
 
-    A node without a database is not also reported as down, because the advice to start it would
-    fail.
+    If a node has no database, the finding that it is down is dropped. That finding advises starting
+    the node, which would fail.
     """
     findings = list(findings)
     without_database = {

@@ -24,7 +24,10 @@ def format_count(count: int, noun: str) -> str:
 
 
 def duration(duration_s: float) -> str:
-    """Format a duration in the largest unit that gives at least 2, as in ``90 s`` or ``3 h``."""
+    """Format a duration such as ``90 s`` or ``3 h``.
+
+    A larger unit is used only if the number is then at least 2.
+    """
     for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
         if duration_s >= 2 * unit_s:
             return f"{duration_s / unit_s:.0f} {unit}"

@@ -187,10 +187,11 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
 
 
 def load_relief_note(view: PlanView) -> str:
-    """Return a note if the joining nodes would reduce the load of only some zones, else "".
+    """Return a note for the operator if adding nodes would not reduce the load in every zone.
 
-    If there are as many zones as copies, each zone has one copy of every document. A new node then
-    takes over data only from the nodes of its own zone.
+    This happens if there are as many zones as copies. Each zone then has one copy of every
+    document, so a new node takes over data only from the nodes of its own zone. In all other cases
+    the result is empty.
     """
     staying = [member for member in view.nodes if not member.leaving]
     joining = [member for member in staying if member.joining]
@@ -218,12 +219,15 @@ def load_relief_note(view: PlanView) -> str:
 
 
 def copies_in_one_zone(zone_count: int, copies: int) -> int:
-    """Return how many copies of a document the fullest zone has if they are spread evenly."""
+    """Return the most copies of a document in any one zone, if copies are spread evenly."""
     return -(-copies // zone_count)
 
 
 def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
-    """Return a warning if removing members makes more copies share a zone, or "" otherwise."""
+    """Return a warning if removing nodes would put more copies of a document in the same zone.
+
+    Otherwise the result is empty.
+    """
     before = dict.fromkeys(member.zone for member in members if not member.joining)
     after = dict.fromkeys(member.zone for member in members if not member.leaving)
     if not after:

@@ -26,7 +26,7 @@ DEGRADED_HEADER: Final = "x-envoy-degraded"
 
 
 class DrainState(Enum):
-    """Whether a node serves clients, or is being taken out of service while its process runs."""
+    """Whether a running node serves clients, or how far it has been taken out of service."""
 
     SERVING = "serving"
     DRAINING = "draining"
@@ -46,7 +46,7 @@ class Readiness(msgspec.Struct):
 
 
 class RingShare(msgspec.Struct):
-    """How many of its region's partitions a node stores, and the ring's epoch."""
+    """The number of partitions that a node stores, and the version (epoch) of their assignment."""
 
     epoch: int
     partitions: int
@@ -289,7 +289,10 @@ class LifecycleView(msgspec.Struct):
 
 
 class QuarantineView(msgspec.Struct):
-    """Response to ``GET /admin/quarantine``: stale copies that the node hides from clients."""
+    """Response to ``GET /admin/quarantine``: stale copies of possibly deleted documents.
+
+    The node hides these copies from clients.
+    """
 
     #: The number of stale copies that are being checked with their document's replicas.
     asked: int
@@ -327,13 +330,13 @@ class RegionRing(msgspec.Struct):
 
 
 class RingView(RegionRing):
-    """Response to ``GET /admin/ring``: the rings of the node's own region and of the others."""
+    """Response to ``GET /admin/ring``: the assignment of partitions to nodes in every region."""
 
     other_regions: dict[str, RegionRing] = {}
 
     @property
     def all_regions(self) -> dict[str, RegionRing]:
-        """The rings of all regions, this node's region first."""
+        """The partition assignment of every region, starting with this node's region."""
         return {self.region: self, **self.other_regions}
 
 
@@ -469,7 +472,7 @@ class Address(msgspec.Struct, frozen=True):
 
 
 class Revocation(msgspec.Struct):
-    """A revocation of all tokens with this name that were issued up to ``until``."""
+    """Revokes every token with this name that was issued at or before the time ``until``."""
 
     name: str
     until: str

@@ -20,7 +20,7 @@ class CommandStyle(Protocol):
     """Rewrites a ``stele`` command so that it addresses one particular cluster."""
 
     def command(self, text: str) -> str:
-        """Return a command such as ``stele start a2`` for this cluster, in backquotes."""
+        """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
 
 
 def adapt_commands(text: str, style: CommandStyle) -> str:
@@ -36,7 +36,7 @@ def adapt_commands(text: str, style: CommandStyle) -> str:
 
 
 def wrap_text(text: str, width: int, indent: str = "") -> str:
-    """Wrap a text for a terminal, without breaking commands or lines that are already indented."""
+    """Wrap a text for a terminal. Commands in backquotes and indented lines are never split."""
     protected = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text)
     lines = [
         line
@@ -67,7 +67,7 @@ _POD_DNS_NAME: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)
 
 
 def host_of(node: str) -> str:
-    """Return the host part of a node id, such as a1 for a1-3, or "" if the id has none."""
+    """Return the host part of a node id: "a1" for "a1-3". Returns "" if there is no host part."""
     host, _, number = node.rpartition("-")
     return host if number.isdecimal() else ""
 

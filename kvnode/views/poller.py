@@ -1,7 +1,7 @@
 """Tracks the repeated polling of nodes, for the console, ``stele top`` and ``stele events``.
 
 The poller decides which nodes to poll and what to request, and derives rates and node states from
-the responses. It does no IO, because a node sends requests with aiohttp and a command with threads.
+the responses. The caller sends the requests: the console uses aiohttp, and commands use threads.
 
 Rules
 -----
@@ -9,7 +9,7 @@ Rules
 2. In a cluster with more than LARGE_CLUSTER_NODES nodes, requests ask for shortened responses
    (``kvnode.admin.reports``).
 3. A rate needs two consecutive responses. After a failed poll, measuring starts again.
-4. A node that has not been polled yet gets the state that its peers reported recently.
+4. Until a node has been polled, its state is taken from its peers' recent reports.
 """
 
 from collections.abc import Container, Sequence
@@ -59,7 +59,11 @@ class PolledNode(msgspec.Struct):
         return self.interval_traffic.over(self.interval_s) if self.interval_traffic else None
 
     def record(self, snapshot: Snapshot, now_s: float) -> None:
-        """Store a node's response, and note its last event and history step for the next poll."""
+        """Store a node's response.
+
+        This also notes the newest log event and history interval, so that the next poll requests
+        only newer ones.
+        """
         if self.snapshot is not None:
             self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
             self.interval_s = max(now_s - self.last_response_at_s, _ELAPSED_MIN_S)

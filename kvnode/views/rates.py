@@ -5,7 +5,7 @@ Rules
 1. Counters only grow. A smaller value means that the process restarted between the readings, so
    the whole new value belongs to the interval.
 2. A percentile is only as precise as its histogram bucket. Durations are assumed to be uniform
-   within a bucket. Above the last finite bound, that bound is returned.
+   within a bucket. A percentile above the last finite bound is reported as that bound.
 """
 
 from collections.abc import Iterable, Sequence
@@ -44,10 +44,10 @@ class Traffic(msgspec.Struct, frozen=True):
     buckets: dict[str, float] = {}
 
     def since(self, before: "Traffic") -> "Traffic":
-        """Return the counts accumulated since the reading ``before``.
+        """Return the difference between these counts and the earlier counts ``before``.
 
-        If the process has restarted in between, its counters were reset, so this reading is
-        returned.
+        If the process has restarted in between, its counters were reset, so these counts are
+        returned unchanged.
         """
         if self.requests < before.requests:
             return self
@@ -78,8 +78,8 @@ def sum_traffic(parts: Iterable[Traffic]) -> Traffic:
 def percentile(buckets: Sequence[tuple[float, float]], share: float) -> float | None:
     """Estimate a latency percentile from a cumulative histogram; None if it is empty.
 
-    ``buckets`` has ascending upper bounds, the last one infinite, each with its cumulative count.
-    ``share`` is a fraction, such as 0.99 for p99.
+    ``buckets`` holds (upper bound, cumulative count) pairs in ascending order. The last bound is
+    infinite. ``share`` is a fraction, such as 0.99 for p99.
     """
     if not buckets or not buckets[-1][1]:
         return None

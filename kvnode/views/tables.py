@@ -49,7 +49,10 @@ def top_rows(
 
 
 def replicas(document: OwnersView) -> Table:
-    """Tabulate what each node stores for a document, omitting non-replicas that have nothing."""
+    """Tabulate what each node stores for a document.
+
+    A node that is not a replica is listed only if it has a record or a remark.
+    """
     return Table(
         _REPLICA_COLUMNS,
         [
@@ -88,7 +91,7 @@ def _remarks(replica: ReplicaView) -> list[str]:
 
 
 def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
-    """Tabulate the writes that await hinted handoff, by storing node and target node."""
+    """Tabulate the writes that await hinted handoff, with one row per sender and target node."""
     rows = [
         (
             held.count,

@@ -33,13 +33,17 @@ class Values(TypedDict, total=False):
 
     #: Selects an entry of ``FindingType.advice_by_kind``.
     kind: Texts
+    #: The reason, as text.
     why: Texts
     #: The code of the rejection whose reason is ``why``.
     rejection: Texts
     reasons: Texts
+    #: The other nodes or regions that are involved.
     others: Texts
     names: Texts
+    #: The replica that has the most documents.
     fullest: Texts
+    #: The node that delays replication or a layout change.
     slowest: Texts
     region: Texts
     zones: Texts
@@ -47,24 +51,35 @@ class Values(TypedDict, total=False):
     hosts: Texts
     port: Counts
     ports: Counts
+    #: The path of a log file.
     log: Texts
     directory: Texts
+    #: The directory of a local cluster.
     root: Texts
+    #: The settings that differ between nodes.
     keys: Texts
     phase: Texts
     count: Counts
     copies: Counts
+    #: The number of corrupt records that were repaired.
     replaced: Counts
     pushed: Counts
     pulled: Counts
+    #: The work that a layout change has left: a number of replicas, or descriptions.
     left: int | Sequence[str]
+    #: The used share of an outbox.
     fullness: Numbers
+    #: The offset between a node's clock and the clocks of its peers.
     apart_s: Numbers
+    #: The average duration of a durable write.
     commit_s: Numbers
+    #: How long the condition has lasted.
     for_s: Numbers
     jump_s: Numbers
     lag_s: Numbers
+    #: The time until a clock jump is accepted without an operator's confirmation.
     left_s: Numbers
+    #: The largest allowed offset between clocks.
     most_s: Numbers
     at_ms: Counts
     since_ms: Counts
@@ -107,7 +122,7 @@ def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:
 
 
 def text(value: object) -> str:
-    """Format a value or a comma-separated list of values. A long list is shortened."""
+    """Format a single value, or join a list of values with commas. A long list is shortened."""
     return format_list([str(item) for item in as_list(value)])
 
 

@@ -63,7 +63,11 @@ def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:
 
 
 def _merge_parts(parts: Sequence[TraceView]) -> TraceView:
-    """Merge several nodes' views of one trace. The longest non-RPC view provides the name."""
+    """Merge several nodes' views of one trace.
+
+    The name and timing come from the view with the longest duration. A view that starts with an
+    incoming RPC is used for that only if there is no other.
+    """
     longest = max(parts, key=lambda part: (not part.name.startswith("rpc."), part.duration_us))
     spans = {span.span_id: span for part in parts for span in part.spans}
     return replace(

@@ -61,7 +61,7 @@ class NodeHistory:
     def end_step(
         self, wall_ms: int, now_s: float, traffic: Traffic, lag_s: Mapping[str, float]
     ) -> None:
-        """Record the traffic and lag of the STEP_S interval that ends now.
+        """Record the traffic and replication lag of the history interval that ends now.
 
         ``traffic`` is cumulative: it counts all requests since the node started.
         """
@@ -88,7 +88,11 @@ class ClusterHistory:
 
     @property
     def points(self) -> list[Point]:
-        """The points to plot: one per completed STEP_S interval, then one per poll since then."""
+        """The points to plot, oldest first.
+
+        Each completed interval of STEP_S seconds has one point. After the last such interval, each
+        poll has one point.
+        """
         complete_s = max(self._point_by_step, default=0) * STEP_S
         later = (point for point in self._live_points if point.at_s > complete_s)
         return [*self._point_by_step.values(), *later]
@@ -100,7 +104,10 @@ class ClusterHistory:
             self._point_by_step.pop(step.number, None)
 
     def add_live_point(self, point: Point) -> None:
-        """Store a plot point from the latest poll, shown until its STEP_S interval completes."""
+        """Store a temporary plot point from the latest poll.
+
+        It is shown until the nodes report the completed history interval that covers its time.
+        """
         self._live_points.append(point)
 
     async def update_points(self, wall_s: float, node_count: int) -> None:

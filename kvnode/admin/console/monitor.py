@@ -5,9 +5,9 @@ Each open page is a *subscriber*. In each *round*, the monitor polls the nodes t
 
 Rules
 -----
-1. Nodes, including this one, are polled concurrently, at most once per second and with a timeout
-   below that. A large cluster is polled in rotation. Polling stops LINGER_S after the last page was
-   closed.
+1. Nodes, including this one, are polled concurrently and at most once per second. A poll times out
+   in less than a second. In a large cluster, each round polls only some of the nodes. Polling stops
+   LINGER_S after the last page was closed.
 2. Combining the responses of many nodes takes noticeable CPU time. The pause between rounds grows
    with that time, to leave the CPU to clients. The pause is capped, because a page that receives
    no updates switches to another node.
@@ -45,7 +45,7 @@ _PAUSE_MAX_S: Final = 2.0
 
 
 class Event(NamedTuple):
-    """A parsed log event of some node."""
+    """A parsed line of a node's log."""
 
     timestamp: str
     node: str
@@ -93,7 +93,7 @@ class ClusterMonitor:
 
     @property
     def failover_origins(self) -> list[str]:
-        """The origins of the other consoles to which a page may switch if this node fails.
+        """The base URLs of other nodes' consoles. A page switches to one if this node fails.
 
         They are listed in the page's Content-Security-Policy. IPv6 addresses are left out, because
         that header cannot express them.
@@ -125,7 +125,7 @@ class ClusterMonitor:
         await self._poll_round_done.wait()
 
     async def stop(self, _: object) -> None:
-        """Stop polling, and wake all subscribers."""
+        """Stop polling, and wake all tasks that are waiting in ``next_round``."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -137,7 +137,11 @@ class ClusterMonitor:
         round_done.set()
 
     def _members(self) -> list[NodeSettings]:
-        """Return the nodes of all regions, preferring the addresses in the cluster file."""
+        """Return the nodes of all regions, each with the address at which to poll it.
+
+        An address change that was recorded at run time takes precedence. Otherwise the cluster
+        file's address is preferred to the layout's.
+        """
         from_cluster_file = {node.id: node for node in self._settings.node}
         members = [member for layout in self._rings.layouts.values() for member in layout.members]
         return [
@@ -186,7 +190,10 @@ class ClusterMonitor:
         polled.clear(make_finding(code, polled.node.id, why=why))
 
     def _record_snapshot(self, polled: PolledNode, snapshot: Snapshot) -> None:
-        """Store a node's snapshot. Raises ValueError, storing nothing, if an event is malformed."""
+        """Store a node's response to a poll, including its log events and traffic history.
+
+        If an event is malformed, this raises ValueError and stores nothing.
+        """
         self._events += [_parse_event(line, polled.node.id) for line in snapshot.events]
         polled.record(snapshot, self._clock.monotonic_s())
         self.history.add_steps(polled.node, snapshot.steps)

@@ -47,7 +47,7 @@ class Overview(msgspec.Struct, frozen=True):
 
     @property
     def problems(self) -> list[Finding]:
-        """The findings that are more than informational, worst first."""
+        """The findings that indicate a problem, most severe first. Mere notices are omitted."""
         return [
             finding
             for finding in self.findings
@@ -69,7 +69,10 @@ def console_origin(node: NodeSettings, *, tls: bool) -> str:
 def build_overview(
     settings: ClusterSettings, rings: Rings, poller: Poller, now_s: float, *, tls: bool = False
 ) -> Overview:
-    """Diagnose the cluster from the latest responses. The poller must know every member."""
+    """Build the console's overview of the cluster from the poller's latest responses.
+
+    ``poller`` must include every node in ``rings``.
+    """
     views = poller.views(now_s)
     summaries = {
         view.node.id: NodeSummary(

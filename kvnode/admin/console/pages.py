@@ -250,7 +250,10 @@ class Console:
         return self._rendered_cache[1]
 
     async def _stream_updates(self, _: web.Request, response: web.StreamResponse) -> None:
-        """Stream changed page sections until the browser disconnects or stalls, or shutdown."""
+        """Stream the page's changed sections to a browser.
+
+        The stream ends when the browser disconnects or stops reading, or when the node shuts down.
+        """
         sent: dict[str, str] = {}
         async with self._monitor.subscribed():
             while not self._monitor.stopped:
@@ -315,8 +318,8 @@ def snapshot(
 ) -> dict[str, Any]:
     """Build this node's status snapshot, which consoles poll at ``/ui/glance``.
 
-    It includes the log events that follow the event id ``after``. It has more fields than the
-    ``Snapshot`` type, because the consoles of older releases need them.
+    The snapshot includes the log events that are newer than the event with the id ``after``. It has
+    more fields than the ``Snapshot`` type, because the consoles of older releases need them.
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
     stored, (position, _) = node.tracer.store.traces(), events.resume(after)

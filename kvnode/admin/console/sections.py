@@ -93,9 +93,10 @@ def render_findings(findings: Sequence[Finding], style: CommandStyle | None = No
 
 
 def render_nodes(overview: Overview) -> str:
-    """Render a tile for each node, region by region.
+    """Render a tile for each node, grouped by region.
 
-    In a large cluster only some unhealthy nodes get a tile, and all nodes are listed by zone.
+    A large cluster gets a compact list of all nodes instead, grouped by zone. Only unhealthy nodes
+    get a tile then, up to ROWS_MAX per region.
     """
     is_large, html = sum(map(len, overview.regions.values())) > LARGE_CLUSTER_NODES, ""
     for region, nodes in overview.regions.items():
@@ -185,7 +186,7 @@ def render_partitions(overview: Overview) -> str:
 
 
 def render_antientropy(overview: Overview) -> str:
-    """Render a table that shows each node's least recent anti-entropy repair, and with whom."""
+    """Render a table of anti-entropy repairs: for each node, the peer repaired longest ago."""
     rows = []
     for name, snapshot in overview.snapshots.items():
         repairs = snapshot.lifecycle.comparisons

@@ -370,7 +370,10 @@ def limit_peer_series(
     aggregate: Callable[[Iterable[float]], float],
     weight: Callable[[float], float] = abs,
 ) -> dict[str, float]:
-    """Keep the PEERS_MAX highest-ranked peers' values, and combine the others into one value.
+    """Limit the number of series in a per-peer metric.
+
+    With more than PEERS_MAX peers, only the highest-ranked ones keep their own series. The others
+    are combined under the label OTHER_PEERS.
 
     Args:
         aggregate: Combines the values of the other peers.

@@ -1,7 +1,7 @@
 """The asynchronous client: runs ``docservice.client.core`` on asyncio and aiohttp.
 
-A client opens its connections with the first request, on the event loop that runs the request. It
-can be used on that loop only, until the client or the loop is closed.
+A client opens its connections with the first request, on the event loop that runs the request. The
+client is then bound to that loop until one of the two is closed.
 """
 
 import asyncio
@@ -25,12 +25,12 @@ def _loop_time() -> float:
 class AsyncClient(ClientCore):
     """The asynchronous client, which creates, reads and deletes documents.
 
-    Use it as ``async with AsyncClient([...]) as client:``. Otherwise its connections are closed
-    when the client is garbage collected or its event loop shuts down.
+    Use it as ``async with AsyncClient([...]) as client:``. Without ``async with``, its connections
+    are closed when the client is garbage collected or its event loop shuts down.
 
     Args:
-        endpoints: The URLs of servers, such as ``http://127.0.0.1:8101``. With several regions, a
-            mapping from region to URLs, the nearest region first.
+        endpoints: The URLs of servers, such as ``http://127.0.0.1:8101``. For several regions, pass
+            a mapping from region to URLs, with the nearest region first.
         options: See ``Options``.
 
     Raises:

@@ -68,9 +68,9 @@ def content(value: object) -> str | bytes:
 
 
 def attributes(given: object, media_type: object) -> dict[str, Any]:
-    """Return the ``given`` attributes as a JSON object, with ``media_type`` added if it is set.
+    """Validate the ``attributes`` argument, and return a copy that includes any ``media_type``.
 
-    The server validates the individual fields.
+    The client only checks that the attributes are a JSON object. The server validates each field.
     """
     if given is not None and not isinstance(given, Mapping):
         raise wrong(given, "attributes", "a mapping")
@@ -97,10 +97,12 @@ def _copy_json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON
 
 
 def one_given(other: object, name: str, given: str) -> None:
-    """Reject a call that passes two mutually exclusive arguments.
+    """Raise TypeError if a call passes both of two mutually exclusive arguments.
 
-    The argument named ``given`` is known to be set. Raises TypeError if the argument named
-    ``name``, whose value is ``other``, is set too.
+    Args:
+        other: The value of the argument to check, which must be None.
+        name: The name of that argument.
+        given: The name of the argument that the call is known to pass.
     """
     if other is not None:
         raise TypeError(f"both {name} and {given} are given; pass only one of them")
@@ -133,7 +135,7 @@ def is_header(text: str) -> bool:
 
 
 def whole(value: object, name: str, low: int | None = None) -> int:
-    """Validate an integer that is at least ``low``, and return it as an int."""
+    """Validate that the argument ``name`` is a whole number of at least ``low``, and return it."""
     if isinstance(value, bool) or not isinstance(value, Real) or value % 1 != 0:
         is_duration = isinstance(value, timedelta)
         raise wrong(value, name, "int", f"int({name}.total_seconds())" if is_duration else "")
@@ -174,13 +176,14 @@ def options(given: Iterable[str], allowed: Collection[str]) -> None:
 
 
 def many(values: object, name: str, single: str) -> None:
-    """Raise TypeError if ``values`` is a single value instead of an iterable of values.
+    """Raise TypeError if a bulk method is given a single value instead of an iterable of values.
 
-    ``name`` is the argument's name, and ``single`` is the method that the error suggests instead.
+    A mapping that looks like one document counts as a single value, because iterating over it would
+    store or delete its field names. Other mappings, such as ``dict.fromkeys(texts)``, are accepted.
 
-    A mapping with the fields of a document counts as a single value, because iterating over it
-    would store or delete its field names. Other mappings, such as ``dict.fromkeys(texts)``, are
-    accepted.
+    Args:
+        name: The name of the argument.
+        single: The non-bulk method that the error message suggests.
     """
     is_single = isinstance(values, str | bytes | bytearray | memoryview) or (
         isinstance(values, Mapping) and _DOCUMENT_FIELD_BY_ARGUMENT[name] in values

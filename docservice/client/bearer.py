@@ -6,10 +6,10 @@ Rules
    unreadable, for example because it is being replaced, the previous token is used.
 2. A token function is called for the first request, and after a server rejects its token.
    Concurrent requests share one call.
-3. A rejected request is sent again only with a different token. The function is called at most
-   once in RENEW_S seconds, so that clients that are locked out do not flood the token issuer.
-4. No message contains a token. The header's ``repr`` hides it, because libraries and debuggers
-   print headers.
+3. A rejected request is sent again only with a different token. The token function is called at
+   most once in RENEW_S seconds, so a locked-out client does not flood the token issuer.
+4. No error or log message contains a token. The header's ``repr`` hides the token too, because
+   libraries and debuggers print headers.
 """
 
 from abc import ABC, abstractmethod
@@ -23,8 +23,9 @@ from docservice.client import arguments
 from docservice.client.errors import NoAnswer
 from docservice.client.threads import STATE_LOCK
 
-#: How long a token that was read from a file is cached, and the minimum time between renewals.
+#: How long a token that was read from a file is cached.
 LOOK_S: Final = 1.0
+#: The minimum time between two renewals through the token function.
 RENEW_S: Final = 1.0
 
 #: The token itself, the file that contains it, or a function that returns one.
@@ -78,9 +79,10 @@ class TokenSource(ABC):
         return await self._await_new_header(within_s)
 
     async def replace(self, refused: str, within_s: float) -> Bearer | None:
-        """Renew the token after a server rejected the Authorization header ``refused``.
+        """Renew the token after a server rejected it.
 
-        Returns the new header, or None if no different token is available.
+        ``refused`` is the rejected Authorization header. Returns the new header, or None if no
+        different token is available.
         """
         if self._token_path is not None:
             self._reload_token_file(self._token_path)

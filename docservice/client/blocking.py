@@ -8,7 +8,7 @@ Rules
 1. A request is sent at most once, and every step is limited by the attempt's deadline.
 2. An idle connection is checked before it is reused. If the server had closed it, the request would
    fail with an unknown outcome although the server never received it.
-3. A connection is reused only after a complete response that no extra bytes follow.
+3. A connection is reused only if its last response was complete, with no extra bytes after it.
 4. All waiting is done by sockets and ``threading``, which gevent makes cooperative.
 """
 

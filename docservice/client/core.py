@@ -139,8 +139,8 @@ class ClientCore(ABC):
             raise ValueError("an endpoint URL has a user name, and token= is set; use only one")
         if trust is not None and not any(url.lower().startswith("https:") for url in urls):
             raise ValueError("ca has no effect without TLS; use https:// endpoints")
-        #: The session of all calls outside ``session()`` blocks.
         has_session = arguments.instance(options.get("session", True), "session", bool)
+        #: The session of all calls outside ``session()`` blocks.
         self._default_session = Session() if has_session else None
         self._session: ContextVar[Session | None] = ContextVar(
             "session", default=self._default_session
@@ -210,7 +210,7 @@ class ClientCore(ABC):
             how: The consistency of the request.
 
         Raises:
-            KeyReused, Deleted: The key belongs to another document, or to a deleted one.
+            KeyReused, Deleted: The key belongs to another document, or to a deleted document.
             SteleError: Any other error of ``docservice.client.errors``.
         """
         document = NewDocument(content, ttl_seconds, key, media_type, attributes)
@@ -243,15 +243,15 @@ class ClientCore(ABC):
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
 
-        Deleting a key that was never used blocks that key for 30 days, because the delete may have
-        overtaken its create. ``if_match="*"`` avoids that.
+        If you delete a key that was never used, creates with that key fail for 30 days, because a
+        delayed create may still be on its way. Pass ``if_match="*"`` to avoid that.
 
         Args:
             document_id: The id of the document.
             key: The key that it was created with, instead of its id.
             how: The consistency of the request.
-            if_match: Delete the document only if it has this checksum, or, with ``"*"``, if it
-                exists. This reads a majority of the replicas first.
+            if_match: Delete the document only if it has this checksum. ``"*"`` matches any existing
+                document. This reads a majority of the replicas first.
             erase: Drop the content too, so that it cannot be recovered. This also works on a
                 document that is already deleted.
 
@@ -267,11 +267,11 @@ class ClientCore(ABC):
     ) -> Document:
         """Read a document and erase it in one step, so that at most one caller ever gets it.
 
-        The request is retried only if the failed attempt certainly did not erase the document.
+        A failed attempt is retried only if it is certain that it did not erase the document.
 
         Raises:
             Deleted: Another caller took the document, or it was deleted or has expired.
-            NotFound: The document does not exist. Its key is not blocked.
+            NotFound: The document does not exist. Its key can still be used for a create.
             TakeOutcomeUnknown: The document may have been erased without being returned.
             SteleError: Any other error; nothing was taken.
         """
@@ -393,8 +393,8 @@ class ClientCore(ABC):
     ) -> list[Result]:
         """Send a batch as a bulk request, and retry transient failures until the deadline.
 
-        An item that is already an error failed client-side validation. It is not sent, and is
-        returned as that item's result.
+        The batch contains an error in place of each operation that failed client-side validation.
+        Those errors are returned as results, and nothing is sent for them.
         """
         results: list[Result] = [item if isinstance(item, SteleError) else None for item in batch]
         pending = {i: item for i, item in enumerate(batch) if not isinstance(item, SteleError)}
@@ -423,7 +423,8 @@ class ClientCore(ABC):
             if 0 < len(pending) < len(sent) and all(
                 type(results[i]) is ResponseFull for i in pending
             ):
-                # Nothing failed: the rest of a full response is a new request, not a retry.
+                # Nothing failed: the response hit its size limit. The remaining operations are sent
+                # as a new request, not as a retry.
                 deadline_s = self._now() + self._deadline_s
                 continue
             if not pending or not await self._back_off(
@@ -490,7 +491,7 @@ class ClientCore(ABC):
         raise AssertionError("unreachable: the retry loop returns or raises")
 
     def _document_id_low_bits(self, request: Request) -> int | None:
-        """Return the last 16 bits of the id of the request's document, which select its partition.
+        """Return the last 16 bits of the requested document's id, which select its partition.
 
         Returns None for a bulk request, or if no server has sent routing information yet.
         """
@@ -519,10 +520,10 @@ class ClientCore(ABC):
         headers: dict[str, str],
         deadline_s: float,
     ) -> Answer:
-        """Send a request to one server. Raises SteleError.
+        """Send a request to one server, and resend it once if the server rejects a token.
 
-        If the server rejects the bearer token or the default session's token, the request is resent
-        once, with a renewed bearer token or without the session token.
+        A rejected bearer token is renewed. A rejected session token is dropped, but only if it
+        belongs to the default session. Raises SteleError.
         """
         try:
             return await self._send_once(transport, endpoint, request, headers, deadline_s)

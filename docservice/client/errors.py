@@ -258,7 +258,7 @@ class SteleError(Exception):
 
     @property
     def is_transient(self) -> bool:
-        """Whether the request may succeed if it is retried, and retrying it is safe."""
+        """Whether a retry of the request is safe and may succeed."""
         return self.retryable or self.outcome == "unknown"
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -500,7 +500,10 @@ PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
 
 
 def refusal(kind: type[ProblemError], detail: str, title: str = "") -> ProblemError:
-    """Build the error that a server would return, for a request that the client rejects itself."""
+    """Build the error for a request that the client rejects without sending it.
+
+    The error is the same as the one that a server would return.
+    """
     listed = CATALOGUE[kind.code]
     return kind(msgspec.structs.replace(listed, detail=detail, title=title or listed.title))
 

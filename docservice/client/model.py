@@ -73,8 +73,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
     """A document with attributes or binary content.
 
-    This is a separate subclass so that a text document keeps the same five fields in
-    ``dataclasses.asdict``, JSON and generated schemas in every release of the client.
+    This is a subclass so that ``Document`` keeps its five fields. The output of
+    ``dataclasses.asdict``, JSON encoders and schema generators for a text document is then the same
+    in every release.
     """
 
     content: str | bytes  # type: ignore[assignment]

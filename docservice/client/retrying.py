@@ -3,16 +3,16 @@
 Rules
 -----
 1. ``SteleError.is_transient`` decides whether a request is retried. That is safe, because a create
-   keeps its idempotency key, and reads and deletes are idempotent. A take is retried only if it was
-   not applied. All attempts of a request share one deadline.
-2. Backoff is exponential with full jitter, so clients that failed together do not return together.
+   keeps its idempotency key, and reads and deletes are idempotent. A take (read and erase) is
+   retried only if it was not applied. All attempts of a request share one deadline.
+2. Backoff is exponential with full jitter, so clients that failed together do not retry together.
 3. The retry budget allows one retry for every ten requests. A failing cluster therefore gets 10 %
    more requests instead of several times as many.
 4. An unresponsive server is marked as suspect, and is used only if there is no other. The mark is
    cleared when the server responds, or after a delay that doubles with each failure.
 5. While a server's Retry-After is in effect, the other servers are used. If they are all suspect,
    the client waits, because a server that is down would only use up the retries.
-6. Among the healthy servers of the nearest region, owners of the document are preferred
+6. Among the healthy servers of the nearest region, the document's replicas are preferred
    (``docservice.client.routing``). Two are drawn at random, and the one with the lower latency is
    used. This spreads the load and gives a slow server little of it.
 
@@ -55,7 +55,7 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
     budget_max: float = 20.0
 
     def __post_init__(self) -> None:
-        """Reject values that are out of range. A subclass may have other fields."""
+        """Reject retry settings that are out of range. Fields of subclasses are not checked."""
         for name in Retrying.__struct_fields__:
             arguments.number(getattr(self, name), name, zero=name != "try_timeout_s")
 
@@ -81,7 +81,7 @@ class Budget:
         self.spent_count = 0
 
     def earn(self) -> None:
-        """Credit the retry budget for one request, by the fraction ``budget_share`` of a retry."""
+        """Add ``budget_share`` retries to the budget. Call this once for each request."""
         if self._retries_left < self._retrying.budget_max:
             with STATE_LOCK:
                 earned = self._retries_left + self._retrying.budget_share
@@ -106,6 +106,7 @@ class Endpoint(msgspec.Struct, eq=False):
     distance: int
     failures: int = 0
     suspect_until_s: float = 0.0
+    #: When the server's latest Retry-After expires.
     rests_until_s: float = 0.0
     latency_s: float = 0.0
     routing: Routing | None = None
@@ -116,7 +117,7 @@ class Endpoint(msgspec.Struct, eq=False):
         self.routing, self.routing_until_s = routing, now_s + ROUTING_CACHE_TTL_S
 
     def may_own(self, tail: int, now_s: float) -> bool:
-        """Whether the server may be a replica for a document id whose last 16 bits are ``tail``.
+        """Whether the server may be a replica of a document, given the last 16 bits of its id.
 
         Also True if the server's partitions are unknown, or the cached list has expired.
         """
@@ -126,7 +127,7 @@ class Endpoint(msgspec.Struct, eq=False):
 class Endpoints:
     """Tracks the health of a client's servers, and chooses the server for each attempt.
 
-    Servers in ``region`` are preferred. If it is None, those in the first region are.
+    Servers in ``region`` are preferred. It defaults to the first region.
     """
 
     def __init__(
@@ -156,7 +157,8 @@ class Endpoints:
         """Return a server, and how long to wait before sending to it.
 
         Args:
-            tried: The servers that have failed this request. They are reused once all have failed.
+            tried: The servers on which this request has failed. They are tried again only after all
+                servers have failed.
             tail: The last 16 bits of the document's id, if they are known.
         """
         best = self._nearest_endpoints

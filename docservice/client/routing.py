@@ -1,6 +1,6 @@
 """Client-side routing: finds the servers that own a document, to save a network hop.
 
-A node that coordinates a request for a document that it does not own adds a header to the response:
+If a node is not a replica of the requested document, it adds this header to its response:
 
     Stele-Routing: partitions=BITMAP; salt=HEX; prefix=HEX
 
@@ -33,7 +33,7 @@ class Routing(msgspec.Struct, frozen=True):
     prefix: bytes
 
     def owns(self, tail: int) -> bool:
-        """Whether the node is a replica for a document id whose last 16 bits are ``tail``."""
+        """Whether the node is a replica of a document, given the last 16 bits of its id."""
         return self.owned[tail * len(self.owned) >> 16] == "1"
 
     def id_low_bits_of_key(self, key: str) -> int:

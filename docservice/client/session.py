@@ -7,13 +7,13 @@ Rules
 -----
 1. A response's token is stored for the documents in that response, and is sent with the next
    request for one of them. Tokens thus stay small, and concurrent requests do not overwrite each
-   other's. A new token replaces the tokens that its request sent, because it includes them.
+   other's. A response's token includes the tokens of its request, and so replaces them.
 2. Tokens are kept for the DOCUMENTS_MAX most recently used documents, and are never decoded.
 3. A client's default session shares nothing with the sessions that a program starts. A program may
    hand a session's token to a user, who must not learn from it which documents others have used.
 4. The token of a bulk response covers only its last BULK_KNOWN documents. For the other documents,
-   the session itself records whether they exist, and rejects responses that contradict the record.
-   It does so for RECENT_S seconds, by when the writes have reached all connected regions.
+   the session itself caches whether they exist, and rejects responses that contradict the cache.
+   Entries expire after RECENT_S seconds. By then, the writes have reached all connected regions.
 5. A document that is requested by key is stored as ``name_of(key)`` until a response gives its id.
 """
 
@@ -40,9 +40,9 @@ RECENT_S: Final = 60.0
 
 
 def name_of(key: str) -> str:
-    """Return the name under which a session tracks a key until its document id is known.
+    """Return a placeholder id for a document that is known only by its idempotency key.
 
-    The name can never be mistaken for a real id.
+    A session uses the placeholder until it learns the real id. The two can never be confused.
     """
     return f"key {key}"
 
@@ -87,7 +87,10 @@ class Session:
 
     @property
     def token(self) -> str:
-        """A string that resumes this session in another client, for the latest documents used."""
+        """A string from which another client can continue this session.
+
+        Its length is limited, so it covers only the most recently used documents.
+        """
         header = Header(self._inherited_tokens, HEADER_CHARS_MAX // 2)
         with STATE_LOCK:
             known = list(self._tokens.values())
@@ -99,7 +102,7 @@ class Session:
         return str(header)
 
     def empty_header(self) -> Header:
-        """Start a Stele-Session header with the tokens that this session was created from.
+        """Return a Stele-Session header that has only the tokens passed to the constructor.
 
         Every request of the session includes those tokens.
         """
@@ -142,7 +145,8 @@ class Session:
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
         """Store the session token of a response for each of these documents.
 
-        ``brought`` is the Stele-Session header of the request. The new token replaces its tokens.
+        ``brought`` is the Stele-Session header that the request sent. The tokens in that header are
+        replaced by the new token.
         """
         entries, ids = self._tokens, self._ids_by_key
         only_new, known = (token,), brought.split(",")
@@ -168,10 +172,11 @@ class Session:
             _evict_oldest(self._recent_existence, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
-        """Whether a response is stale, judged by the session's recent bulk results.
+        """Whether a read result is stale, because it contradicts a recent bulk response.
 
-        ``exists`` is whether the response found the document ``name``. The response is stale if
-        ``note_recent`` recorded the opposite.
+        Args:
+            name: The document's id, or the placeholder for its key.
+            exists: Whether the read found the document.
         """
         known = self._recent_existence.get(self._ids_by_key.get(name, name))
         return known is not None and known[0] > now_s and known[1] != exists
@@ -190,7 +195,7 @@ class Session:
             _evict_oldest(self._ids_by_key, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
-        """Drop every document entry that has one of these comma-separated session tokens."""
+        """Drop the session state of all documents that have one of these comma-separated tokens."""
         rejected = tokens.split(",")
         with STATE_LOCK:
             for document_id, known in list(self._tokens.items()):

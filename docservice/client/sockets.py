@@ -1,8 +1,8 @@
 """Code shared by both transports: TCP keepalive, TLS settings and connection errors.
 
 A restarted firewall loses track of connections and silently drops their packets. Each attempt on
-such a connection would wait for its full timeout, and a client can have more pooled connections
-than a request has attempts. TCP keepalive makes the kernel detect and close dead connections.
+such a connection would wait for its full timeout, so a request could use up all its attempts on
+dead pooled connections. TCP keepalive makes the kernel detect and close dead connections.
 """
 
 import socket
@@ -37,7 +37,7 @@ def probed_socket(address: tuple[Any, ...]) -> socket.socket:
 
 
 def trust_from(ca: object) -> "SSLContext | None":
-    """Return the TLS context for the option ``ca``. Raises TypeError, ValueError."""
+    """Return the TLS context for the client's ``ca`` option. Raises TypeError, ValueError."""
     if ca is None:
         return None
     import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)

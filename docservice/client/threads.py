@@ -49,7 +49,7 @@ class BackgroundCall(Generic[T]):
 
     @property
     def is_running(self) -> bool:
-        """Whether the call is still running. False in a child that was forked after it started."""
+        """Whether the call is still running. A forked child does not inherit running calls."""
         return not self._done.is_set() and self._pid == os.getpid()
 
     def wait(self, timeout_s: float) -> bool:

@@ -1,7 +1,8 @@
 """Builds operations from the caller's arguments, encodes requests and decodes responses.
 
-An operation is one create, get, delete or take, as a dict in the format of the bulk API. In a bulk
-call, a value that fails validation yields an error object instead of an operation.
+An operation is one create, get, delete or take (read and erase), as a dict in the format of the
+bulk API. In a bulk call, a value that fails validation yields an error object instead of an
+operation.
 
 A list or other sequence is validated completely before anything is sent. Other iterables are
 validated as they are consumed.
@@ -55,7 +56,7 @@ Result = CreatedDocument | Document | None | SteleError
 #: An operation of a bulk request, as the API takes it.
 Operation = dict[str, Any]
 
-#: The default limit of a cluster, and the only limit of older releases.
+#: A cluster's default limit on content size. Older releases cannot raise it.
 CONTENT_BYTES_MAX: Final = 2048
 #: The limits of one bulk request. The size is below nginx's default limit of 1 MiB; a larger
 #: operation is sent alone.
@@ -88,7 +89,7 @@ class Batch(list[Operation | SteleError]):
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """An encoded HTTP request, which every attempt sends unchanged."""
+    """An encoded HTTP request. Retries send it again unchanged."""
 
     method: str
     target: str
@@ -212,18 +213,18 @@ def _content_fields(content: str | bytes) -> dict[str, str]:
 
 
 def erasing(operation: Operation, erase: object) -> Operation:
-    """Return a delete operation with ``"erase": true`` added if ``erase`` is true.
+    """Return a delete operation, with ``"erase": true`` added if ``erase`` is true.
 
-    Otherwise the field is omitted, because older nodes reject it.
+    The field is never sent as false, because older nodes reject it.
     """
     return operation | {"erase": True} if arguments.instance(erase, "erase", bool) else operation
 
 
 def about(name: str, document_id: object, key: object = None) -> Operation:
-    """Build the operation ``get``, ``delete`` or ``take`` for the document with this id or key.
+    """Build a get, delete or take operation for the document with this id or key.
 
-    An id must be a UUID, because it becomes part of the URL, where dots and slashes could lead to
-    another path. Raises ProblemError, TypeError, ValueError.
+    ``name`` is the operation's name. An id must be a UUID: it becomes part of the URL, where dots
+    and slashes could change the path. Raises ProblemError, TypeError, ValueError.
     """
     if key is not None:
         arguments.one_given(document_id, "document_id", "key")
@@ -277,9 +278,10 @@ def on_documents(
 def _build_operations(
     build: Callable[[T], Operation], given: Iterable[T], check: Callable[[T], object] | None = None
 ) -> Iterator[Operation | SteleError]:
-    """Lazily ``build`` an operation from each value in ``given``.
+    """Lazily build an operation from each value in ``given``.
 
-    A sequence is first validated in full, with ``check`` if it is set, or else with ``build``.
+    If ``given`` is a sequence, all its values are validated first, so that a bad value raises
+    before anything is sent. The validation calls ``check``, which defaults to ``build``.
     """
     if isinstance(given, Sequence):
         deque(_map_with_errors(check or build, given), maxlen=0)
@@ -324,9 +326,9 @@ def batched(
 
 
 def token_in(given: object) -> str:
-    """Validate a session token, and strip the whitespace around its parts.
+    """Validate a session token, and strip the whitespace around its comma-separated parts.
 
-    It may come from a program's users, so an invalid token raises InvalidSession.
+    An invalid token raises InvalidSession and not ValueError, because it may be end-user input.
     """
     token = ",".join(part.strip() for part in arguments.text(given, "token").split(","))
     if not arguments.is_header(token):
@@ -396,9 +398,9 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
-    """Return the names under which the session tracks the operations' documents.
+    """Return the document id of each operation, for looking up session tokens.
 
-    A name is a document id, or a placeholder for an idempotency key. Creates are skipped.
+    An operation that uses an idempotency key gives a placeholder id. Creates are skipped.
     """
     return tuple(
         name
@@ -442,8 +444,8 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
 def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Result, str]]:
     """Decode a bulk response into a (result, document id) pair for each operation.
 
-    The id is empty for a create whose key belongs to a deleted document, because the server omits
-    the id in that case.
+    If a create fails because its key belongs to a deleted document, the server sends no id, and the
+    id is empty.
     """
     results = _decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
@@ -457,9 +459,9 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
 
 
 def shows(result: Result) -> bool:
-    """Whether a result reveals that a document exists or is deleted.
+    """Whether a result reveals a document's state: either that it exists, or that it is deleted.
 
-    Only such results are covered by the session token of the response.
+    The session token of a response covers only such results.
     """
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
@@ -493,7 +495,7 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Build the error that replaces a stale read result.
+    """Build the error to raise instead of a read result that is older than the session's state.
 
     A stale document becomes Deleted, and a stale NotFound becomes SessionUnreachable.
     """

@@ -55,7 +55,7 @@ class Worker(Generic[Opened]):
 
     @property
     def is_here(self) -> bool:
-        """Whether this process started the worker, instead of inheriting it through a fork."""
+        """Whether the worker was started by this process, and not inherited through a fork."""
         return self._pid == os.getpid()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -75,7 +75,7 @@ class Worker(Generic[Opened]):
             future.cancel()
 
     def stop(self) -> None:
-        """Tell the thread to exit its context and stop. Does not wait for it."""
+        """Tell the worker thread to exit its context manager and stop. Does not wait for it."""
         if self.is_here:
             # The event loop is closed if the thread has already stopped.
             with suppress(RuntimeError):

@@ -21,10 +21,11 @@ _UNSUPPORTED_OPTIONS: Final = {
 
 
 def stele_key(key: bytes) -> str:
-    """Convert a Redis key to the Stele key under which HTTP clients find the same document.
+    """Convert a Redis key to the idempotency key that the HTTP API uses for the same document.
 
     A key is used unchanged unless it is empty, too long or not UTF-8, in which case it is hashed. A
-    key that looks like a hashed key is hashed too, or else two Redis keys could name one document.
+    key that starts with HASHED_KEY_PREFIX is hashed too. Otherwise two Redis keys could map to one
+    document.
     """
     if 0 < len(key) <= KEY_LENGTH_MAX:
         try:

@@ -27,7 +27,7 @@ NO_TRANSACTIONS: Final = (
 
 
 class Client(msgspec.Struct, eq=False):
-    """The state of a connection that commands can read and change."""
+    """The state of one Redis connection, which commands can read and change."""
 
     id: int
     #: Returns the client's IP address.
@@ -38,14 +38,15 @@ class Client(msgspec.Struct, eq=False):
     token: str = ""
     name: bytes = b""
     protocol: int = 2
-    #: Whether MULTI was rejected. Clients send the commands of a transaction without waiting for
-    #: that reply, and they must not take effect one by one.
+    #: Whether the client has sent MULTI, which is always rejected. Clients send a transaction's
+    #: commands without waiting for that reply. Those commands must then be rejected too, or they
+    #: would take effect one by one.
     is_in_transaction: bool = False
     has_quit: bool = False
 
 
 class ClientCommands:
-    """The commands that take no keys. Each method runs the command of the same name."""
+    """The Redis commands that take no keys. Each public method runs the command of its name."""
 
     def __init__(self, service: Service, release: str) -> None:
         self._service = service

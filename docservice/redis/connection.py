@@ -10,8 +10,9 @@ Rules
    because many clients send a whole pipeline before they read.
 3. Input, commands in flight and unsent replies count towards ``http.memory_bytes_max``.
 4. A command must arrive, and a reply must be read, within ``http.body_timeout_s``. An idle
-   connection stays open, as Redis clients expect, unless it has not authenticated or must make room
-   for a new one. The listener's coarse clock checks these deadlines (``check``).
+   connection stays open, as Redis clients expect. It is closed only if it has not authenticated, or
+   to make room for a new connection. The listener enforces these deadlines by calling ``check``
+   periodically.
 5. Before the server closes a connection, it replies to the commands that it has received. Then it
    discards input for a moment, because otherwise the kernel would send a reset and lose replies.
 6. A command that has started is finished even if its client disconnects.
@@ -269,7 +270,7 @@ class Connection(ClientSocket):
         self._serve()
 
     def _next_command(self) -> list[bytes] | None:
-        """Return the next command, [] if it was rejected, or None if there is none yet."""
+        """Return the next command; [] if it was rejected, or None if more input is needed."""
         try:
             return self._parser.next()
         except CommandTooLarge as large:
@@ -332,9 +333,10 @@ class Connection(ClientSocket):
         )
 
     def _reserve_memory(self, size: int) -> bool:
-        """Reserve ``size`` more bytes for the only running command, until it has replied.
+        """Reserve ``size`` more bytes of memory for a command that is running alone.
 
-        Returns False if the memory limit does not allow that.
+        The memory is released when the command has replied. Returns False if the memory limit does
+        not allow the reservation.
         """
         if not self._command_memory.hold(self._command_memory.size + size):
             return False

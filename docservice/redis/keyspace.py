@@ -6,7 +6,8 @@ Rules
    their own writes on any connection. So writes always need a majority of the replicas, without
    fallback nodes, and by default reads do too.
 2. Programs use the replies to SET NX, GETDEL and DEL to pick a single winner, so these commands
-   need a majority in every region. GETDEL and DEL are takes, which write nothing for an absent key.
+   need a majority in every region. GETDEL and DEL use Stele's atomic read-and-erase operation (a
+   *take*), which writes nothing for an absent key.
 3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
 """
 
@@ -54,7 +55,7 @@ _CONFLICT_POLL_INITIAL_S: Final = 0.002
 
 
 class KeyCommands:
-    """The commands on keys. Each public method runs the command of the same name."""
+    """The Redis commands on keys. Each public method runs the command of its name."""
 
     def __init__(self, settings: ClusterSettings, clock: Clock) -> None:
         redis, majority = settings.redis, resolve_quorum("quorum", settings.replication.copies)
@@ -176,7 +177,9 @@ class KeyCommands:
     ) -> bytes:
         """Store a value, and return the Redis reply.
 
-        The reply is ``stored`` on success, or ``lost`` if SET NX finds that the key already exists.
+        Args:
+            stored: The reply on success.
+            lost: The reply if SET NX finds that the key already exists.
         """
         quorums = self._exclusive_write_quorums if new.exclusive else self._write_quorums
         deadline_s = self._deadline_s()
@@ -197,10 +200,11 @@ class KeyCommands:
     async def _await_winning_put(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
-        """After losing a race for a key, wait until the winner's value is readable and return it.
+        """Wait until the value of a competing SET of the same key is readable, and return it.
 
-        A put can learn that it has lost before the winner has written anything. Without this wait,
-        a client could be told that the key exists, and then not find it with its next GET.
+        A SET can learn that it has lost the race before the winner has written anything. Without
+        this wait, a client could be told that the key exists, and then not find it with its next
+        GET.
         """
         assert loser.key is not None
         document_id, pause_s = documents.id_of_key(loser.key), _CONFLICT_POLL_INITIAL_S
@@ -286,7 +290,7 @@ async def _take(
 def _error_of_delete(errors: list[Exception], deleted: int) -> Exception:
     """Choose the error to report for a DEL in which some keys failed.
 
-    The error claims that nothing was changed only if no key can have been deleted.
+    If any key may have been deleted, the chosen error never claims that nothing was changed.
     """
     for error in errors:
         if not isinstance(error, StoreError) or error.outcome != "not_applied":

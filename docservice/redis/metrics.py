@@ -45,8 +45,8 @@ class RedisMetrics(Collector):
     def create_histogram(self, command: str, kind: str = "") -> DurationHistogram:
         """Create and register the latency histogram of a Redis command.
 
-        ``kind`` is the traffic total that the command adds to: "creates", "reads" or "deletes". It
-        is empty for a command without keys.
+        ``kind`` selects the request counter that the command counts towards: "creates", "reads" or
+        "deletes". It is empty for a command without keys.
         """
         count = self._histogram_by_command[command] = DurationHistogram(REQUEST_BOUNDS_S)
         if kind:
@@ -54,7 +54,7 @@ class RedisMetrics(Collector):
         return count
 
     def add_to_traffic(self, other: Traffic) -> Traffic:
-        """Return the request counts in ``other`` plus those of the Redis commands on keys."""
+        """Return ``other`` with the counts of Redis reads, creates and deletes added to it."""
         counts = [count for group in self._histograms_by_kind.values() for count in group]
         totals = {
             kind: sum(sum(count.counts) for count in group)

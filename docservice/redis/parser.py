@@ -9,7 +9,7 @@ Rules
 2. Commands are parsed one at a time, on demand, so a command can change the limit for the next one.
 3. A command beyond a limit is discarded as it arrives, and the following commands are still parsed.
 4. The result does not depend on how the input is split, and the time is linear in its length.
-5. A line of HTTP is an error. Otherwise a web page could send commands in the body of a POST.
+5. An HTTP request is rejected. Otherwise a web page could send commands in the body of a POST.
 """
 
 import re
@@ -139,7 +139,7 @@ class Parser:
         return arguments
 
     def _stop_at_argument(self, data: bytes, position: int, size_max: int) -> None:
-        """Stop parsing at an argument that cannot be consumed yet.
+        """Handle an argument that is incomplete, oversized or malformed.
 
         An incomplete argument is buffered, an oversized one is discarded, and a malformed one
         raises ProtocolError.

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. An error starts with the word by which Redis clients classify it. ``TRYAGAIN`` means that nothing
-   was changed and that the same command may succeed later.
+1. An error starts with a prefix, such as ``ERR``, that Redis clients use to classify it.
+   ``TRYAGAIN`` means that nothing was changed and that the same command may succeed later.
 2. An error never contains a key, a value or a token. Other input is shortened and escaped.
 """
 
@@ -86,7 +86,7 @@ def text(lines: bytes, protocol: int) -> bytes:
 
 
 def code_of(error: Exception) -> str:
-    """Return the code of an error, which is INTERNAL if the error is unexpected."""
+    """Return the code that labels an error in metrics. It is INTERNAL for an unexpected error."""
     return error.code if isinstance(error, CommandError | StoreError) else INTERNAL
 
 

@@ -31,7 +31,7 @@ _ZLIB_LEVEL: Final = 1
 
 
 class Packer:
-    """Packs batches for another region, and compresses them while that pays off."""
+    """Packs batches of records for another region. Pauses compression when it saves little."""
 
     def __init__(self) -> None:
         self._batches_to_skip = 0
@@ -50,7 +50,10 @@ class Packer:
 
 
 def unpack(codec: object, batch: object) -> list[object]:
-    """Decode a batch into a flat list, without validating its elements. Raises ValueError."""
+    """Decode a batch into a list of alternating ids and records, without validating them.
+
+    Raises ValueError.
+    """
     if not isinstance(batch, bytes) or codec not in (PLAIN, ZLIB):
         raise ValueError("the batch is not bytes, or has an unknown codec")
     if codec == ZLIB:
@@ -71,7 +74,7 @@ def unpack(codec: object, batch: object) -> list[object]:
 
 
 def parse_record_pairs(flat: Sequence[object], records_max: int) -> list[tuple[bytes, bytes]]:
-    """Validate a flat list, and return its (document id, encoded record) pairs.
+    """Validate a list of alternating document ids and encoded records, and return it as pairs.
 
     Raises:
         TypeError: The list is malformed, or has too many records.

@@ -4,8 +4,8 @@ Rules
 -----
 1. The messages of one tick (event loop iteration) are sent as one frame at the end of the tick, or
    earlier if they exceed FLUSH_BYTES.
-2. Every request gets exactly one outcome: a response, an error, or a loss (its deadline passed, or
-   the connection closed). ``request`` never calls back before it returns.
+2. Every request gets exactly one outcome: a response, an error from the peer, a timeout, or a
+   closed connection. ``request`` never calls back before it returns.
 3. If a peer stops reading, requests to it fail immediately instead of queueing without limit.
 4. A dead link is detected even when no request is in flight (``kvnode.rpc.liveness``).
 5. A message that is too large for a frame fails its own request. The connection stays open.
@@ -125,7 +125,7 @@ class ResponseStats(msgspec.Struct):
 
 
 class ConnectionListener(Protocol):
-    """The owner of a connection, which receives its events (``kvnode.rpc.transport``)."""
+    """The interface that receives a connection's events. ``Transport`` implements it."""
 
     def established(self, connection: "Connection", peer: str) -> None:
         """Handle a completed handshake with ``peer``."""
@@ -134,7 +134,7 @@ class ConnectionListener(Protocol):
         """Handle an incoming request. Raises ProtocolError if it is malformed."""
 
     def on_unresponsive(self, connection: "Connection") -> None:
-        """Handle a watched peer's failure to respond to a probe."""
+        """Called when a monitored peer has not responded to a probe."""
 
     def closed(self, connection: "Connection", reason: str) -> None:
         """Handle the end of a connection."""
@@ -146,8 +146,8 @@ class Connection(asyncio.Protocol):
     Args:
         handshake: Authenticates both ends.
         listener: Receives incoming requests, and is notified when the connection opens and closes.
-        check_peer: Called before HELLO is sent. Returns a reason to close the connection without
-            revealing this node's name, or an empty string.
+        check_peer: Called before HELLO reveals this node's name. If it returns a non-empty reason,
+            the connection is closed.
         coalescing: Aligns the timers of heartbeats and probes. None disables coalescing.
     """
 
@@ -299,7 +299,7 @@ class Connection(asyncio.Protocol):
         self.send([_FAILED, request_id, code, detail, *extra], 0)
 
     def send(self, message: Fields, size_bytes: int) -> None:
-        """Queue one message for this tick's frame."""
+        """Queue a message. Queued messages are sent when this event loop iteration ends."""
         if self._transport is None:
             return
         size_bytes += _MESSAGE_OVERHEAD_BYTES
@@ -312,7 +312,7 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._flush_tick)
 
     def close(self, reason: str) -> None:
-        """Send the queued messages and close. An open connection then notifies its listener."""
+        """Send the queued messages, and close. The listener is notified if the socket was open."""
         self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._flush()
@@ -331,10 +331,10 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def abandon(self) -> None:
-        """Release the socket of a cancelled connection attempt, which the event loop has closed.
+        """Drop the socket of a cancelled connection attempt. The event loop has already closed it.
 
-        The dial may have connected in the same tick. uvloop then never calls ``connection_lost``,
-        and raises on the write of the queued HELLO.
+        The attempt may have connected just as it was cancelled. In that case uvloop never calls
+        ``connection_lost``, and writing the queued HELLO would raise.
         """
         self._close_reason = self._close_reason or "dial cancelled"
         self._transport = None
@@ -359,7 +359,7 @@ class Connection(asyncio.Protocol):
         self._outgoing_bytes = 0
 
     def _encode_as_own_frame(self, message: Message) -> bytes:
-        """Encode one message as a frame, or fail its request if it is too large (rule 5)."""
+        """Encode one message as its own frame. If it does not fit, fail its request (rule 5)."""
         try:
             return encode_frame([message])
         except FrameTooLarge as error:
@@ -470,7 +470,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def uses_probes(self) -> bool:
-        """Whether the link sends no periodic heartbeats, as is the case between two nodes."""
+        """Whether liveness is checked by on-demand probes instead of periodic heartbeats.
+
+        Links between two nodes use probes.
+        """
         return self.handshake.features & self.handshake.peer_features >= {*NODE_FEATURES}
 
     def _new_liveness_monitor(self) -> LivenessMonitor:
@@ -491,7 +494,7 @@ class Connection(asyncio.Protocol):
             self._liveness.doubt()
 
     def _on_requests_late(self, timed_out: bool) -> None:
-        """Probe the peer if a request has ``timed_out``, or the peer has sent nothing recently."""
+        """Probe the peer if a request has timed out, or if the peer has sent nothing recently."""
         is_silent = self._clock.monotonic_s() - self.last_received_s >= HEARTBEAT_INTERVAL_S
         if self._liveness is not None and (timed_out or is_silent):
             self._liveness.doubt(report=True)
@@ -508,7 +511,7 @@ class Connection(asyncio.Protocol):
             self.last_sent_s = self._clock.monotonic_s()
 
     def send_probe(self) -> None:
-        """Send PULSE, which the peer responds to with a heartbeat."""
+        """Send a liveness probe (PULSE). The peer responds with a heartbeat."""
         self.send([_PULSE], 0)
 
     def on_unresponsive(self) -> None:

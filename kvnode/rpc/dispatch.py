@@ -48,7 +48,10 @@ Answer = tuple[Fields, int]
 
 
 class OpenRequests:
-    """Runs the incoming requests that wait for other nodes, and limits their number and size."""
+    """Runs incoming requests as tasks if they must wait for other nodes.
+
+    The number and the total size of those requests are limited.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -119,7 +122,7 @@ class Dispatch:
     def _handle_traced(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
-        """Execute the operation wrapped in TRACED, with a span for each of its traces."""
+        """Unwrap a TRACED request and execute it, with one span for each of its traces."""
         contexts, op, *fields = fields
         if op not in _TRACEABLE_OPS:
             raise ValueError(f"operation {op} cannot be traced")

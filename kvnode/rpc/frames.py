@@ -8,8 +8,8 @@ Rules
 1. The length is checked against its limit before memory is allocated. An array may not declare more
    elements than its frame has bytes.
 2. The CRC is verified before the payload is parsed.
-3. The messages of one tick share a frame, which amortises the CRC, the encoding and the write. An
-   empty frame is a heartbeat.
+3. The messages of one event loop iteration share a frame, which amortises the CRC, the encoding and
+   the write. An empty frame is a heartbeat.
 4. An invalid frame closes the connection. There is no resynchronisation.
 """
 

@@ -4,14 +4,15 @@ PROTOCOL.md lists the fields of its two messages, HELLO and PROOF.
 
 Rules
 -----
-1. The proof covers both nonces, so it cannot be replayed, and the prover's role (dialer or
-   acceptor), so it cannot be reflected. It also covers any fields that later releases add to HELLO.
+1. The proof is an HMAC. It covers both nonces, so it cannot be replayed. It covers the sender's
+   role (dialer or acceptor), so it cannot be reflected back. It also covers any fields that later
+   releases add to HELLO.
 2. Two nodes with different layouts for the same epoch of a region have read different cluster
    files. They would route documents differently, so they reject each other. Different epochs are
    accepted, because the node with the older layout will soon receive the newer one
    (``kvnode.services.layout.phases``).
-3. A rejection has a code and a reason for the operator, which reveal only which field differed.
-4. A link without TLS may lead to an older release, which rejects a HELLO with unknown fields. On
+3. A rejection has a code, and a reason for the operator. They reveal only which field differed.
+4. On a link without TLS, the peer may run an older release that rejects unknown fields in HELLO. On
    such links the nonce starts with FEATURE_NONCE_PREFIX and carries the sender's feature flags.
    (TLS 1.3 signals downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
 """
@@ -128,7 +129,7 @@ class Handshake:
 
     @property
     def peer_format(self) -> int:
-        """The newest cluster format that the peer supports."""
+        """The newest cluster format (version of stored and sent data) that the peer supports."""
         return max(
             _FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features)
         )
@@ -213,7 +214,7 @@ class Handshake:
 
 
 def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
-    """Return a printable form of a field of an unvalidated HELLO; empty if it is not a string."""
+    """Return a HELLO field as text that is safe to log, or "" if the field is not a string."""
     text = fields[index] if len(fields) > index else ""
     return "".join(filter(str.isprintable, text[:length_max])) if isinstance(text, str) else ""
 
@@ -238,7 +239,7 @@ def _extract_features(nonce: bytes) -> frozenset[str]:
 
 
 def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
-    """Return the certificate's subject if it does not match the peer's name, else an empty string.
+    """Check that a certificate belongs to ``peer``. Returns "" if so, or else its actual subject.
 
     A document service may use any certificate of the cluster.
     """

@@ -6,9 +6,9 @@ Rules
 -----
 1. Of two nodes, the one with the smaller id dials, and redials with backoff. A document service
    dials every node and is never dialled.
-2. The other node waits. If it waits too long, it *knocks*: it opens a connection only to request a
-   call back. The dialling node then probes its existing link, which may be dead, and opens a new
-   one.
+2. The other node waits. If it waits too long, it sends a *dial-back request*: it opens a connection
+   only to ask the peer to dial. The dialling node then probes its existing link, which may be dead,
+   and opens a new one.
 3. A peer that may become idle (rule 5) is dialled later and less often than others, but immediately
    when a request is waiting for it.
 4. All delays have jitter, so that nodes that lost the same peer do not redial it simultaneously.
@@ -40,7 +40,8 @@ from kvnode.tracing import CURRENT
 
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
-#: How long a node waits to be dialled before it knocks, and the maximum delay between knocks.
+#: How long a node waits to be dialled before it sends a dial-back request (rule 2), and the maximum
+#: delay between such requests.
 DIAL_BACK_WAIT_S: Final = 2.0
 DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
 #: How long a node waits for reports that a peer is up before it dials, and the maximum backoff for
@@ -95,14 +96,14 @@ class Dialer:
         return self._transport.name.startswith(CLIENT_PREFIX) or self._transport.name < node
 
     def rotated(self, nodes: Iterable[NodeId]) -> list[NodeId]:
-        """Order nodes by id, starting after this process's own.
+        """Sort nodes by id, starting after this process's own id and wrapping around.
 
-        When many processes dial many nodes, they then do not all start with the same one.
+        Each process thus dials in a different order, and no node is dialled by all of them at once.
         """
         return sorted(nodes, key=lambda node: (node < self._transport.name, node))
 
     def begin(self, node: NodeId) -> None:
-        """Start dialling a peer, after a delay if gossip may make the connection unnecessary."""
+        """Start dialling a peer. The dial is delayed if the peer may turn out to need no link."""
         if self._transport.may_go_idle(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
@@ -210,7 +211,10 @@ class IdlePeers:
         return iter(self._peers)
 
     def serves(self, link: Connection) -> bool:
-        """Return whether a link is about to close but must still serve requests."""
+        """Return whether this node has proposed to close a link.
+
+        Requests that arrive on such a link are still served.
+        """
         return link in self._closing_links
 
     # Tracking idle peers
@@ -240,9 +244,9 @@ class IdlePeers:
             self._loop.call_later(index * _DIAL_SPACING_S, self.need, node)
 
     def review(self) -> None:
-        """Disconnect the idle peers with which communication is no longer allowed."""
+        """Mark idle peers as disconnected if ``may_communicate`` now excludes them."""
         for node in list(self._peers):
-            # On a new link, the two nodes may still exchange the state that permits talking.
+            # On a new link, the two nodes may still exchange the state that permits communication.
             if node not in self._links and not self._transport.may_communicate(node):
                 self._disconnect(node, "an operator changed a region's state")
 
@@ -278,7 +282,7 @@ class IdlePeers:
             self._queued_bytes[peer] += request.size_bytes
 
     def end(self, peer: NodeId, link: Connection | None) -> None:
-        """Stop treating a peer as idle, and flush its queue.
+        """Stop treating a peer as idle, and send or fail its queued requests.
 
         Args:
             link: The connection on which to send the queued requests. If None, they fail.

@@ -5,14 +5,15 @@ Rules
 1. On a document service's link, both ends send *heartbeats*: an empty frame after
    HEARTBEAT_INTERVAL_S without other traffic. An end that receives nothing for HEARTBEAT_TIMEOUT_S
    closes the link.
-2. A link between nodes is *quiet*: it has no heartbeats, and costs nothing while idle. A node that
-   *watches* the link sends a probe when it has received nothing for HEARTBEAT_INTERVAL_S.
-3. The peer on a quiet link becomes *suspect* when a watcher's probe gets no response within
-   PROBE_TIMEOUT_S, when a request times out or waits for HEARTBEAT_INTERVAL_S without any traffic,
-   or when another node suspects the peer. The peer is then probed, and has SUSPECT_TIMEOUT_S to
-   send anything. A hung peer is thus disconnected after 2.5 to 3.7 s, whichever node watches it.
-4. A process that was itself paused does not suspect its peers: when a timer of a quiet link fires
-   late, the wait starts again.
+2. A link between nodes has no heartbeats, so it costs nothing while idle. A node that *watches*
+   (continuously monitors) its peer sends a probe when it has received nothing for
+   HEARTBEAT_INTERVAL_S.
+3. A node *suspects* its peer in four cases: a probe gets no response within PROBE_TIMEOUT_S; a
+   request times out; a request waits for HEARTBEAT_INTERVAL_S without any traffic; or another node
+   suspects the peer. The peer is then probed, and has SUSPECT_TIMEOUT_S to send anything. A hung
+   peer is thus disconnected after 2.5 to 3.7 s, whichever node watches it.
+4. A process that was itself paused does not suspect its peers: if a probe timer fires late, the
+   wait starts again.
 5. A frame that is still incomplete after FRAME_TIMEOUT_S closes the link. Its length may be
    corrupt, in which case it would swallow all later frames.
 """
@@ -69,7 +70,7 @@ class LivenessMonitor:
     """The base class of the monitors that detect an unresponsive peer on a connection.
 
     Args:
-        probes_first: Whether this end sends the probes when both ends watch a quiet link.
+        probes_first: Whether this end sends the probes if both ends monitor each other.
     """
 
     def __init__(
@@ -219,7 +220,7 @@ class ProbeMonitor(LivenessMonitor):
         self._schedule()
 
     def _report_due_s(self) -> float:
-        """Return when a suspect peer is reported to other nodes if it has not responded."""
+        """Return when a suspect peer will be reported to other nodes, unless it responds."""
         assert self._suspected_since_s is not None
         probed_s = (
             self._last_probe_s
@@ -229,9 +230,10 @@ class ProbeMonitor(LivenessMonitor):
         return probed_s + PROBE_TIMEOUT_S
 
     def _disconnect_due_s(self) -> float:
-        """Return when a suspected peer is disconnected if it does not respond.
+        """Return the time at which a suspect peer is disconnected, unless it responds.
 
-        The peer gets the full time even if the suspicion came from a request with a short deadline.
+        A request with a short deadline can raise the suspicion early. That does not shorten the
+        time that the peer has to respond.
         """
         assert self._suspected_since_s is not None
         return SUSPECT_TIMEOUT_S + max(

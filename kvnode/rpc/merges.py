@@ -1,8 +1,9 @@
 """Sends records to peers, combining all records for one peer into one request.
 
-Under load, most of the cost of a merge is that of its message: an open request, a deadline, a
-header and a response. A batch pays for each of these only once. The receiver puts all records of a
-batch in one group commit, and responds when all of them are durable.
+A *merge* is a request that a replica store a record. Under load, most of its cost is per-message
+overhead: the pending request, its deadline, a header and a response. A batch pays for each of these
+only once. The receiver puts all records of a batch in one group commit, and responds when all of
+them are durable.
 
 A batch is sent at the end of the tick (event loop iteration). Under load, ticks are so short that
 each produces only one record. So a batch that follows soon after another waits briefly for more
@@ -42,10 +43,13 @@ Exceptions = Mapping[int, bytes | Lost]
 
 
 class Sender(Protocol):
-    """A sender of records, which is notified of the outcome at each target."""
+    """The callback interface for code that sends records through ``MergeBatcher``."""
 
     def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
-        """Called when all records are durable at a target, except those listed as ``Lost``."""
+        """Called once for each target replica, when its response arrives or the request fails.
+
+        All records are durable on that replica, except those that ``exceptions`` maps to ``Lost``.
+        """
 
 
 class FutureSender:
@@ -134,14 +138,15 @@ class MergeBatcher:
         span: OpenSpan | None = None,
         op: Op = Op.MERGE,
     ) -> None:
-        """Send records to several targets; ``sender.on_sent`` is called once for each, later.
+        """Queue records for several replicas. ``sender.on_sent`` is called later, once for each.
 
-        A batch waits for its response until the latest deadline of its records. Its commit is
-        deferrable only if no sender waits for it.
+        A batch times out at the latest deadline of its records. The replica may delay committing a
+        batch only if no sender is waiting for it.
 
         Args:
             flat: Alternating ids and encoded records, at most MERGE_RECORDS_MAX of each.
-            awaited: For how many targets the sender waits. The others may defer their commit.
+            awaited: The sender waits for this many targets, counted from the first. The others may
+                delay their commit.
             span: The span of a traced request.
             op: MERGE or VOTE_MERGE.
         """
@@ -178,7 +183,7 @@ class MergeBatcher:
             self._flush()
 
     def _next_batch(self, key: _BatchKey) -> _Batch:
-        """Start a new batch, after sending the full batch with the same key if there is one."""
+        """Start a new batch for ``key``. If there is a full batch for that key, send it first."""
         full = self._batches.get(key)
         if full is not None:
             self._request(key, full)
@@ -186,7 +191,7 @@ class MergeBatcher:
         return batch
 
     def _schedule(self) -> None:
-        """Schedule the next flush, or move it forward for an urgent sender."""
+        """Schedule the next flush, with a shorter delay if a sender is waiting for the response."""
         if self._flush_handle is not None:
             self._flush_handle.cancel()
         pause_s = BATCH_DELAY_S if self._has_urgent_sender else DEFERRED_BATCH_DELAY_S
@@ -214,9 +219,10 @@ class MergeBatcher:
 
 
 def _parse_merge_response(response: Fields) -> Exceptions:
-    """Return the stored record or the error for each index that a MERGE response lists.
+    """Parse a MERGE response, which lists the records that were not stored as sent.
 
-    Raises TypeError or ValueError.
+    Maps each such record's index to the replica's own record, or to an error. Raises TypeError or
+    ValueError.
     """
     (rows,) = response
     exceptions: dict[int, bytes | Lost] = {}

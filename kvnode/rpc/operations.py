@@ -1,8 +1,8 @@
 """The RPC operations: their numbers, and the types of their responses.
 
 PROTOCOL.md lists the fields of each operation. The module that sends an operation packs its fields,
-and the handler next to it unpacks them. Coordinators' responses are read in several places, so
-their encoders and decoders are here.
+and the handler next to it unpacks them. The responses of coordinators are an exception: several
+modules read them, so their encoders and decoders are here.
 
 Rules
 -----
@@ -26,7 +26,10 @@ from kvnode.store import Fetched, Stored, Taken
 
 @unique
 class Op(IntEnum):
-    """The first element of a message. Number 43 was used by other releases."""
+    """The operation number, which is the first element of each message.
+
+    Do not assign 43, because other releases have used it.
+    """
 
     REPLY = 0
     FAILED = 1
@@ -112,7 +115,7 @@ class Op(IntEnum):
 
 @unique
 class FetchResult(IntEnum):
-    """The response to FETCH."""
+    """The status in a replica's response to FETCH, which reads one record."""
 
     FOUND = 0
     #: The stored record has exactly the header that was in the request.
@@ -125,7 +128,7 @@ class FetchResult(IntEnum):
 
 @unique
 class Reserved(IntEnum):
-    """The response to RESERVE."""
+    """The status in a replica's response to RESERVE, the first step of a read-and-erase."""
 
     GRANTED = 0
     #: Try again: another take has the reservation, or the request names an outdated layout.
@@ -209,7 +212,10 @@ def traced(contexts: bytes, op: Op, fields: Fields) -> tuple[Op, Fields]:
 
 
 def stored_to_wire(document_id: bytes, stored: Stored) -> tuple[Fields, int]:
-    """Return the fields of a response to CREATE, DELETE or WRITE_HERE, and their size."""
+    """Encode the result of a write as response fields, and return them with their size.
+
+    This is the response to CREATE, DELETE or WRITE_HERE.
+    """
     encoded = encode(document_id, stored.record)
     fields = [encoded, stored.acked, stored.required, stored.copies, stored.hints]
     return fields, len(encoded)
@@ -221,7 +227,10 @@ def stored_from_wire(document_id: bytes, fields: Fields) -> Stored:
 
 
 def fetched_to_wire(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
-    """Return the fields of a response to READ or READ_HERE, and their size."""
+    """Encode the result of a read as response fields, and return them with their size.
+
+    This is the response to READ or READ_HERE.
+    """
     encoded = encode(document_id, fetched.record) if fetched.record is not None else None
     fields = [encoded, fetched.answered, fetched.required, fetched.copies]
     return fields, len(encoded) if encoded else 0
@@ -234,7 +243,10 @@ def fetched_from_wire(document_id: bytes, fields: Fields) -> Fetched:
 
 
 def taken_to_wire(document_id: bytes, taken: Taken) -> tuple[Fields, int]:
-    """Return the fields of a response to TAKE, and their size."""
+    """Encode the result of a read-and-erase as response fields, and return them with their size.
+
+    This is the response to TAKE.
+    """
     won = encode(document_id, Record(taken.create)) if taken.create is not None else None
     encoded = encode(document_id, taken.record) if taken.record is not None else None
     fields = [won, encoded, taken.acked, taken.required, taken.copies]

@@ -1,7 +1,7 @@
 """Tracks recent handshake failures and their reasons.
 
-Such a failure does not resolve itself, and without a report the node would merely appear to have no
-peers. Peers redial within seconds, so a rejection that has not recurred for a while is obsolete.
+Such a failure needs an operator's attention. Without a report, the node would merely appear to have
+no peers. Peers redial within seconds, so a rejection that has not recurred for a while is obsolete.
 """
 
 from math import inf

@@ -76,7 +76,7 @@ def _end_span(child: OpenSpan, on_outcome: OnOutcome, outcome: Outcome) -> None:
 
 
 class Answer(NamedTuple):
-    """The outcome of a request that was tried on several nodes in turn."""
+    """The result of ``request_in_turn``, which tries a request on one node after another."""
 
     #: The first response, or else the last node's failure.
     outcome: Outcome

@@ -4,9 +4,10 @@ A process that wakes up for each timer separately spends most of its time waking
 therefore coalesces the timers that need not be exact, so that they fire together.
 
 One ``DeadlineSweep`` tracks the deadlines of all requests on a connection. A timer per request
-would cost more than all its other bookkeeping, and almost no request times out. The sweep runs at
-the earliest deadline, but at most once per ``tick_s``, and checks all entries, so an entry expires
-up to ``tick_s`` late. The same timer also reports entries that are slow but not yet overdue.
+would cost more than the rest of the request's bookkeeping, and almost no request times out. The
+sweep checks all entries at the earliest deadline. It runs at most once per ``tick_s``, so an entry
+may expire up to ``tick_s`` late. The same timer also reports entries that are slow but not yet
+overdue.
 """
 
 import asyncio
@@ -24,21 +25,21 @@ class Coalescing:
     """Aligns timers to multiples of COALESCING_S, so that they fire together.
 
     Args:
-        phase_s: The grid's offset. It differs between processes, so that those on one machine do
-            not all wake up together.
+        phase_s: An offset that is added to those multiples. It differs between processes, so that
+            the processes on one machine do not all wake up together.
     """
 
     def __init__(self, phase_s: float) -> None:
         self._grid_offset_s = phase_s
 
     def before(self, due_s: float) -> float:
-        """Return the last grid time that is not after ``due_s``."""
+        """Round ``due_s`` down to a time at which coalesced timers fire."""
         return due_s - (due_s - self._grid_offset_s) % COALESCING_S
 
     def pause_s(self, now_s: float, pause_s: float) -> float:
-        """Adjust a delay from ``now_s`` so that it ends at the nearest grid time.
+        """Adjust a delay from ``now_s`` to end at the nearest time at which coalesced timers fire.
 
-        A delay that is barely longer than the grid interval is unchanged, as it could become zero.
+        A delay below 1.5 * COALESCING_S is returned unchanged, because rounding could make it zero.
         """
         if pause_s < 1.5 * COALESCING_S:
             return pause_s
@@ -46,7 +47,7 @@ class Coalescing:
 
 
 class Expiring(Protocol):
-    """An entry of a ``DeadlineSweep``."""
+    """An object with a deadline that a ``DeadlineSweep`` can track, such as a pending request."""
 
     #: A reading of ``Clock.monotonic_s``.
     deadline_s: float
@@ -59,8 +60,8 @@ class DeadlineSweep:
     """Expires entries at their deadlines, with a single timer.
 
     Args:
-        on_late: Called after a sweep, with True if entries have expired, or with False if entries
-            are still waiting.
+        on_late: Called after each sweep that finds any entries. Its argument is whether any of them
+            have expired.
         interval_max_s: The longest time between sweeps while there are entries.
     """
 

@@ -5,20 +5,21 @@ Rules
 1. There is one connection for each pair of nodes, and one from each document service (a *client*
    here) to each node. ``kvnode.rpc.links`` decides which end dials, and when idle links are closed.
 2. A newer connection from a peer replaces the older one, which is left over from before a restart.
-3. A request to a disconnected peer fails immediately. The failure is a value, not an exception.
-4. ``may_communicate`` can forbid communication with a peer. Such a peer is *linked* (it has a
-   connection) but not *connected* (usable for requests). It is sent only the state that could lift
-   the ban (``broadcast``), and its other requests are rejected. If a connected peer is banned, its
-   connection is closed, so that no request in flight arrives later.
+3. A request to a disconnected peer fails immediately. The failure is passed to the callback, not
+   raised.
+4. ``may_communicate`` can ban communication with a peer. A banned peer may have a *link* (a
+   connection), but is not *connected* (usable for requests). The link carries only the state that
+   could lift the ban (``broadcast``), and other requests on it are rejected. If a connected peer is
+   banned, its connection is closed, so that no request in flight arrives later.
 5. The node at a peer's address must prove that it is that peer. A rejected peer is sent the reason,
    and both ends report it (``kvnode.rpc.rejections``).
 6. In a secure cluster, a peer's certificate determines its identity, and its HELLO must match. A
    document service may use any certificate of the cluster. A dialer sends nothing if it reaches the
-   wrong node, which would otherwise adopt the new connection and close its working link to the
+   wrong node. That node would otherwise adopt the new connection, and close its working link to the
    dialer.
-7. A lost host may come back after another host has taken over its node's name. It is rejected, and
-   the link to its successor is kept (``outdated``). If two processes have the same name and the
-   node was not replaced, the first one is kept for as long as it responds.
+7. A node's former host may come back after the node was replaced on another host. The former host
+   is rejected, and the link to the new host is kept (``outdated``). If two processes have the same
+   name and the node was not replaced, the first one is kept for as long as it responds.
 8. A node or document service that does not support the cluster format is rejected.
 """
 
@@ -243,37 +244,37 @@ class Transport:
         }
 
     def reject_replaced_hosts(self) -> None:
-        """Close the links to hosts whose node has since been replaced on another host."""
+        """Close each link that leads to the former host of a replaced node."""
         for node, link in list(self.links.items()):
             if reason := self.outdated(node, link):
                 link.refuse(Refusal(reason, Rejection.HOST_REPLACED))
 
     def require_format(self, number: int) -> None:
-        """Reject all current and future peers that do not support a cluster format (rule 8)."""
+        """Reject all current and future peers that do not support cluster format ``number``."""
         self._required_format = number
         for connection, peer in list(self._peer_names.items()):
             self._reject_if_too_old(connection, peer)
 
     def format_of(self, node: NodeId) -> int | None:
-        """Return the newest format that a peer supports; None if it is not linked."""
+        """Return the newest cluster format that a peer supports, or None without a connection."""
         link = self.links.get(node)
         return None if link is None else link.handshake.peer_format
 
     def supports(self, node: NodeId, feature: str) -> bool:
-        """Return whether there is a connection to a peer whose handshake named a feature."""
+        """Return whether a peer has an open connection and supports a protocol feature."""
         link = self.peers.get(node)
         return link is not None and feature in link.handshake.peer_features
 
     def formats(self) -> dict[str, int]:
-        """Return the newest format that each peer supports, including document services."""
+        """Return the newest cluster format that each peer supports, including document services."""
         return {peer: link.handshake.peer_format for link, peer in self._peer_names.items()}
 
     def connected(self, node: NodeId) -> bool:
-        """Return whether ``node`` can be sent requests. Its link may be open or idle."""
+        """Return whether requests can be sent to ``node``. Its link may need reopening first."""
         return node in self.peers or node in self.idle_peers
 
     def linked(self, node: NodeId) -> bool:
-        """Return whether ``node`` is connected through an open link."""
+        """Return whether requests can be sent to ``node`` on a connection that is already open."""
         return node in self.peers
 
     def is_persistent(self, node: NodeId) -> bool:
@@ -291,7 +292,8 @@ class Transport:
     def persistent_peers(self) -> list[NodeId]:
         """Return the connected peers whose links are never closed for being idle.
 
-        Periodic messages to arbitrary peers must go to these, or no link would ever become idle.
+        Send periodic messages only to these peers. Messages to the others would keep their links
+        from becoming idle.
         """
         return [node for node in self.peers if self.idle_peers.is_persistent(node)]
 
@@ -344,9 +346,10 @@ class Transport:
         only: NodeId | None = None,
         size_bytes: int = 64,
     ) -> None:
-        """Broadcast a request to all linked peers, or send it to the peer ``only``.
+        """Send a request on every link, or only to the peer ``only``.
 
-        Later messages must not arrive without this one, so a connection is closed if it fails.
+        If the request fails, its connection is closed, so that the peer cannot receive later
+        messages without this one.
 
         Args:
             size_bytes: The approximate size of the fields.
@@ -359,7 +362,7 @@ class Transport:
             link.request(op, deadline_s, fields, size_bytes, partial(_close_on_failure, link))
 
     def review(self) -> None:
-        """Connect or disconnect each linked peer, as ``may_communicate`` now decides."""
+        """Connect or disconnect each peer according to the current ``may_communicate``."""
         for node, link in list(self.links.items()):
             connected = self.peers.get(node) is link
             if connected == self.may_communicate(node):
@@ -479,7 +482,7 @@ class Transport:
             )
 
     def on_unresponsive(self, connection: Connection) -> None:
-        """Report that a watched peer has become unresponsive."""
+        """Report that a monitored peer has become unresponsive."""
         node = NodeId(self._peer_names[connection])
         if self.peers.get(node) is connection:
             self._on_silent(node)
@@ -530,7 +533,7 @@ class Transport:
         return f"{who} responds at the address of {expected}" if subject else ""
 
     def _certificate_mismatch(self, connection: Connection, peer: str) -> str:
-        """Return the certificate's subject if it does not match the peer's name (rule 6)."""
+        """Return "" if the connection's certificate belongs to ``peer``, or else its subject."""
         return (
             certificate_mismatch(connection.certificate, self._cluster_id, peer)
             if self._tls
@@ -559,7 +562,10 @@ class Transport:
         return connection
 
     def _handle_dial_back_request(self, node: NodeId, knock: Connection) -> None:
-        """Handle a connection that was opened only to ask for a call back, and close it."""
+        """Handle a connection whose only purpose is to ask one end to dial the other.
+
+        Both ends call this method. The connection carries no requests, and is closed.
+        """
         if self.dialling.dials(node):
             self.doubt([node])
             self.idle_peers.need(node)
@@ -614,7 +620,10 @@ class Transport:
 
 
 def features_of(name: str) -> Sequence[str]:
-    """Return the protocol features to advertise. Document services lack the node features."""
+    """Return the protocol features that the process ``name`` advertises in its handshakes.
+
+    A document service does not advertise NODE_FEATURES.
+    """
     is_client = name.startswith(CLIENT_PREFIX)
     return [feature for feature in FEATURES if not (is_client and feature in NODE_FEATURES)]
 

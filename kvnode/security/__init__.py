@@ -11,5 +11,6 @@
 ``kvnode.config.nodefile`` stores certificates and keys in node and operator files. A cluster
 without them has no authentication, and listens on loopback.
 
-Invariant: a peer's identity comes from its certificate, never from its address or its claims.
+Invariant: a peer's identity comes from its certificate, never from its address or from the name
+that it sends.
 """

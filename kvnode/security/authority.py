@@ -3,8 +3,8 @@
 Rules
 -----
 1. A certificate identifies its subject by a URI: ``stele://CLUSTER/node/a1``. Its host names and
-   addresses are for clients that verify only the address they called. They also distinguish a
-   replaced host from its successor (``kvnode.security.identity``).
+   addresses are for clients that verify only the address that they connected to. They also
+   distinguish a replaced host from its successor (``kvnode.security.identity``).
 2. A CA signs for only one cluster, so any certificate from it proves membership.
 3. Certificates are valid from a day before they are issued, to tolerate clock skew.
 
@@ -121,7 +121,7 @@ def subject_in(certificate: str) -> Subject | None:
 
 
 def hosts_in(certificate: str) -> set[str]:
-    """Return the host names and addresses in a node's certificate, without the default ones."""
+    """Return a node certificate's host names and addresses, except those that all nodes have."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     hosts = set(names.get_values_for_type(x509.DNSName))

@@ -26,8 +26,9 @@ from kvnode.views.expiry import CertificateWarning, expiry_warning
 #: How often the files are checked for changes.
 CHECK_INTERVAL_S: Final = 10.0
 _DAY_S: Final = 86_400
-#: For each certificate, the start of its warning and the warning period. Tools that renew public
-#: certificates do so a few weeks before expiry, and must not trigger a warning.
+#: For each certificate, the first words of its warning, and how long before expiry the warning
+#: starts. Tools that renew public certificates do so a few weeks before expiry, and must not
+#: trigger a warning.
 _EXPIRY_WARNINGS: Final = {
     "node": ("has a certificate", 30 * _DAY_S),
     "authority": ("has a CA certificate", 30 * _DAY_S),
@@ -36,7 +37,7 @@ _EXPIRY_WARNINGS: Final = {
 
 
 class PresentedCertificates(NamedTuple):
-    """The certificates that a process presents."""
+    """The TLS certificates that a process presents to its peers and clients."""
 
     own: Credentials
     #: A separate certificate and key for the HTTP API. If empty, ``own`` is used there too.
@@ -82,7 +83,7 @@ class Certificates:
 
     @property
     def fingerprint(self) -> bytes:
-        """The SHA-256 of the certificate that the HTTP API presents, which the console verifies."""
+        """The SHA-256 fingerprint of the HTTP API's certificate. The web console verifies it."""
         seen = self._presented.certificate or self._presented.own.certificate
         return x509.load_pem_x509_certificate(seen.encode()).fingerprint(SHA256())
 
@@ -177,7 +178,7 @@ class Certificates:
             )
 
     def _file_versions(self) -> list[tuple[int, int, int]]:
-        """Return a value per file that changes when the file is modified, replaced or removed."""
+        """Return each file's (inode, size, modification time), to detect changes."""
         stamps = []
         for path in self._files:
             try:

@@ -6,8 +6,9 @@ Rules
    (``kvnode.security.authority``). Host names are not checked.
 2. A listener switches to a new certificate without a restart (``kvnode.security.certificates``).
 
-A context holds one certificate per key type, and ``load_cert_chain`` replaces only that of the same
-type. So a listener's context instead hands each connection over to the newest context.
+``load_cert_chain`` cannot be used for that switch, because it keeps an old certificate that has a
+different key type. Instead, a renewal builds new contexts, and the listener's original context
+hands each connection over to the newest one.
 """
 
 import ssl
@@ -47,7 +48,7 @@ class NodeContexts:
             context.sni_callback = partial(self._use_newest, index)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
-        """Switch to new certificates. If they are invalid, it raises and keeps the old ones."""
+        """Switch to new certificates. If they are invalid, raise and keep the old ones."""
         *self._newest_contexts, self.dial_nodes = self._build(own, certificate, key)
 
     def _use_newest(
@@ -91,9 +92,9 @@ def client_context(
 
     Args:
         own: The operator's client certificate.
-        allow_expired: Accept an expired certificate, so that it can be renewed. An attacker with an
-            old node file gains nothing from this, because the file also has the cluster secret,
-            which does not expire.
+        allow_expired: Accept an expired certificate, so that it can be renewed. This adds no risk:
+            the file that holds a node's expired certificate also holds the cluster secret, which
+            never expires.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

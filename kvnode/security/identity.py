@@ -42,7 +42,7 @@ class Credentials(Redacted, msgspec.Struct, frozen=True):
 
 
 class Subject(NamedTuple):
-    """The identity in a certificate's URI."""
+    """The identity that a certificate asserts, as in ``stele://CLUSTER_ID/KIND/NAME``."""
 
     kind: str
     cluster_id: str
@@ -59,7 +59,7 @@ def is_name(text: str) -> bool:
 
 
 def name_of_operator(name: str) -> str:
-    """Return the name under which an operator's certificates are revoked. No token can have it."""
+    """Return an operator's name in the revocation list. It cannot collide with a token's name."""
     return f"operator:{name}"
 
 
@@ -87,8 +87,9 @@ def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
 class Place(NamedTuple):
     """The host names and the issue time in a node's certificate.
 
-    A node that is replaced on another host gets a new certificate. If the lost host comes back, its
-    old certificate is still valid, and only these two facts distinguish it from its successor.
+    A node that is replaced on another host gets a new certificate. If the former host comes back,
+    its certificate is still valid. Only the host names and the issue time distinguish the two
+    hosts.
     """
 
     #: The host names and addresses. The host from the cluster file comes first.

@@ -227,7 +227,10 @@ class _DeferredProtocol(asyncio.Protocol):
 
 
 def permanent_failure_reason(error: BaseException) -> str:
-    """Return the reason for a failed dial; empty if the peer may simply be down."""
+    """Describe a connection error that needs an operator's attention, such as a TLS error.
+
+    Returns "" if the peer may simply be down.
+    """
     # A name such as ``a..b`` raises UnicodeError before any lookup.
     if isinstance(error, socket.gaierror | UnicodeError):
         return UNKNOWN_HOST

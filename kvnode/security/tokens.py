@@ -49,7 +49,7 @@ _KEY_DERIVATION_LABEL: Final = b"stele client tokens "
 #: The last second of the year 9999.
 TIME_MAX_S: Final = 253_402_300_799
 
-#: The limit on a revoked token's name (``kvnode.replica.access``).
+#: The longest token name that the revocation list can store (``kvnode.replica.access``).
 _NAME_BYTES_MAX: Final = 128
 #: An optional prefix of scope names, for identity providers that share scopes among services.
 _SCOPE_PREFIX: Final = "stele:"
@@ -70,7 +70,7 @@ class Scope(StrEnum):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The identity, permissions and lifetime of a token."""
+    """The contents of a token: its name, tenant, permissions and lifetime."""
 
     #: The name by which the token is revoked.
     name: str
@@ -154,7 +154,7 @@ class Signer:
         return self.sign_unvalidated(grant)
 
     def sign_unvalidated(self, grant: Grant) -> str:
-        """Sign a grant without validating its names, which may come from an identity provider."""
+        """Sign a grant without validating it. This allows names from an identity provider."""
         claims = {
             "iss": self._issuer,
             "aud": AUDIENCE,
@@ -169,7 +169,7 @@ class Signer:
 
 
 class Verifier:
-    """Verifies the cluster's own tokens, and passes all others to ``other``."""
+    """Verifies the cluster's own tokens, and passes other tokens to any external issuer."""
 
     def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:
         self._key = _derive_key(secret, cluster_id).public_key()

@@ -2,11 +2,11 @@
 
 Theory
 ------
-A partition's replicas are spread as widely as possible. At most ``host_max`` of them share a host,
-which is the lowest limit that still allows ``copies`` nodes. At most ``zone_max`` share a zone,
-which is the lowest limit given ``host_max``. Both are 1 if there are enough zones. The groups of
-nodes that satisfy both limits are the independent sets of a laminar matroid, which splits the
-problem into three parts that can be solved exactly, in sequence:
+A partition's replicas are spread as widely as possible. At most ``host_max`` replicas share a host,
+and at most ``zone_max`` share a zone. Each limit is as low as the nodes allow, and the host limit
+is chosen first. Both are 1 if there are enough zones. The problem splits into three parts, which
+are solved exactly and in sequence. (This works because the sets of nodes that satisfy both limits
+form a laminar matroid.)
 
 1. *Quotas*: the number of partitions for each node. Each replica in turn goes to the node whose
    load per weight stays lowest, as long as its host and zone have room (the D'Hondt method). Greedy
@@ -16,13 +16,13 @@ problem into three parts that can be solved exactly, in sequence:
 2. *Owners.* Every node keeps as many of its partitions as it may, and the empty slots are filled
    along cheapest paths (``_Assignment``): an empty slot goes to a node that is already at its
    quota, one of that node's slots goes to another node, and so on until a node below its quota is
-   reached. Moving a replica to a new node costs 1, and moving one back gains 1. This is a
+   reached. Moving a replica to a new node costs 1, and undoing such a move costs -1. This is a
    minimum-cost flow by successive shortest paths, so no equally balanced assignment moves less.
    (Among the cheapest paths, one with the fewest steps is taken, which keeps every partition on it
    valid.) With N zones, exactly the replicas of a leaving node, or the share of a joining one, are
    moved. With more zones some direct moves are forbidden, and the detours cost a little more.
-3. *First owners* are balanced in the same way, with each partition choosing among its owners: every
-   node is first in one N-th of its partitions, rounded up or down. This moves no data.
+3. *First owners.* The same method chooses which owner comes first in each partition's preference
+   list. Every node comes first in 1/N of its partitions, rounded up or down. This moves no data.
 
 Rules
 -----
@@ -181,7 +181,11 @@ def _in_previous_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
 
 
 def _spread_limits(shape: _NodeLocations, owners: int) -> _SpreadLimits:
-    """Return the lowest replica limits per host, then per zone, that allow ``owners`` replicas."""
+    """Return the limits on a partition's replicas per host and per zone.
+
+    The limits are the lowest that still leave room for ``owners`` replicas. The host limit is
+    minimised first.
+    """
     nodes_by_host = Counter((place.zone, place.host) for place in shape)
 
     def places(zone_max: int, host_max: int) -> int:
@@ -199,9 +203,10 @@ def _spread_limits(shape: _NodeLocations, owners: int) -> _SpreadLimits:
 def _quotas(
     shape: _NodeLocations, partitions: int, limits: _SpreadLimits
 ) -> tuple[list[int], list[int]]:
-    """Return each node's minimum and maximum partition count, minimising the load per weight.
+    """Return the minimum and the maximum number of partitions for each node.
 
-    The two differ by one where a node's last replica could equally well go to another node.
+    The numbers minimise the highest load per unit of weight. A node's maximum exceeds its minimum
+    if a replica could equally well go to another node.
     """
 
     def load_per_weight(node: int, load: int) -> float:
@@ -250,10 +255,10 @@ def _quotas(
 
 
 class _Assignment:
-    """An assignment of nodes to each partition's slots, improved by minimum-cost flow.
+    """Assigns nodes to the replica slots of each partition, using minimum-cost flow.
 
-    Taking a slot costs 1, or 0 in a partition that the node held before. Giving up a slot in a
-    partition that the node did not hold before costs -1.
+    The cost counts moved replicas. Adding a node to a partition costs 1, or 0 if the node held the
+    partition in the previous assignment. Undoing an addition that cost 1 costs -1.
     """
 
     def __init__(
@@ -349,7 +354,10 @@ class _Assignment:
         return known[source]
 
     def _one_step_away(self, sinks: _NodeMask, cost: int) -> _NodeMask:
-        """Return the nodes in ``sinks`` that can directly fill an empty slot at ``cost``."""
+        """Return the nodes in ``sinks`` that can fill an empty slot in one move of this ``cost``.
+
+        ``sinks`` is the set of nodes that are below their quota.
+        """
         if cost not in _STEP_COSTS:
             return 0
         if cost != self._cost:
@@ -387,13 +395,12 @@ class _Assignment:
     def _cheapest_paths(
         self, sinks: _NodeMask
     ) -> tuple[dict[_SourceNode, tuple[int, int]], dict[int, tuple[_SourceNode, int]]]:
-        """Find the cheapest chains of moves that give a replica to a node in ``sinks``.
+        """Find the cheapest chains of moves from an empty slot to a node that is below its quota.
 
-        Each chain starts at an empty slot. The algorithm is Bellman-Ford.
+        ``sinks`` is the set of those nodes. The algorithm is Bellman-Ford.
 
-        Returns:
-            For each node, its path's cost and length, and its path's last step: the node whose slot
-                it takes, and the partition.
+        Returns two mappings by node. The first gives the cost and length of the node's chain. The
+        second gives the chain's last move, as (node that gives up the slot, partition).
         """
         held = defaultdict[_SourceNode, list[int]](
             list, {_EMPTY_SLOT: list(self._unfilled_partitions)}
@@ -463,7 +470,7 @@ def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
 
 
 def _missing_counts_in(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
-    """Return the number of replicas that each node lacks, or 0 if it is not in ``nodes``."""
+    """Return a copy of the per-node counts ``missing``, with 0 for nodes outside ``nodes``."""
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 
 

@@ -1,9 +1,9 @@
-"""The cluster's format number, which says what its nodes may write to disk and send to each other.
+"""The cluster format: a version number that limits what nodes may store and send to each other.
 
 | number | allows |
 |---|---|
 | 4 | record version 1 |
-| 5 | record version 2 (erasure, attributes, binary and large content), and TAKE |
+| 5 | record version 2 (erasure, attributes, binary and large content), and read-and-erase |
 
 The number only grows (``kvnode.services.membership.upgrade``). A release runs at every format from
 ``OLDEST_FORMAT`` to ``NEWEST_FORMAT``, so it can share a cluster with the release before it.

@@ -8,12 +8,12 @@ Rules
 3. Ids are written as canonical lower-case UUIDs, and parsed in either case.
 4. Each tenant has a mask, and a document is stored under its id XOR that mask. Another tenant's id
    therefore maps to a key under which nothing is stored. The default tenant's mask is 0.
-5. A mask leaves the meaningful bits alone: the timestamp (which shows that a new id is absent), the
-   version, the variant and the last 16 bits. That leaves 58 bits, at the same positions in every
-   id. An id derived from a key has more free bits but needs no more masking, because the tenant's
-   name is part of its hash.
-6. Anyone who knows both forms of one id knows the mask, and can address other tenants' documents.
-   So clients must never see stored ids.
+5. A mask does not change an id's timestamp, version, variant or last 16 bits. (The timestamp lets a
+   replica tell without a disk read that it has not stored a new id.) The mask covers the other 58
+   bits. That is also enough for an id that is derived from a key, because the tenant's name is part
+   of its hash.
+6. Anyone who knows an id both masked and unmasked can compute the mask, and can address other
+   tenants' documents. So clients must never see stored ids.
 
 Source: RFC 9562 (text section 4, UUIDv7 section 5.7, UUIDv8 section 5.8).
 """
@@ -45,9 +45,9 @@ _CANONICAL_LENGTH: Final = 36
 
 
 def partition_of(document_id: bytes, partitions: int) -> PartitionId:
-    """Return an id's partition, which is the top bits of its uniformly random 16-bit tail.
+    """Return the partition of a document id, which is computed from the id's last 16 bits.
 
-    ``partitions`` is a power of two in 1..65536.
+    Those bits are uniformly random. ``partitions`` is a power of two in 1..65536.
     """
     return partition_of_tail(document_id[14] << 8 | document_id[15], partitions)
 
@@ -62,8 +62,8 @@ def uuid7(
 ) -> DocumentId:
     """Build a time-ordered id from a clock reading and 10 random bytes, of which 74 bits are used.
 
-    ``partition`` sets the top bits of the tail, so that a node can mint ids in its own partitions.
-    The lower bits stay random.
+    The last 16 bits are chosen so that the id falls into ``partition``. A node can thus generate
+    ids in its own partitions.
     """
     width = _ID_SUFFIX_VALUES // partitions
     drawn = int.from_bytes(random, "big")
@@ -82,8 +82,8 @@ def uuid8_of_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> Docume
     """Derive the id for an idempotency key, so that a retry on any node finds the same record.
 
     Args:
-        cluster_id: 16 bytes that key the hash, so one cluster's ids reveal nothing about another's.
-        tenant: The key's tenant. Tenants choose their keys independently, so keys may collide.
+        cluster_id: The 16-byte key of the hash. It makes the ids of different clusters unrelated.
+        tenant: The tenant's name. It is hashed too, because two tenants may use the same key.
         idempotency_key: At most 255 bytes in UTF-8. It is not normalised.
     """
     digest = bytearray(

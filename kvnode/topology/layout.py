@@ -11,16 +11,17 @@ Rules
 1. Each step of a change replaces at most one owner of each partition, so a larger change takes
    several steps. N is the same before and after.
 2. Each step has four phases, each with its own epoch. "Old" and "new" are the owners before and
-   after the step, and "W counts" says which acknowledgements a write needs:
+   after the step:
 
-       phase    the new owner                   writes go to       W counts     reads go to
-       FILL     is rebuilt                      old and new        old          old
-       LEVEL    syncs with each old owner       old and new        W + 1        old
-       SWITCH   serves reads                    old and new        W + 1        new
-       RETIRE   (the old owner hands over       new                W            new
-                 its data, then drops it)
+       phase    work                                     writes go to   acks needed   reads go to
+       FILL     the new owner copies the partition       old and new    W of old      old
+       LEVEL    the new owner syncs with each old one    old and new    W + 1         old
+       SWITCH   reads move to the new owners             old and new    W + 1         new
+       RETIRE   the departing owner hands over its       new            W of new      new
+                data, and then drops it
 
-   W + 1 acknowledgements from N + 1 holders include at least W old and W new owners.
+   During a move, a partition has N + 1 replicas. A write that waits for W + 1 of them therefore
+   reaches at least W old and W new owners.
 3. A phase ends when every member has done its work and has *settled*, which means that its requests
    from earlier phases have finished. So concurrent requests are at most one phase apart, and the
    quorums of adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and RETIRE
@@ -104,7 +105,10 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
 
     @property
     def is_last_step(self) -> bool:
-        """Whether this step reaches the target owners, ignoring their order."""
+        """Whether the rebalancing is complete after the current step.
+
+        That is so if each partition's new owners are its target owners, in any order.
+        """
         pairs = zip(self.new, self.target, strict=True)
         return all(frozenset(replicas) == frozenset(target) for replicas, target in pairs)
 
@@ -126,7 +130,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return self.phase is Phase.STABLE
 
     def order(self) -> tuple[int, bytes]:
-        """Return the sort key of this layout. The newest layout has the greatest (rule 5)."""
+        """Return a sort key by which newer layouts are greater: the epoch, then the digest."""
         return self.epoch, self.digest()
 
     def digest(self) -> bytes:
@@ -141,9 +145,10 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
 
     @cached_property
     def encoded(self) -> bytes:
-        """The encoding for the wire and the disk, in which owners are indices into ``members``.
+        """The layout, serialized for the network and the disk.
 
-        It fits into an RPC frame with any valid settings.
+        Owners are encoded as indices into ``members``, so the result fits into an RPC frame with
+        any valid settings.
         """
         indices = {node: index for index, node in enumerate(self.ids)}
 
@@ -207,7 +212,7 @@ def decode_layout(encoded: bytes) -> Layout:
 
 
 def _check_owners(layout: Layout) -> None:
-    """Raise ValueError if a layout's owner lists are invalid, so that quorums might not overlap."""
+    """Raise ValueError if a layout's owner lists are invalid. Quorums might then not overlap."""
     rows = zip(layout.old, layout.new, layout.target, strict=True)
     for partition, (old, new, target) in enumerate(rows):
         for replicas in (old, new, target):
@@ -237,7 +242,7 @@ def changed(
     remove: Sequence[NodeId] = (),
     weights: Mapping[NodeId, float] | None = None,
 ) -> Layout:
-    """Start a layout change, and return its first layout.
+    """Start adding, removing or reweighting nodes, and return the layout of the first phase.
 
     Raises:
         ValueError: The change is impossible. The message is meant for an operator.

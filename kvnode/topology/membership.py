@@ -1,33 +1,33 @@
 """Gossip-based membership and failure detection, after SWIM.
 
 A node notices immediately when its connection to a member breaks. If no new connection follows, it
-gossips a *doubt*, which asks whether any node has a newer heartbeat. A live member *refutes* the
-doubt with a new heartbeat. Otherwise it becomes suspect, and later dead.
+gossips a *liveness query*, which asks whether any node has a newer heartbeat of that member. A live
+member responds by raising its heartbeat counter. Otherwise it becomes suspect, and later dead.
 
 Rules
 -----
-1. A member's state is ordered by (incarnation, heartbeat, status), and the greater wins. That is a
-   join-semilattice, so messages may be late, lost, repeated or reordered. A member's ring epoch
-   changes only together with its heartbeat.
+1. A member's state is (incarnation, heartbeat, status), where the incarnation counts its starts.
+   Merging two states keeps the greater one, so messages may be late, lost, repeated or reordered. A
+   member's ring epoch changes only together with its heartbeat.
 2. At the same heartbeat, DEAD beats SUSPECT beats ALIVE, and any newer heartbeat beats them all. A
    suspicion spreads only among nodes that know nothing newer, so a node that was cut off for an
    hour and suspects everyone does no harm when it returns.
-3. Only a member itself raises its heartbeat: when it is doubted or suspected, and when its ring
-   changes. In an idle cluster no heartbeat changes, and all nodes agree. (SWIM refutes with the
-   incarnation. Here the incarnation counts restarts on disk, so refutations use a counter in
-   memory.)
+3. Only a member itself raises its heartbeat: when it is queried or suspected, and when its ring
+   changes. In an idle cluster no heartbeat changes, and all nodes agree. (In SWIM, a member refutes
+   a suspicion by raising its incarnation. Here the incarnation is stored on disk, so the in-memory
+   heartbeat is raised instead.)
 4. A restart raises the incarnation, which beats every heartbeat of earlier incarnations.
 5. A node never suspects a member that it is connected to. The timeout starts when the connection
    closes, and restarts with each heartbeat that others relay. So a member that is reachable only
    indirectly is not suspected.
-6. A pause of this process causes no suspicion. If a check is several intervals late, the pause is
-   subtracted from every member's silence.
+6. A pause of this process causes no suspicion. If a check is several intervals late, the pause does
+   not count towards any member's timeout.
 7. The members are those of the current layout. Updates about other nodes are ignored, because they
    cannot be reached.
 
-In one exchange, A sends ``digest()``. B responds with ``updates_for_digest`` that digest and with
-its own digest. A merges the updates, and sends ``updates_for_digest`` B's digest. Nodes with equal
-``summary`` hashes skip the exchange.
+In one exchange, node A sends its ``digest``. Node B responds with the updates that A lacks
+(``updates_for_digest``), and with its own digest. A merges the updates, and sends those that B
+lacks. Nodes with equal ``summary`` hashes skip the exchange.
 
 Source: Das, Gupta, Motivala, "SWIM", DSN 2002, section 4.2 (suspicion, incarnation); van Renesse et
 al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS 2008 (digests of
@@ -46,12 +46,13 @@ from kvnode.topology.ids import NodeId
 
 #: The limit on rows per message.
 MEMBERS_MAX: Final = 1024
-#: After this many intervals of silence, a member is doubted, then suspected, then dead. A process
-#: has time to restart before it is suspected.
+#: After this many intervals without contact, a member is queried, then suspected, then declared
+#: dead. A process has time to restart before it is suspected.
 LIVENESS_QUERY_INTERVALS: Final = 2.0
 SUSPECT_INTERVALS: Final = 4.0
 DEAD_INTERVALS: Final = 30.0
-#: After a refutation, the member is not doubted again for this many intervals.
+#: After a member has responded to a liveness query, it is not queried again for this many
+#: intervals.
 QUERY_COOLDOWN_INTERVALS: Final = 10.0
 #: A longer gap between checks means that this process was paused.
 PROCESS_PAUSE_INTERVALS: Final = 5.0
@@ -62,7 +63,10 @@ _Count = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
 class Status(IntEnum):
-    """A member's status. At equal heartbeats the greater wins. The numbers are on the wire."""
+    """A member's status. If heartbeats are equal, the higher status wins a merge.
+
+    The numbers are part of the wire protocol.
+    """
 
     ALIVE = 0
     SUSPECT = 1
@@ -70,7 +74,7 @@ class Status(IntEnum):
 
 
 class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A gossip query that asks whether any node has a newer heartbeat of an unresponsive member."""
+    """A gossip query for a newer heartbeat of an unresponsive member."""
 
     node: _Name
     #: The number of times that the member has started; 0 if it has never been seen.
@@ -144,9 +148,9 @@ class Membership:
             for name in sorted({*peers, node})
         }
         #: When each disconnected member last showed activity. After a refutation this may be in the
-        #: future, which postpones the next doubt.
+        #: future, which postpones the next liveness query.
         self._silent_since_s = {peer: now_s for peer in self._members if peer != node}
-        #: By node, the heartbeat (incarnation, heartbeat) that was last doubted.
+        #: By node, the (incarnation, heartbeat) in the latest liveness query.
         self._queried_heartbeats: dict[NodeId, tuple[int, int]] = {}
         #: The updates to push to the neighbours immediately.
         self._urgent_updates: dict[NodeId, Member] = {}
@@ -160,8 +164,8 @@ class Membership:
     def own(self) -> Member:
         """Return this node's own membership state.
 
-        Its incarnation is higher than the one given at start-up if peers know a later one. This
-        node's data directory is then an old copy.
+        If peers know a later incarnation (start count) of this node, the state has that
+        incarnation. This means that the node was started from an old copy of its data directory.
         """
         return self._members[self.node]
 
@@ -212,7 +216,7 @@ class Membership:
         return self._summary_hash
 
     def digest(self) -> tuple[Version, ...]:
-        """Return this node's version of each member, so that a peer can send what is newer."""
+        """Return the version of each member's state, so that a peer can send newer states."""
         return tuple(
             Version(known.node, known.incarnation, known.heartbeat, known.status)
             for known in self.members()
@@ -228,7 +232,7 @@ class Membership:
         )
 
     def newer_than(self, doubts: Iterable[Doubt]) -> tuple[Member, ...]:
-        """Return the state of each member in ``doubts`` whose heartbeat is newer on this node."""
+        """Answer liveness queries: return the queried members that have a newer heartbeat here."""
         known = [(doubt, self._members.get(doubt.node)) for doubt in doubts]
         return tuple(
             member for doubt, member in known if member is not None and member.beat > doubt.beat
@@ -262,9 +266,10 @@ class Membership:
         return changes
 
     def _note_heartbeat(self, row: Member, known: Member, now_s: float) -> bool:
-        """Restart a member's failure timeout if ``row`` has a newer heartbeat than ``known``.
+        """Restart a member's failure timeout if the update ``row`` has a newer heartbeat.
 
-        Returns whether that heartbeat answers an open query about whether the member is alive.
+        ``known`` is the member's current state. Returns whether the heartbeat answers a pending
+        liveness query.
         """
         is_doubted = row.node in self._queried_heartbeats
         is_beat = row.beat > known.beat
@@ -293,8 +298,7 @@ class Membership:
     def doubt(self, doubt: Doubt, now_s: float) -> bool:
         """Record a query about whether another node, in any region, is still alive.
 
-        Returns:
-            Whether the doubt is new, and so must be forwarded.
+        Returns whether the query is new, and so must be forwarded.
         """
         known = self._members.get(doubt.node)
         if known is not None and doubt.beat < known.beat:
@@ -307,7 +311,10 @@ class Membership:
         return True
 
     def due_liveness_queries(self, now_s: float) -> tuple[Doubt, ...]:
-        """Return a liveness query for each member that has newly been unresponsive for too long."""
+        """Return a liveness query for each member that has been unresponsive for too long.
+
+        Members that are already queried, suspect or dead are skipped.
+        """
         limit_s = LIVENESS_QUERY_INTERVALS * self._interval_s
         return self.liveness_queries_for(
             node
@@ -322,7 +329,7 @@ class Membership:
         return tuple(Doubt(member.node, member.incarnation, member.heartbeat) for member in known)
 
     def check_timeouts(self, now_s: float) -> list[MemberChanged]:
-        """Mark silent peers as suspect or dead. Call this once per interval, after ``receive``."""
+        """Mark unresponsive peers suspect or dead. Call once per interval, after ``receive``."""
         since_s = now_s - self._last_check_s
         self._last_check_s = now_s
         if since_s > max(PROCESS_PAUSE_MIN_S, PROCESS_PAUSE_INTERVALS * self._interval_s):
@@ -360,9 +367,9 @@ class Membership:
 def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
     """Choose this round's gossip peers: a live one, and sometimes a suspect or dead one.
 
-    If no node contacted a peer that is considered dead, that peer could never refute it, and the
-    halves of a healed partition would stay apart. The probability is chosen so that, on average,
-    each suspect or dead peer is contacted by one live node per round.
+    Dead peers must be contacted too. Otherwise they could never show that they are alive, and the
+    two sides of a network partition would stay apart after it heals. The probability is chosen so
+    that, on average, each suspect or dead peer is contacted by one live node per round.
 
     Args:
         random: Uniform in [0, 1).

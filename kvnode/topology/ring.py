@@ -1,6 +1,7 @@
 """The consistent-hashing ring of a region: preference lists, fallback nodes and read order.
 
-A ring is a value on which all nodes agree. Each node decides for itself which nodes are up.
+All nodes agree on the ring, but each node decides for itself which nodes are up. A partition's
+*primaries* are its regular replicas. A *fallback node* stands in for a primary that is down.
 
 Rules
 -----
@@ -60,7 +61,10 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
     moves: Mapping[int, Move] = {}
 
     def primaries(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        """Return a partition's owners in preference order: ``copies``, plus one during a move."""
+        """Return a partition's replicas in preference order.
+
+        There are ``copies`` of them, or one more while the partition is being moved.
+        """
         return self.owners[partition]
 
     def _move(self, partition: PartitionId) -> Move:
@@ -70,7 +74,10 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return self._move(partition).readers
 
     def filling(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        """Return the primaries that receive writes, but whose acknowledgements do not count yet."""
+        """Return a partition's new replicas that are still copying its data.
+
+        They receive writes, but their acknowledgements do not count towards a quorum yet.
+        """
         return self._move(partition).filling
 
     def voters(self, partition: PartitionId) -> tuple[NodeId, ...]:
@@ -97,7 +104,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return found
 
     def quorum_share(self, required: int, is_up: Callable[[NodeId], bool]) -> float:
-        """Return the fraction of partitions with at least ``required`` readable replicas up."""
+        """Return the fraction of partitions with at least ``required`` replicas up for reads."""
         served = 0
         for partition, primaries in enumerate(self.owners):
             move = self.moves.get(partition)
@@ -106,18 +113,19 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return served / self.partitions
 
     def under_replicated(self, is_up: Callable[[NodeId], bool]) -> int:
-        """Return the number of partitions that have a primary down."""
+        """Return the number of partitions that have at least one replica down."""
         return sum(not all(map(is_up, primaries)) for primaries in self.owners)
 
 
 def fallback_nodes(
     ring: Ring, partition: PartitionId, zones: Mapping[NodeId, str]
 ) -> tuple[NodeId, ...]:
-    """Return the nodes that can substitute for a partition's primaries, in order of use.
+    """Return the nodes that can substitute for a partition's replicas, in order of use.
 
-    Each next node comes from a zone with the fewest primaries and fallback nodes so far, so it adds
-    a zone where possible. Within a zone the order differs between partitions, so a failed node's
-    load is spread over all others. In a large region the result is an even sample of the members.
+    Zones that hold the fewest replicas and earlier fallback nodes come first, which spreads the
+    copies over more zones. Within a zone, the order differs between partitions, so a failed node's
+    load is spread over all others. In a large region, only an evenly spaced sample of the members
+    is returned.
 
     This costs one hash per fallback node, so callers cache the result with the ring.
     """
@@ -175,10 +183,10 @@ def read_order(
 ) -> tuple[ReplicaTarget, ...]:
     """Sort the targets of a read so that the likely fastest comes first.
 
-    Primaries precede fallback nodes, because a fallback node holds only writes since the primary
-    went down, so its "absent" proves nothing. Within each group the order is: this node, nodes in
-    its zone, then by latency. Ties keep their order, which causes no hot spot because
-    ``kvnode.topology.claim`` spreads first owners evenly.
+    Primaries precede fallback nodes, because a fallback node has only the writes since the primary
+    went down, and may lack a document that exists. Within each group the order is: this node, nodes
+    in its zone, then by latency. Ties keep their preference order. That causes no hot spot, because
+    each node comes first equally often (``kvnode.topology.claim``).
 
     Args:
         self_node: The reading node; None if it is not a member of the region.

@@ -13,16 +13,16 @@ Version = tuple[str, int, bytes]
 
 
 class Rings:
-    """The newest layouts and rings of all regions, over the same partitions.
+    """The newest known layout and ring of each region. All regions have the same partitions.
 
-    A request needs only its own region's ring. Irreversible decisions, such as a purge or the fate
-    of a stale copy, involve the owners in all regions.
+    A request needs only its own region's ring. Irreversible decisions, such as purging a tombstone
+    or dropping a stale copy, involve the replicas in all regions.
 
-    Layouts change while a node runs (``kvnode.topology.layout``), so do not cache results across
-    ``adopt``.
+    Layouts change while a node runs (``kvnode.topology.layout``), so a cached result is invalid
+    after a call to ``adopt``.
 
     Args:
-        region_of: The region of each node, also of nodes that are not members yet.
+        region_of: The region of each node, including nodes that are not members yet.
     """
 
     def __init__(self, layouts: Iterable[Layout], region_of: dict[NodeId, str]) -> None:
@@ -45,7 +45,9 @@ class Rings:
         self.region_of.update(dict.fromkeys(layout.ids, layout.region))
 
     def newer(self, encoded: bytes) -> Layout | None:
-        """Decode a layout. Returns None if it is not newer, or its region is unknown.
+        """Decode a layout, and return it if it is newer than its region's current layout.
+
+        Returns None otherwise, or if the region is unknown.
 
         Raises:
             ValueError: The layout is malformed, or belongs to another cluster.
@@ -71,7 +73,7 @@ class Rings:
         return list(self.layouts[region].ids)
 
     def owners(self, partition: int) -> list[NodeId]:
-        """Return a partition's primaries in all regions, grouped by region."""
+        """Return a partition's replicas in all regions, grouped by region."""
         rings = self.by_region.values()
         return [owner for ring in rings for owner in ring.primaries(PartitionId(partition))]
 

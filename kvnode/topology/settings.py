@@ -68,8 +68,8 @@ class StorageSettings(_Table, frozen=True, kw_only=True):
     """``[storage]``: the fsync policy and the free space thresholds."""
 
     fsync: Literal["always", "interval", "os"] = "always"
-    #: The ballast must cover two write buffers of 64 MiB: LevelDB flushes one when it reopens after
-    #: a full disk, and the deletes that follow need another.
+    #: The ballast is reserved disk space. It must cover two write buffers of 64 MiB: LevelDB
+    #: flushes one when it reopens after a full disk, and the deletes that follow need another.
     ballast_bytes: _Bytes = 160 * 1024 * 1024
     disk_low_bytes: _Bytes = 256 * 1024 * 1024
 
@@ -213,8 +213,8 @@ class NodeSettings(_Table, frozen=True, kw_only=True, dict=True):
     def cluster_id(self) -> str:
         """The id of the cluster whose file lists this node; empty if unknown.
 
-        It is neither a key in the file nor a field of the struct. Requests to a node include it, so
-        that a node of another cluster on the same port rejects them.
+        ``ClusterSettings`` sets this value; it is not a key of ``[[node]]``. Requests to the node
+        include it. If a node of another cluster is listening on that port, it then rejects them.
         """
         known: str = self.__dict__.get("cluster_id", "")
         return known

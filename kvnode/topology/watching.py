@@ -5,12 +5,12 @@ Rules
 1. A region's nodes are arranged in several circles, each ordered by a different hash of their ids.
    A node and its neighbours in each circle monitor each other.
 2. Unreachable nodes are skipped, so the next nodes take their places.
-3. Such a graph has short paths, and splits only if very many nodes fail. So news that each node
-   forwards to its neighbours spreads quickly, at a constant cost per node.
+3. The resulting graph has short paths, and splits only if very many nodes fail. Each node forwards
+   updates to its neighbours, so updates spread quickly, at a constant cost per node.
 4. Each node also monitors one node of each other region, to notice immediately when that region is
-   cut off. A region's nodes choose as many different ones as possible.
-5. In a very large cluster, only a few nodes of a region, its *lookouts*, monitor another region.
-   They notify the others when it is unresponsive.
+   cut off. Where possible, no two nodes of a region monitor the same remote node.
+5. In a very large cluster, only a few nodes of a region monitor each remote region. They notify the
+   other nodes when that region is unresponsive.
 
 Source of the circles: Law and Siu, "Distributed Construction of Random Expander Networks", INFOCOM
 2003.
@@ -28,7 +28,7 @@ from kvnode.topology.ids import NodeId
 SMALL_CLUSTER_NODES_MAX: Final = 16
 #: In a larger cluster, idle links between regions may be closed (``kvnode.rpc.links``).
 FULL_MESH_NODES_MAX: Final = 33
-#: The number of lookouts that a region has for each other region; see rule 5.
+#: How many of a region's nodes monitor each remote region (rule 5).
 REGION_MONITOR_COUNT: Final = 3
 #: With two circles a node has at most four neighbours, and is cut off only if all of them fail.
 NEIGHBOUR_CIRCLE_COUNT: Final = 2
@@ -43,7 +43,11 @@ def may_go_idle(nodes: int) -> bool:
 
 
 def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
-    """Return the nodes that ``node`` monitors: those next to it in each of several hash orders."""
+    """Return the peers that ``node`` monitors.
+
+    The nodes are sorted by several different hashes of their ids. In each order, ``node`` monitors
+    its predecessor and its successor.
+    """
     found: dict[NodeId, None] = {}
     for circle in range(NEIGHBOUR_CIRCLE_COUNT):
         position = _position(node, circle)
@@ -68,7 +72,7 @@ def counterparts(
 
 
 def lookouts(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
-    """Choose which of ``nodes`` monitor another region. The choice differs for each region."""
+    """Choose which of ``nodes`` monitor the remote ``region``. Each region gets its own choice."""
     return nsmallest(
         REGION_MONITOR_COUNT, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0)
     )

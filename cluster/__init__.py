@@ -8,6 +8,6 @@
     backup/        backup, restore and export   edge/            load balancer configuration
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
 
-Invariant: nodes import nothing from this package. The files that they read are defined in
-``kvnode.config``, and their responses to operators in ``kvnode.views``.
+Invariant: nodes import nothing from this package. ``kvnode.config`` defines the files that nodes
+read, and ``kvnode.views`` defines their responses to operators.
 """

@@ -196,7 +196,7 @@ def stele(
 
 
 def build_app(only: str | None = None) -> typer.Typer:
-    """Build the command line, with all commands or with the one named ``only``."""
+    """Build the typer application. If ``only`` names a command, register just that command."""
     app = _create_typer(callback=stele, no_args_is_help=True)
     for section, commands in _COMMANDS.items():
         for name, command in commands.items():
@@ -231,7 +231,7 @@ def _find_command_name(arguments: Sequence[str]) -> str | None:
 
 
 def __getattr__(name: str) -> typer.Typer:
-    """Provide ``app``, the complete command line, to tools that inspect it."""
+    """Build the module attribute ``app``, the complete typer application, on demand for tools."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return build_app()
@@ -256,10 +256,10 @@ def main() -> None:
 
 
 def _build_app_without_gc(only: str | None) -> typer.Typer:
-    """Build the command line with garbage collection paused, and freeze the imported objects.
+    """Build the typer application with garbage collection paused, and then call ``gc.freeze``.
 
-    Modules are never garbage. Scanning them during the imports and again at exit takes a noticeable
-    share of a short command's time.
+    Imported modules never become garbage. Scanning them during the imports, and again at exit,
+    would take a noticeable share of a short command's time.
     """
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""Creates, reads and removes a cluster's directory. This text calls it VAR, after ``--var``.
+"""Creates, reads and removes a cluster's directory. It is called VAR, after the option ``--var``.
 
 A local cluster has the files below. A cluster on other hosts has ``operator.stele`` instead
 (``cluster.hosts``), and VAR may then be the path of that file.
@@ -21,8 +21,8 @@ Rules
    over, which loses nothing because no node has run yet.
 2. Only the files above are ever removed, and no cluster is created in a directory that holds
    anything else. A mistyped VAR must not destroy a home directory.
-3. Commands that change VAR take a lock on the directory. The kernel releases it however the command
-   exits.
+3. Commands that change VAR take a lock on the directory. The kernel releases the lock even if the
+   command is killed.
 4. Processes on other hosts are not started or stopped from here. ``require_local`` prints the
    command to use instead.
 """
@@ -71,9 +71,9 @@ class ClusterDirectory:
     root: Path
 
     def command(self, words: str) -> str:
-        """Adapt a command such as ``stele start a2`` so that it can be pasted for this cluster.
+        """Rewrite a command such as ``stele start a2`` so that the user can run it on this cluster.
 
-        The result names the program by a path that works here, since ``stele`` may not be on PATH.
+        The result may give the program's path, because ``stele`` may not be on PATH.
         """
         if self.is_remote:
             root = shlex.quote(str(self.root))
@@ -82,7 +82,7 @@ class ClusterDirectory:
 
     @cached_property
     def _nodes(self) -> Sequence[NodeSettings]:
-        """The cluster's nodes. Cached, because a large cluster may have hundreds of findings."""
+        """The cluster's nodes. Cached, because ``command`` may be called hundreds of times."""
         try:
             return read_cluster_file(self.cluster_file).node
         except ConfigError:
@@ -116,7 +116,7 @@ class ClusterDirectory:
         return sorted(path.name for path in nodes.iterdir()) if nodes.is_dir() else []
 
     def move_aside(self, node: str, timestamp: str) -> Path | None:
-        """Move a node's files into a subdirectory and return it, or None if there are no files.
+        """Move a node's files into a new subdirectory. Return it, or None if there were no files.
 
         The files stay inside the node's directory, because that may be a mount point.
         """
@@ -133,7 +133,7 @@ class ClusterDirectory:
         return aside
 
     def replaced_directories(self, node: str) -> list[Path]:
-        """Return the directories that hold a node's replaced databases, oldest first."""
+        """Return the old databases that ``stele replace`` has kept for a node, oldest first."""
         renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED_PREFIX}*"))
         return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED_PREFIX}*"))]
 
@@ -159,7 +159,10 @@ class ClusterDirectory:
         return self.root / "run" / "edge.json"
 
     def process_path(self, name: str) -> Path:
-        """Return the path that identifies a node or the load balancer in its command line."""
+        """Return the path that appears in a process's command line, and so identifies the process.
+
+        For a node this is its data directory, and for the load balancer its configuration file.
+        """
         return (self.edge_file if name == EDGE else self.node_directory(name)).resolve()
 
     def has_cluster(self) -> bool:
@@ -193,7 +196,10 @@ class ClusterDirectory:
             draft.unlink(missing_ok=True)
 
     def require_local(self, command: str) -> None:
-        """Raise UsageError if the nodes run on other hosts, suggesting how to run ``command``."""
+        """Raise UsageError if the nodes run on other hosts.
+
+        The error message explains how to run ``command`` on those hosts.
+        """
         if self.is_remote:
             raise UsageError(
                 f"the nodes of {self.root} run on other hosts. Use {self.command(command)} instead."
@@ -281,7 +287,10 @@ class ClusterDirectory:
             )
 
     def remove(self) -> list[Path]:
-        """Delete the cluster's files. Returns what was kept: unrelated files, symlink targets."""
+        """Delete the cluster's files, and return the paths that were kept.
+
+        Files that Stele did not create are kept, and so are the targets of symlinks.
+        """
         if not self.has_cluster() and not (self.root / _UNFINISHED_CLUSTER_FILE).exists():
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
@@ -327,9 +336,10 @@ def _remove(path: Path) -> None:
 
 
 def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
-    """Return the settings of the named nodes. A host's name selects all nodes on that host.
+    """Return the settings of the named nodes. Raises UsageError for an unknown name.
 
-    The load balancer's name is ignored. Raises UsageError for an unknown name.
+    A name may also be that of a host with several nodes: ``a1`` selects ``a1-1``, ``a1-2`` and so
+    on. The name ``edge`` (the load balancer) is skipped.
     """
     nodes = {node.id: node for node in var.settings().node}
     selected: dict[str, NodeSettings] = {}

@@ -27,9 +27,10 @@ _NON_FILE_CODECS: Final = ("idna", "punycode", "raw-unicode-escape", "unicode-es
 
 
 def entry_bytes_max(content_bytes_max: int) -> int:
-    """Return the size limit of one input line, row or object, given the content size limit.
+    """Return the size limit for one line, CSV row or JSON object in an input file.
 
-    It allows for JSON escapes, which take up to six bytes for one byte of content.
+    It is much larger than the content limit, because a JSON escape takes up to six bytes per byte
+    of content.
     """
     return max(ENTRY_BYTES_MAX, 6 * content_bytes_max + 32 * 1024)
 

@@ -17,9 +17,11 @@ EXIT_UNREACHABLE: Final = 3
 class CommandError(Exception):
     """A failed command. The message is shown to the user, and states the problem and the fix.
 
-    Any call may raise it; docstrings mention it only where a caller can handle it. Add a subclass
-    only if a caller must distinguish it. An invalid cluster file raises ``ConfigError`` instead,
-    because nodes read that file too. It is reported like a UsageError.
+    Any function may raise this error, so docstrings mention it only where a caller can handle it.
+    Add a subclass only if a caller must distinguish it.
+
+    An invalid cluster file raises ``ConfigError`` instead, because nodes read that file too. The
+    command reports a ``ConfigError`` like a ``UsageError``.
     """
 
     #: The default exit code.

@@ -40,8 +40,9 @@ def plan_cluster(
 ) -> ClusterSettings:
     """Return the settings of a new local cluster with ``nodes`` nodes in each region.
 
-    Region a uses the ports from ``port_base`` + 101 (HTTP), + 1101 (RPC) and + 2101 (operations).
-    Each further region is 100 higher. These ranges grow if they are too small for the nodes.
+    With a ``port_base`` of 8000, node a1 gets the ports 8101 (HTTP), 9101 (RPC) and 10101
+    (operations). Each further node adds 1, and each further region adds 100. The gaps between
+    regions and between kinds of port grow if there are too many nodes for them.
     """
     if not 1 <= regions <= REGIONS_MAX:
         raise UsageError(f"REGIONS={regions}: a cluster has 1 to {REGIONS_MAX} regions.")
@@ -107,10 +108,11 @@ def plan_new_node(
 ) -> NodeSettings:
     """Return the settings for a node that is being added to a cluster.
 
-    On loopback, the ports are derived from the number in the node's name if they are free. A node
-    that returns under its old name thus gets its old ports, where its peers expect it. By default
-    the region is derived from the name, the zone is the one with the fewest nodes, and the host is
-    that of the region's last node.
+    By default, the region is derived from the node's name, and the zone is the one with the fewest
+    nodes. The default host is the host of the region's last node.
+
+    On loopback, the node gets the ports that match the number in its name, if they are free. So a
+    node that is added again under its old name gets its old ports, where its peers expect it.
     """
     if any(node.id == name for node in settings.node):
         raise UsageError(f"node {name} already exists. Choose another name.")

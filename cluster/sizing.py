@@ -80,7 +80,7 @@ class NodeUsage(NamedTuple):
 
     @property
     def limit_fractions(self) -> dict[str, float]:
-        """For each resource except memory, the fraction of its limit in use, highest first."""
+        """The usage of each limited resource as a fraction of its limit, highest first."""
         fractions = {
             "CPU": self.cores / CPU_UTILISATION_MAX,
             "disk": self.disk_bytes / DISK_BYTES_MAX,
@@ -141,9 +141,9 @@ def node_usage(workload: Workload, nodes: int) -> NodeUsage:
 def cores(workload: Workload, nodes: int) -> float:
     """Return the CPU cores that each node uses.
 
-    Requests are spread over all nodes, so in a larger cluster more reads are forwarded. A node's
-    idle cost grows with the number of peers, up to the size at which idle cross-region connections
-    are closed.
+    Requests are spread over all nodes, so a larger cluster forwards more reads. Each open
+    connection to a peer also costs CPU while idle. That cost stops growing at FULL_MESH_NODES_MAX
+    nodes, because larger clusters close idle connections between regions.
     """
     reads, created, arriving = _node_request_rates(workload, nodes)
     work_us = (

@@ -57,9 +57,9 @@ def watch(
 
 @contextmanager
 def live_display() -> Iterator[Callable[["RenderableType"], None]]:
-    """Yield a function that prints its argument over the previous output.
+    """Yield a function that displays its argument in place of the previous output.
 
-    In a pipe or a dumb terminal, the function appends instead.
+    In a pipe or a dumb terminal, the function appends to the output instead.
     """
     from rich.live import Live
 
@@ -77,9 +77,9 @@ ProgressCallback = Callable[..., None]
 
 @contextmanager
 def progress_bars(console: "Console") -> Iterator[Callable[[str, int], ProgressCallback]]:
-    """Yield a function that starts a progress bar, given its name and number of steps.
+    """Yield a function ``start_bar(name, total)`` that starts a progress bar.
 
-    The bar shows documents per second and the remaining time. It is hidden without a terminal.
+    The bar shows documents per second and the remaining time. It is shown only on a terminal.
     """
     from rich.progress import Progress, TextColumn
 

@@ -8,9 +8,10 @@ Rules
    port ignores the request, and WrongCluster is raised.
 3. The cluster file holds the credentials. ``open_cluster_file`` attaches them to each node's
    settings, so callers need not handle them.
-4. A node's certificate establishes its identity. A different node at its address is rejected.
-5. The HTTP API may use a certificate that the operator supplied. Its host name is then verified, as
-   in a browser.
+4. A node's certificate establishes its identity. If another node responds at that address, the
+   connection fails.
+5. The client-facing HTTP API may use a certificate that the operator supplied. In that case the
+   certificate's host name is verified, as in a browser.
 """
 
 import http.client
@@ -55,7 +56,7 @@ class _TLSContexts(NamedTuple):
 
 
 class WrongNode(OSError):
-    """The certificate at a node's address belongs to a different node. The message names both."""
+    """The server's certificate names a different node than the one expected at that address."""
 
 
 def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSettings:
@@ -169,9 +170,9 @@ class WrongCluster(NoResponse):
 
 
 class AccessDenied(NoResponse):
-    """The node is reachable, but TLS or authentication failed between it and the operator.
+    """The node is reachable, but the TLS handshake or the operator's authentication failed.
 
-    ``kvnode.views.rejections.remedy`` returns the fix for ``reason``.
+    Pass ``reason`` to ``kvnode.views.rejections.remedy`` to get advice on how to fix it.
     """
 
     def __init__(self, node: NodeSettings, reason: str) -> None:
@@ -246,7 +247,7 @@ def get(path: str, response_type: type[_Response]) -> Request[_Response]:
 def post(
     path: str, response_type: type[_Response], body: object = None, method: str = "POST"
 ) -> Request[_Response]:
-    """Build a request with an optional JSON body, and a JSON response of ``response_type``."""
+    """Build a request with an optional JSON body. Its response is decoded as ``response_type``."""
     encoded = None if body is None else msgspec.json.encode(body)
 
     def send(node: NodeSettings, timeout_s: float) -> _Response:

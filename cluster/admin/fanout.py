@@ -78,7 +78,8 @@ def send_action(
 def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Unreachable:
     """Build the error to raise when no node has responded.
 
-    If one of the ``reasons`` is a wrong cluster or wrong credentials, the message reports that.
+    ``reasons`` are the errors of the individual requests. If one of them shows a wrong cluster or
+    wrong credentials, the message reports that cause.
     """
     for reason in reasons:
         if isinstance(reason, WrongCluster):

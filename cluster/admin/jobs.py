@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. One node per region, the *first member*, starts its layout changes. Every node of the region
-   knows which node that is.
+1. In each region, one node starts all layout changes. It is called the *first member*. Every node
+   of the region knows which node that is.
 2. Following a job does not affect it. The job continues when the command exits, and several
    commands can follow the same job.
 """
@@ -47,15 +47,19 @@ def current_layout(settings: ClusterSettings, region: str) -> LayoutView:
 
 
 def newest_view(views: Sequence[LayoutView]) -> LayoutView:
-    """Return the report with the newest layout. Reports from non-members are a last resort."""
+    """Return the node report that has the newest layout.
+
+    Reports from nodes that are not members of the region are used only if no member responded.
+    """
     members = [view for view in views if view.node in view.own.ids]
     return max(members or views, key=lambda view: (view.own.epoch, len(view.own.members)))
 
 
 def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
-    """Fetch the layout as each responding node of a region sees it. Raises Unreachable.
+    """Fetch a region's layout from each of its responding nodes. Raises Unreachable.
 
-    In a large region the nodes send brief views, except for one node that has the newest layout.
+    In a large region, only one node with the newest layout sends it in full. The others send a
+    summary.
     """
     nodes = settings.region_nodes(region)
     if len(nodes) <= LARGE_CLUSTER_NODES:
@@ -74,7 +78,11 @@ def first_member(settings: ClusterSettings, region: str) -> NodeSettings:
 def follow_layout_change(
     settings: ClusterSettings, region: str, after: int, console: Console
 ) -> LayoutView:
-    """Show progress until the region has a stable layout with an epoch later than ``after``."""
+    """Show a progress bar until a region has finished rebalancing, and return its new layout.
+
+    Args:
+        after: The epoch (version number) of the layout before the change.
+    """
 
     def work() -> JobProgress | None:
         views = layout_views(settings, region)

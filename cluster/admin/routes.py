@@ -44,7 +44,10 @@ def node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) ->
 
 
 def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Fetch a node's settings by table. Raises NoResponse for nodes of older releases."""
+    """Fetch a node's settings as {TOML table: {key: value}}.
+
+    Raises NoResponse for nodes of older releases, which lack this route.
+    """
     request = get("/admin/settings", dict[str, dict[str, dict[str, Any]]])
     return request(node, timeout_s)["tables"]
 
@@ -57,7 +60,8 @@ def traces(query: str) -> Request[TracesView]:
 def owners(document_id: str, tenant: str) -> Request[OwnersView]:
     """Build the request that lists a document's replicas.
 
-    If ``tenant`` is empty, ``document_id`` is used as it is stored, without mapping it to a tenant.
+    With a ``tenant``, ``document_id`` is the id that this tenant's clients see. Without one, it is
+    the id under which the document is stored.
     """
     return get(_tenant_path(tenant, "owners", document_id), OwnersView)
 

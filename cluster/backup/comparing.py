@@ -1,24 +1,28 @@
 """Finds the records that the cluster has and a backup lacks, by comparing Merkle tree digests.
 
-A *tree range* is one leaf of a partition's Merkle tree, or one time bucket. A *bucket* holds the
-documents that expire, or the tombstones that are purged, during one time interval. It has *ended*
-when the nodes have dropped it after that interval. A *line* is one document's JSON in the backup.
+A *tree range* is one leaf of a partition's Merkle tree, or one time bucket. A *bucket* covers one
+time interval, and holds either the documents that expire or the tombstones that are due for purging
+in it. After that interval the nodes drop the bucket, and it has *ended*. A *line* is one document's
+JSON in the backup.
 
 The caller sends the requests and writes the lines, so the simulator can run this code unchanged.
 
 Rules
 -----
-1. Every reachable replica is queried, so a write is found if any replica has it. Reading the first
-   replica takes time in proportion to the changes. The others usually have the same digests.
+1. Every reachable replica is queried, so a write is found if any replica has it. The time to read
+   the first replica is proportional to the number of changes. The other replicas usually have the
+   same digests, and so cost little.
 2. Hints are read first. If a hint is delivered meanwhile, its record is in the Merkle trees, which
    are read next.
-3. A partition that the backup does not have yet is read from one replica, page by page. Otherwise
-   ids and digests are compared, and one node merges all replicas' records for the ids that differ.
-   So a stale replica or region never undoes a delete or an erasure that the backup already has.
+3. A partition that the backup does not have yet is read from one replica, page by page. For other
+   partitions, ids and digests are compared. For each id that differs, one node merges the records
+   of all replicas. So a stale replica or region never undoes a delete or an erasure that the backup
+   already has.
 4. A record may be in the backup but on no node. It counts as purged if a majority of the replicas
-   in every region reports it absent, and a ``purged`` line is written. There is one exception. If
-   the record is a live document and its replicas have purged no tombstone since the backup, their
-   disks may be old copies. The document then counts as *lost*, and stays in the backup.
+   in every region reports it absent, and a ``purged`` line is written. There is one exception. A
+   live document cannot have been purged if its replicas have purged no tombstone since the backup.
+   Their disks may have been restored from old copies, so the document counts as *lost* and stays in
+   the backup.
 5. A bucket that has ended is removed from the index without writing a line, because each record has
    its own expiry or purge time. An expired document is not added to the backup, even if its bucket
    has not ended yet.
@@ -67,8 +71,8 @@ _DIGEST_BYTES: Final = 8
 _RANGES_PER_REQUEST_MAX: Final = 1024
 #: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCK_SKEW_MS: Final = 10_000
-#: The time at which documents count as known to be alive if the backup has no complete layer. It is
-#: later than 1970 by more than any request timeout, and earlier than any deletion.
+#: If the backup has no complete layer, its documents are assumed to have been alive at this time.
+#: It is earlier than any deletion, but later than 1970 by more than any request timeout.
 _EARLIEST_ALIVE_TIME_MS: Final = 86_400_000
 #: The number of partitions that ``compare`` processes at a time.
 _PARTITIONS_PER_GROUP: Final = 16
@@ -78,7 +82,7 @@ _LISTED_IDS_MAX: Final = 10
 
 @dataclass
 class Comparison:
-    """Compares some partitions of a backup with their replicas, and emits the missing records."""
+    """Compares some partitions of a backup with the cluster, and emits the records it must add."""
 
     nodes: Nodes
     #: The backup's index before this run.
@@ -147,7 +151,8 @@ class Comparison:
     def incomplete_partitions(self) -> list[int]:
         """Return the partitions in which the backup may be incomplete (rule 7).
 
-        Either too few replicas were read, or they could not determine a document's state.
+        In these partitions, either too few replicas were read, or the replicas could not determine
+        a document's state.
         """
         cluster_info = self.nodes.about
 
@@ -249,7 +254,7 @@ class Comparison:
                     self._changed_ranges.add(erased_range)
 
     def _is_current_range(self, tree_range: TreeRange) -> bool:
-        """Return whether a tree range is still compared. Past time buckets are not."""
+        """Return True, unless the range is a time bucket that the nodes have dropped."""
         return tree_range.number >= self._first_open_bucket[tree_range.partition, tree_range.family]
 
     async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
@@ -314,10 +319,10 @@ class Comparison:
             await self._fetch_merged_records(node, differing_ids)
 
     async def _resolve_absent_records(self) -> None:
-        """Handle the records that are in the backup, but not in the same tree range on any node.
+        """Find out why some records of the backup were not found on any node, and update the index.
 
-        Records that were purged, or have moved to another range, are removed from the index.
-        Documents that the cluster has lost stay (rule 4).
+        A record that was purged, or has moved to another Merkle tree range, is removed from its old
+        range in the index. A document that the cluster has lost stays in the backup (rule 4).
         """
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
@@ -377,13 +382,14 @@ class Comparison:
     async def _fetch_merged_records(
         self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
     ) -> set[bytes]:
-        """Have a node merge all replicas' records for these ids, and add them to the backup.
+        """Fetch the newest state of these documents through ``node``, and add it to the backup.
 
-        Returns the ids that no replica has any more. Raises NodeFailed.
+        The node merges the records of all replicas. Returns the ids that no replica has any more.
+        Raises NodeFailed.
 
         Args:
-            alive_ms: The time at which the documents are known to have been alive; see
-                ``RecordsRequest``.
+            alive_ms: A time at which the documents were certainly not deleted yet. The node uses it
+                to tell lost documents from purged ones (``RecordsRequest``).
         """
         absent: set[bytes] = set()
         start = 0
@@ -464,7 +470,7 @@ class Comparison:
     def _set_record_digest(
         self, tree_range: TreeRange, document_id: bytes, digest: int | None, *, changed: bool = True
     ) -> None:
-        """Set a record's digest in a Merkle tree range, or remove the record if it is None.
+        """Set a record's digest in a Merkle tree range. If ``digest`` is None, remove the record.
 
         Args:
             changed: Whether the range must be written to the backup's index.
@@ -484,7 +490,7 @@ class Comparison:
 
 
 def _erased_ids_range(bucket: TreeRange) -> TreeRange:
-    """Return the index range that lists which tombstones of a time bucket were erased."""
+    """Given a time bucket of tombstones, return the index range that lists its erased documents."""
     return replace(bucket, family=ERASED)
 
 
@@ -510,8 +516,8 @@ async def compare(
 ) -> Differences:
     """Compare a backup with the live cluster, without changing either.
 
-    If a record differs, its timestamps show whether it changed after the backup or the backup
-    missed it.
+    For each record that differs, the timestamps decide the cause: either the record changed after
+    the backup was taken, or the backup missed it.
 
     Args:
         report: The progress callback. It receives the number of partitions just compared.

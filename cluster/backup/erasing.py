@@ -2,21 +2,24 @@
 
 Content is *obsolete* when the cluster no longer stores it: the document was erased, has expired,
 was purged after a delete, or was replaced by a new document with the same key. The content's
-SHA-256 and fingerprint are removed too. So is its digest in the index, from which a short secret
-could be brute-forced.
+SHA-256 and fingerprint are removed too. The record's digest in the index is also removed, because
+short content could be brute-forced from it.
 
 Rules
 -----
-1. An ordinary delete removes nothing, so the document can be recovered from the backup for as long
-   as from the cluster. When its recovery window ends, the cluster erases or purges it.
+1. An ordinary delete removes nothing. A deleted document stays recoverable from the backup as long
+   as it is recoverable from the cluster. When its recovery window ends, the cluster erases or
+   purges it.
 2. A document that has disappeared from the cluster without being deleted is never removed
    (``cluster.backup.comparing``, rule 4).
-3. Tombstones stay, without content. They are needed to restore into a cluster whose disks are old.
-4. Only the backup's files determine what is removed. The inputs are the layers that are not marked
-   ``erasure_applied``, and the parts whose ``review_at_ms`` has passed. One write of the manifest
-   switches to the new files, so after a crash the next run finds the same work.
-5. A part's index lists every document that has content in that part and no expiry or purge time. So
-   only the parts that hold obsolete content are read and rewritten.
+3. Tombstones stay, without content. A restore needs them if the cluster's disks are old copies that
+   still have the deleted documents.
+4. Only the backup's files determine what is removed. A run examines the layers that it has not
+   processed yet (``erasure_applied``), and the parts in which content may have expired or been
+   purged by now (``review_at_ms``). One write of the manifest switches to the new files, so after a
+   crash the next run finds the same work.
+5. If a document has content in a part, and has no expiry or purge time, that part's index lists it.
+   So only the parts that hold obsolete content are read and rewritten.
 """
 
 import re
@@ -71,7 +74,7 @@ class _Erasure:
         self._current_bucket = now_ms // manifest.bucket_ms
         #: For documents with obsolete records, the digests of the records to keep.
         self._kept_digests_by_id: dict[bytes, frozenset[int]] = {}
-        #: Expired documents of the open bucket. Earlier buckets are cleared as a whole.
+        #: The expired documents of the current time bucket. Earlier buckets are cleared as a whole.
         self._expired_ids: set[bytes] = set()
         #: The names of files to rewrite. An outdated index file lists a superseded record, so its
         #: part may hold the content.
@@ -107,10 +110,10 @@ class _Erasure:
     def _mark_outdated_index_files(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
     ) -> None:
-        """Mark the index files that list an outdated version of a document.
+        """Mark for rewriting the index files that list an outdated version of a document.
 
         Args:
-            keep: By document id, the digests of the versions that are not outdated.
+            keep: The documents to look for. Maps each id to the digests of its versions that stay.
             buckets: The time buckets to search, in addition to the documents' Merkle tree leaves.
         """
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
@@ -147,7 +150,7 @@ class _Erasure:
         self._next_review_ms_by_file[part.data.name] = review_at_ms
 
     def _mark_versions_of_purged(self, partition: int, purged: set[bytes]) -> None:
-        """Mark for removal the earlier live versions of documents whose tombstones were purged."""
+        """Schedule the removal of all earlier versions of the ``purged`` documents."""
         buckets = self._index.buckets(partition)
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
         for tree_range in [*leaves, *buckets]:
@@ -186,7 +189,11 @@ class _Erasure:
         return tree_range.family == EXPIRING and tree_range.number == self._current_bucket
 
     def apply(self, part: Part) -> Part:
-        """Return a part without the content that ``plan`` marked, rewriting files as needed."""
+        """Remove the content that ``plan`` found from one part (a data file and its index file).
+
+        Files that change are written under new names. Returns the part's new entry for the
+        manifest.
+        """
         review_at_ms = self._next_review_ms_by_file.get(part.data.name, part.review_at_ms)
         part = replace(part, review_at_ms=review_at_ms)
         has_outdated_index = part.index.name in self._outdated_index_files
@@ -199,7 +206,7 @@ class _Erasure:
         return part
 
     def _classify_lines(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
-        """Yield each line of a part, its JSON, and whether its content must be removed."""
+        """Yield (decoded line, JSON, whether to remove its content) for a part's lines."""
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
         ):
@@ -260,9 +267,10 @@ class _Erasure:
 
 
 def _digests_to_keep(newest: Line) -> frozenset[int] | None:
-    """Given a document's newest line, return the digests of its versions that stay in the backup.
+    """Return the digests of a document's versions that may stay in the backup.
 
-    Returns None if all versions stay, as they do after an ordinary delete (rule 1).
+    ``newest`` is the document's newest line. Returns None if all versions stay, as they do after an
+    ordinary delete (rule 1).
     """
     if newest.purged:
         return _NO_DIGESTS

@@ -4,10 +4,10 @@ Rules
 -----
 1. Loading an export restores the same content and the remaining TTL. A document that the format
    cannot represent exactly is skipped and counted.
-2. Two documents with the same content stay separate, because each gets an idempotency key derived
-   from its id, unless its record has the original key.
-3. With ids, the lines are those of the backup, and ``stele load --with-ids`` recreates the same
-   records.
+2. Each document is exported with an idempotency key, so two documents with the same content stay
+   separate. If the original key is not stored, a key is derived from the document's id.
+3. With ``--with-ids``, the backup's lines are exported unchanged, and ``stele load --with-ids``
+   recreates the same records.
 """
 
 import csv

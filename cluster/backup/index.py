@@ -7,12 +7,13 @@ all documents can be read without it.
 
 Rules
 -----
-1. Each part of a layer has an index file. The file has an entry for each range that the part
-   changed, with all records of that range. A range's newest entry supersedes its older ones.
+1. Each part of a layer has an index file. For each range that the part changed, the file has one
+   entry, which lists all records of that range. A range's newest entry supersedes its older ones.
 2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. An entry without records means that the range has become empty.
-4. Ranges of the family ERASED exist in backups only. They list the erased documents of the DELETED
-   bucket with the same number, so that a stale replica can't bring their content back.
+4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have one
+   extra family, ERASED. Such a range lists the erased documents of the DELETED bucket with the same
+   number, so that a stale replica can't bring their content back.
 
     file    := count(4) range*count record*
     range   := family(1) partition(2) number(8) digest(8) records(4)
@@ -40,7 +41,7 @@ Records = dict[bytes, int]
 
 
 class _RangeEntry(NamedTuple):
-    """The digest and record count of one Merkle tree range, and where an index file lists them."""
+    """An index file's entry for one Merkle tree range: digest, record count and file position."""
 
     digest: int
     record_count: int
@@ -122,7 +123,9 @@ class Index:
     def count_documents_and_tombstones(self, first_expiring: int = 0) -> tuple[int, int]:
         """Return the numbers of documents and of tombstones in the backup.
 
-        Documents in expiry buckets before number ``first_expiring`` have expired, and do not count.
+        Args:
+            first_expiring: The number of the current time bucket. Documents in earlier buckets have
+                expired, and are not counted.
         """
         documents = deletions = 0
         for ranges in self._entries_by_partition.values():

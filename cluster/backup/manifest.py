@@ -33,7 +33,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """A data file and its index file, with one backup run's changes to consecutive partitions."""
+    """A piece of a backup layer: one data file and its index file, for a range of partitions."""
 
     first_partition: int
     last_partition: int
@@ -50,7 +50,7 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Layer(msgspec.Struct, frozen=True):
-    """The changes that one backup run added, or that several runs added if they were merged."""
+    """The changes that one backup run added. A merged layer holds the changes of several runs."""
 
     #: Up to this layer, the backup has every write that was acknowledged before this time.
     complete_to_ms: int
@@ -100,7 +100,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def complete_to_ms(self) -> int:
-        """The backup has every write that was acknowledged before this time. 0 if unknown."""
+        """The time up to which the backup has every acknowledged write, or 0 if that is unknown."""
         complete = [
             layer for layer in self.layers if layer.kind == "records" and not layer.doubtful
         ]
@@ -108,7 +108,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def newest_layers(self) -> list[Layer]:
-        """The newest layer of each kind. These show whether the whole backup is complete."""
+        """The newest layer of each ``Layer.kind``. The backup is complete if these layers are."""
         return list({layer.kind: layer for layer in self.layers}.values())
 
     def files(self) -> list[File]:
@@ -143,9 +143,10 @@ def describe_file(name: str, file: IO[bytes]) -> File:
 
 
 def deletions_complete_to(layers: Sequence[Layer]) -> Callable[[int], int]:
-    """Return a function from a partition to the time up to which the backup has all its deletes.
+    """Return a function that tells, for a partition, how current the backup's deletes are.
 
-    The function returns 0 for a partition that no run has read completely.
+    The function returns a time in milliseconds. The backup has every delete in that partition
+    before this time. It returns 0 for a partition that no run has read completely.
     """
     complete = [
         (layer.complete_to_ms, frozenset(layer.doubtful))
@@ -180,9 +181,9 @@ def read_manifest(location: Location) -> Manifest | None:
 
 
 def write_manifest(location: Location, manifest: Manifest) -> Manifest:
-    """Replace the manifest atomically, which makes the files that it lists part of the backup.
+    """Replace the manifest atomically. This commits the files that it lists to the backup.
 
-    Returns the manifest as written, with the lowest format version that fits its records.
+    Returns the manifest as written. Its format version is the lowest that can hold its records.
     """
     versions = (part.record_version for layer in manifest.layers for part in layer.parts)
     manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))

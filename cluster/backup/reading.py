@@ -77,7 +77,7 @@ class Backup:
                 return
 
     def faults(self) -> Iterator[tuple[File, str]]:
-        """Verify each file's size and checksum, and yield the file with its error, or with ""."""
+        """Verify each file's size and checksum. Yield (file, error); the error is "" if intact."""
         manifest, checked = self.manifest, set[File]()
         files = manifest.files()[::-1]
         while files:
@@ -90,7 +90,7 @@ class Backup:
             yield file, fault
 
     def _newer_manifest(self, manifest: Manifest) -> Manifest | None:
-        """Re-read the manifest, and return it if files in ``manifest`` have since been replaced."""
+        """Return the current manifest if a backup run has replaced any old files, or else None."""
         current = read_manifest(self.storage) if self.may_change_concurrently else None
         if current is None or current.cluster_id != manifest.cluster_id:
             return None

@@ -2,10 +2,11 @@
 
 Rules
 -----
-1. A batch goes to a replica of all its documents, which forwards them to the other replicas
-   (``kvnode.services.backup.restoring``).
-2. Live documents are sent first, and tombstones last. An old tombstone is purged as soon as every
-   replica has it. After that, nodes would reject older documents, which might have been deleted.
+1. All documents in a batch have the same replicas. The batch is sent to one of them, which forwards
+   it to the others (``kvnode.services.backup.restoring``).
+2. Live documents are sent first, and tombstones last. The order matters because an old tombstone is
+   purged as soon as every replica has it. After a purge, nodes reject older documents, because they
+   cannot tell whether those were deleted.
 3. A batch that fails is retried on another replica, as long as the restore makes progress. Only a
    full disk stops the restore at once, because every replica needs space.
 4. A restore is idempotent and keeps no state. After an interruption it is simply run again.
@@ -45,7 +46,8 @@ class RestoreError(Exception):
 class RestoreItem(msgspec.Struct, frozen=True):
     """A document or tombstone to restore.
 
-    The backup has every delete in this document's partition up to ``complete_to_ms``.
+    The backup has every delete that happened in this document's partition before
+    ``complete_to_ms``.
     """
 
     line: Line
@@ -53,7 +55,7 @@ class RestoreItem(msgspec.Struct, frozen=True):
 
 
 def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[RestoreItem]]:
-    """Return two iterators: a backup's live documents, and its tombstones, to restore in order.
+    """Return iterators over a backup's live documents and its tombstones, in restore order.
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """

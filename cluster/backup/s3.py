@@ -6,11 +6,11 @@ Rules
 -----
 1. A lock excludes other writers. It needs no conditional writes, which some servers lack. A writer
    creates its own lock object and then lists all lock objects. Listings are strongly consistent, so
-   of two concurrent writers at least one sees the other, and backs off.
+   if two writers do this at once, at least one sees the other's object and backs off.
 2. The lock's holder rewrites its lock object periodically. A lock object that is older than
    LOCK_EXPIRES_S, by the server's clock, was left by a process that died.
-3. A holder that could not renew for half of that time stops writing and deleting, because another
-   writer may have taken over.
+3. If the holder could not renew its lock for half of that time, it stops writing and deleting,
+   because another writer may have taken over.
 """
 
 import errno

@@ -45,7 +45,7 @@ class Locked(Exception):
 
 
 class Storage(ABC):
-    """The interface for reading and writing a backup's files. ``str`` returns the location."""
+    """The interface for reading and writing a backup's files. ``str(storage)`` is the location."""
 
     #: The directory for temporary files. None: the system's default.
     temp_directory: Path | None = None
@@ -56,7 +56,7 @@ class Storage(ABC):
 
     @abstractmethod
     def read_at(self, name: str, offset: int, size: int) -> bytes:
-        """Read up to ``size`` bytes at an offset of an index file. Many small reads are cheap."""
+        """Read up to ``size`` bytes of an index file, from ``offset``. Small reads are cheap."""
 
     @abstractmethod
     def create(self, name: str) -> IO[bytes]:
@@ -80,7 +80,7 @@ class Storage(ABC):
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
-        """Return a context manager for the write lock. It raises Locked instead of waiting."""
+        """Return a context manager that holds the write lock. It raises Locked if that is taken."""
 
     def retention_warning(self) -> str:
         """Return a warning if this storage keeps copies of deleted files, or "" otherwise."""

@@ -7,7 +7,8 @@ Rules
 1. The run's time is recorded before anything is read. Every write that was acknowledged earlier is
    on a replica or in a hint by then, so it is found. Only a document that is deleted during the run
    may be missing, along with its tombstone. This host's clock may be ahead of the nodes' clocks,
-   which timestamp the deletes, so the earlier of the two times is used.
+   which timestamp the deletes, so the run's time is the earlier of this host's time and the nodes'
+   time.
 2. Several groups are read concurrently, from different nodes. They are written in order.
 3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
 4. Each part (a data file and its index) is added to the manifest as soon as it is durable. The
@@ -190,7 +191,11 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Mani
 
 
 def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
-    """Add a layer to the manifest. If it is complete, drop earlier empty and deletion layers."""
+    """Add a layer to the manifest, and write the manifest.
+
+    If the new layer is complete, it makes two kinds of earlier layers redundant, and they are
+    dropped: empty layers, and the tombstone-only layers that older releases wrote.
+    """
     # A complete layer covers everything that empty layers and journals of deletions recorded.
     layers = [
         old

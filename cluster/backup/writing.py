@@ -4,13 +4,14 @@ Rules
 -----
 1. Lines are in partition order, and within a partition in the order in which they were found.
    ``PartitionGroup`` sorts them, a few partitions at a time.
-2. A part is closed when it is large enough, and when the run ends, even by an error. It is then
-   durable and part of the backup. Until then, readers ignore its files.
+2. A part is closed when it is large enough, and when the run finishes or fails. It is then durable
+   and part of the backup. Until then, readers ignore its files.
 3. The number of files stays small, even after years. When there are more than LAYERS_MAX layers,
-   the newest ones are merged. Each older layer joins that merge if it is no larger than the layers
-   already chosen. A line is thus rewritten only a few times, however many runs there are.
-4. A merged layer counts as complete if its newest input does. The incomplete layers after the last
-   complete one are therefore merged only with each other.
+   the newest ones are merged. Going from newer to older, a layer is included if it is no larger
+   than the total of those already included. A line is thus rewritten only a few times, however many
+   runs there are.
+4. A merged layer inherits the completeness of its newest input. Layers that are newer than the last
+   complete layer are therefore merged only with each other.
 5. A layer has one line for each id. If a run finds a stale copy first and its erasure later, the
    content is never written to the backup.
 """
@@ -122,9 +123,9 @@ class PartitionGroup:
         self.close()
 
     def _drop_superseded_lines(self, partition: int, lines: bytes) -> bytes:
-        """Return ``lines`` without those that a later line for the same document supersedes.
+        """Drop each line that is superseded by a later line for the same document.
 
-        Call it with a partition's lines in the order in which they were written.
+        A partition's ``lines`` must be passed in the order in which they were written.
         """
         superseded = self._superseded_counts.get(partition)
         if superseded is None:
@@ -144,7 +145,7 @@ class PartitionGroup:
 
 @dataclass
 class LayerWriter(AbstractContextManager["LayerWriter"]):
-    """Writes the files of one backup layer. As a context manager, it commits the last file."""
+    """Writes the files of one backup layer. Leaving its context commits the unfinished files."""
 
     storage: Storage
     #: The name of the layer's directory.

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Nodes are probed before any document is sent. So another cluster on the same ports receives no
-   documents, and no request waits for a node that hangs.
+1. Nodes are probed before any document is sent. This keeps documents away from another cluster that
+   uses the same ports, and avoids waiting for a node that hangs.
 2. A secure cluster accepts only requests with a token. The command uses the operator's credentials
    to issue itself a short-lived one.
 """
@@ -51,7 +51,7 @@ _OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
 
 
 class _Readiness(msgspec.Struct):
-    """The ``ready`` field of a ``/readyz`` response. The full response type is slow to import."""
+    """A ``/readyz`` response, reduced to one field because the full type is slow to import."""
 
     ready: bool
 
@@ -100,7 +100,7 @@ def find_usable_nodes(
 
 
 class DocumentInvocation(Invocation):
-    """The context of commands such as ``get`` and ``put``, which send document requests."""
+    """The shared options of ``get``, ``put``, ``take`` and ``rm``, and their request sending."""
 
     def __init__(
         self,

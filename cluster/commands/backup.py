@@ -1,7 +1,7 @@
 """``stele backup``: takes and verifies backups.
 
-If the result may be incomplete, this command, ``restore`` and ``export`` all report that and exit
-with a non-zero code.
+If a backup may be incomplete, the command reports that and exits with a non-zero code. ``restore``
+and ``export`` do the same.
 """
 
 import asyncio
@@ -181,7 +181,7 @@ def _print_result(call: Invocation, result: RunResult, target: str, started_s: f
 
 
 def _quote_location(location: str) -> str:
-    """Return a backup's location as it can be pasted into a command."""
+    """Quote a backup's path or URL for use in a shell command."""
     return shlex.quote(location) if is_url(location) else quote_path(Path(location))
 
 

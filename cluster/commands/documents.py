@@ -1,7 +1,7 @@
 """Commands for existing documents: ``get``, ``take`` and ``rm``.
 
-Scripts call them in loops, and most of their time is spent on imports. A test keeps the slow
-modules out (``tests/clients/test_command_imports.py``).
+Scripts call these commands in loops, and imports take most of their run time. A test checks that
+they import no slow modules (``tests/clients/test_command_imports.py``).
 """
 
 import base64
@@ -87,7 +87,7 @@ def take(
 
 
 def _print_document(call: DocumentInvocation, response: Answer, document: stele.Document) -> bool:
-    """Print a document. Returns False without printing if it is binary and stdout is a terminal."""
+    """Print a document, and return whether it was printed. Binary content never goes to a TTY."""
     if call.is_json:
         print_json(msgspec.json.decode(response.body))
         return True

@@ -152,8 +152,9 @@ def _describe_new_cluster(
 ) -> list[Printable]:
     """Describe a new cluster's files, and the commands to run next.
 
-    ``converted`` is the directory of a local cluster that was converted with ``--from`` and stays
-    on this host. Otherwise it is None.
+    Args:
+        converted: The old cluster's directory, if ``--from`` converted a local cluster whose nodes
+            stay on this host. Otherwise None.
     """
     pairs = list(zip(files, hosts, strict=True))
     # For a large cluster, show one host as an example. `-o json` lists them all.

@@ -279,7 +279,7 @@ def _print_trace_advice(call: Invocation, result: TracesView, wanted: str) -> No
 def _document_history(
     nodes: Sequence[NodeSettings], document: str, tenant: str
 ) -> tuple[list[dict[str, Any]], OwnersView]:
-    """Return a document's events and replicas, which exist even if no request was traced."""
+    """Return the logged events that mention a document, and the state of its replicas."""
     owners = first_response(nodes, routes.owners(document, tenant))
     ids = {document, owners.stored_id}
     lines_by_node, _ = poll_events(Poller(nodes))

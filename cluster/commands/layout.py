@@ -248,7 +248,7 @@ def _follow_change(call: Invocation, region: str, epoch: int, *, wait: bool) -> 
 
 
 def _parse_weights(arguments: list[str]) -> tuple[dict[NodeId, float], float | None]:
-    """Parse ``--weight`` into the weights of named members and the weight of new nodes."""
+    """Parse the values of ``--weight``. Returns ({node: weight}, the weight for new nodes)."""
     weights: dict[NodeId, float] = {}
     new_weight = None
     for argument in arguments:
@@ -316,10 +316,11 @@ def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> N
 def _print_layout(
     call: Invocation, view: LayoutView, views: Sequence[LayoutView], *, show_all: bool = False
 ) -> None:
-    """Print a region's layout as ``view`` reports it, and any staged change.
+    """Print a region's layout, and any staged change.
 
-    ``views`` are the reports of all responding nodes. They are needed because only the node that
-    starts layout changes reports the staged change.
+    Args:
+        view: The node report whose layout is printed.
+        views: The reports of all responding nodes. Only one of them includes the staged change.
     """
     own = view.own
     call.console.print(_share_table(own.members, view.region, {}, show_all=show_all))

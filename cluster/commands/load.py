@@ -280,7 +280,7 @@ def _id_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
 def _print_result(
     call: Invocation, scan: InputScan, loader: sending.Loader, seconds: float, failure: str
 ) -> None:
-    """Print the counts of a load. ``failure`` is the error if it was aborted."""
+    """Print how many documents were loaded. ``failure`` is the error that stopped the load."""
     counts = {
         "created": loader.created_count,
         "already_there": loader.already_stored_count,

@@ -41,7 +41,7 @@ class _LogLine(NamedTuple):
 
 
 def _parse_lines(node: str, texts: Sequence[str]) -> Iterator[_LogLine]:
-    """Parse log lines. A line without a timestamp inherits that of the previous line."""
+    """Parse log lines. A line without a timestamp gets the previous line's timestamp."""
     at_s = 0.0
     for line_index, text in enumerate(texts):
         event = None

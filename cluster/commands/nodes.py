@@ -52,7 +52,7 @@ def up(
 def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
     """Return lines that state how many nodes run the native core, and why the others do not.
 
-    The nodes are queried, because an earlier installation may have started them.
+    This uses the nodes' own reports, because they may run another installation than this command.
     """
     statuses = [view.status for view in views if view.status]
     running = sum(status.compiled for status in statuses)
@@ -146,7 +146,7 @@ def restart(call: Invocation, nodes: NodesArgument) -> None:
 
 
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:
-    """Report each node that is not ready yet, or print ``ready`` if all are."""
+    """Report each node that is not ready yet. If all are ready, print the message ``ready``."""
     for process in unready:
         message = f"{process.id} is running, but is not ready yet: {process.unready_reason}"
         call.report(f"{message}; check again with `stele status`")

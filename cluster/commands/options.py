@@ -46,8 +46,8 @@ OutputOption = Annotated[OutputFormat, typer.Option("-o", "--output", help="Outp
 class Reporter:
     """Prints a command's result, as text and tables or as one JSON value.
 
-    Messages contain commands for the default cluster, such as `stele status`. This class rewrites
-    them for the cluster that the user chose.
+    Messages may suggest commands such as `stele status`. This class rewrites those commands, for
+    example by adding ``--var DIR``, so that they apply to the cluster that the user chose.
     """
 
     var = ClusterDirectory(DEFAULT_ROOT)
@@ -91,10 +91,11 @@ class Reporter:
 
 
 def path(argument: str) -> Path:
-    """Parse a path argument for which ``-`` means standard input or output.
+    """Parse a path argument in which ``-`` means standard input or output.
 
-    ``Path`` shortens ``./-`` to ``-``, so a file of that name gets its absolute path. Help pages
-    show this function's name as the argument's type.
+    A real file named ``-`` is given as ``./-``. Its absolute path is returned, because ``Path``
+    would shorten it to ``-``. Do not rename this function: help pages show its name as the
+    argument's type.
     """
     parsed = Path(argument)
     if argument == "-":
@@ -105,7 +106,7 @@ def path(argument: str) -> Path:
 
 
 def _resolve_cluster_option(context: typer.Context, var: Path) -> Path:
-    """Return the value of ``--cluster``. A value after the command overrides one before it."""
+    """Return the value of ``--cluster``. If it is given twice, the later value wins."""
     source = context.get_parameter_source("var")
     is_explicit = source is not None and source.name == "COMMANDLINE"
     return var if is_explicit or context.obj is None else Path(context.obj)
@@ -125,7 +126,7 @@ ClusterDirectoryOption = Annotated[
 
 
 class Invocation(Reporter):
-    """The context of a command that acts on a cluster: the cluster's directory, and the output."""
+    """The shared options of a command that acts on a cluster: its directory and output format."""
 
     def __init__(
         self, var: ClusterDirectoryOption = DEFAULT_ROOT, output: OutputOption = OutputFormat.TABLE
@@ -161,7 +162,8 @@ class Invocation(Reporter):
 def with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
     """Wrap a command so that typer adds the shared options, such as ``--var`` and ``--output``.
 
-    The wrapper builds the command's first argument, a ``Reporter`` or ``Invocation``, from them.
+    The wrapper uses these options to build the command's first argument, which is a ``Reporter`` or
+    an ``Invocation``.
     """
     first, *others = inspect.signature(command).parameters.values()
     kind = first.annotation

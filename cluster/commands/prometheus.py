@@ -46,7 +46,8 @@ def list_targets(call: Invocation, file: ClusterFileOption = None) -> None:
 def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
     """Return the operations ports of all nodes in the format of ``file_sd_configs``.
 
-    Metrics use the label ``region`` for remote regions, so a node's own region is ``node_region``.
+    A node's own region is in the label ``node_region``, because replication metrics already use the
+    label ``region`` for the remote region.
     """
     return [
         {

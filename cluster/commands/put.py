@@ -41,14 +41,14 @@ MediaTypeOption = Annotated[
 
 
 def attributes_from_options(media_type: str | None) -> dict[str, Any] | None:
-    """Return the attributes that the options of ``put`` and ``load`` specify."""
+    """Return the document attributes for ``--media-type``, or None if it was not given."""
     return None if media_type is None else {"media_type": media_type}
 
 
 def content_limit_bytes(var: ClusterDirectory) -> int:
     """Return the cluster's size limit for documents, or the default if there is no cluster.
 
-    A node is queried, because an operator's file does not have the current settings.
+    The limit is fetched from a node, because the settings in an operator file may be out of date.
     """
     from kvnode.views.backup import BackupInfo  # noqa: PLC0415 (most puts do not get here)
 

@@ -121,7 +121,7 @@ def _declaration_result(
 
 
 def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView]) -> list[str]:
-    """Wait briefly for a region's new state to spread, and return the nodes that lack it."""
+    """Wait briefly for nodes to learn a region's new state. Return those that have not."""
     notified_nodes = [node for node in settings.node if node.id in responses.received]
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:

@@ -211,9 +211,10 @@ def recover(
 
 
 def _recover_databases(call: Invocation) -> None:
-    """Recover the databases that nodes moved aside after a torn write, and start the cluster.
+    """Recover databases that were wrongly treated as corrupt, and start the cluster.
 
-    Data that the nodes have stored since then is kept, and nothing is deleted.
+    Older releases replaced a database with an empty one if a power cut had left a write unfinished.
+    The old records are merged with the data stored since then, and nothing is deleted.
     """
     var, console, settings = call.var, call.console, call.settings
     recoverable = {

@@ -53,7 +53,7 @@ _COUNT_LABELS: Final = {
 
 
 def location(argument: str) -> str:
-    """Parse the location of a backup. Help pages show this function's name as the type."""
+    """Parse a backup's path or URL. Help pages show this function's name as the argument type."""
     return argument if is_url(argument) else str(path(argument))
 
 
@@ -151,9 +151,10 @@ def check_intact(backup: Backup) -> None:
 
 
 def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
-    """Raise CommandError if the cluster's format is too old for this record version.
+    """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
-    Nodes check this too, but nodes of older releases would silently drop unknown fields.
+    Current nodes check this themselves, but nodes of older releases would silently drop the fields
+    that they do not know.
     """
     if record_version > cluster_info.record_version:
         raise CommandError(
@@ -218,7 +219,13 @@ def send_documents(
     retry_for_s: float,
     share: float = 1.0,
 ) -> RestoreResult:
-    """Send ``count`` documents to a cluster with their original ids, one phase at a time."""
+    """Send documents to a cluster with their original ids, showing a progress bar.
+
+    Args:
+        phases: Groups of documents. Each group is stored completely before the next one starts.
+        count: The total number of documents, for the progress bar.
+        share: The fraction of the time for which a node is kept busy (1 = no throttling).
+    """
     owners = first_response(call.settings.node, routes.ring).owners
     advice = "restored documents are kept; run the same command to continue"
     with (
@@ -242,9 +249,11 @@ def send_documents(
 def _print_result(
     call: Invocation, total: RestoreResult, started_s: float, *more: str, **completeness: object
 ) -> None:
-    """Print the counts of a restore.
+    """Print how many documents were restored or skipped.
 
-    ``more`` are extra lines for text output, and ``completeness`` extra fields for JSON output.
+    Args:
+        more: Extra lines for the text output.
+        completeness: Extra fields for the JSON output.
     """
     seconds = time.monotonic() - started_s
     counts = {name: getattr(total, name) for name in _COUNT_LABELS}

@@ -79,7 +79,7 @@ def unit(
 
 
 def unit_text(program: str, file: Path = DEFAULT_NODE_FILE, mounted: Sequence[Path] = ()) -> str:
-    """Return the systemd unit. The service will not start without the ``mounted`` disks."""
+    """Return the systemd unit. It refuses to start unless each path in ``mounted`` is mounted."""
     names = {
         _TEMPLATE_PROGRAM_PATH: program,
         str(DEFAULT_NODE_FILE): str(file),

@@ -111,7 +111,12 @@ def _sync_files_and_survey(call: Invocation, *, full: bool = False) -> HealthSna
 def survey_cluster(
     call: Invocation, nodes: Sequence[NodeSettings] | None = None, *, full: bool = False
 ) -> HealthSnapshot:
-    """Check the health of all nodes or of ``nodes``. ``full`` adds settings and certificates."""
+    """Check the health of ``nodes``, or of all nodes if it is None.
+
+    Args:
+        full: Also check that the nodes' settings agree, and whether the operator's certificate
+            expires soon.
+    """
     settings = call.settings
     views = survey.query_nodes(
         call.var, settings.node if nodes is None else nodes, full=call.is_json
@@ -140,9 +145,13 @@ def _settings_and_certificate_findings(
 
 
 def print_state(call: Invocation, *output: Printable, is_late: bool = False) -> None:
-    """Print ``output`` after starting or stopping nodes, or the cluster's status for JSON output.
+    """Print the result of a command that has started or stopped nodes.
 
-    ``is_late`` sets exit code 1, because the requested state has not been reached yet.
+    Text output shows ``output``. JSON output shows the cluster's status instead.
+
+    Args:
+        is_late: Whether some nodes have not reached the requested state yet. The exit code is then
+            1.
     """
     state = status_json(call.var, survey_cluster(call)) if call.is_json else None
     call.finish(state, *output, exit_code=is_late)

@@ -5,8 +5,8 @@ Rules
 1. A column that is empty in all rows is omitted.
 2. On a narrow screen, optional columns are omitted, least important first, until the table fits.
    Text is never truncated.
-3. A final text column wraps. Other cells wrap only if the table is still too wide without its
-   optional columns.
+3. If the last column holds text, it wraps. Other cells wrap only if the table is still too wide
+   without its optional columns.
 4. Control characters in untrusted text are escaped, because a terminal would execute them.
 5. A small cluster gets one row per node. A large one gets one row per zone, unless ``--all`` or a
    filter is given. Problems are reported either way.

@@ -57,7 +57,8 @@ def finalize(call: Invocation) -> None:
 def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
     """Send an upgrade request to a node that supports it. Raises Unreachable if no node runs.
 
-    If all running nodes are too old to support it, the result lists them as outdated.
+    If every running node is too old to support the request, this function builds the result itself,
+    and lists those nodes as outdated.
     """
     nodes = call.settings.node
     running = Responses(nodes, routes.readiness).received

@@ -54,8 +54,10 @@ def envoy_configuration(
 ) -> JsonObject:
     """Return Envoy's bootstrap configuration for a cluster.
 
-    ``nodes_files`` names a file for each region, with the content of ``envoy_nodes``. Envoy reloads
-    such a file when it is replaced. Without them, the nodes are fixed to those in the cluster file.
+    Args:
+        nodes_files: For each region, the path of a file that holds the output of ``envoy_nodes``.
+            Envoy reloads such a file when it is replaced. If this is None, the configuration has a
+            fixed list of the nodes in the cluster file.
     """
     host = policy.statistics_host(settings, secure)
     return {
@@ -184,8 +186,9 @@ def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> J
 def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[JsonObject]:
     """Yield a listener's routes in order of priority. Envoy uses the first route that matches.
 
-    Routes for the ``Stele-Region`` header come before those for the listener's own region. Within a
-    region, the route for creates without a key comes before the one for idempotent requests.
+    Routes that match the ``Stele-Region`` header come first, followed by the routes to the
+    listener's own region. Each region has a route for creates without an idempotency key, followed
+    by a route for idempotent requests.
     """
     keyless = [
         header_matcher(":method", "POST"),

@@ -209,10 +209,11 @@ def _statistics_section(settings: ClusterSettings, secure: SecureEdge | None) ->
 
 
 def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section:
-    """Return the backend that is used while no node is ready: all nodes that are still serving.
+    """Return the backend to use while no node is ready. It has all nodes that are still serving.
 
-    A node with a DNS name is listed a second time, with the address that it had at start-up.
-    HAProxy drops a name that is only in ``/etc/hosts`` once ``_DNS_HOLD_TIME`` has passed.
+    A node with a DNS name is listed twice. The second entry keeps the address that the name had
+    when HAProxy started. It is needed for names that are only in ``/etc/hosts``, because HAProxy
+    drops those after ``_DNS_HOLD_TIME``.
     """
     return f"backend {_fallback_backend_name(region)}", [
         *_health_check_lines(settings, policy.SERVING_PATH),

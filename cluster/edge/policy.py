@@ -7,12 +7,14 @@ Rules
 1. A request goes to the nodes of its region, and to another region only if none of them is
    available. Its region is the one in the ``Stele-Region`` header, or else the listener's.
 2. The load balancer polls each node's ``/readyz``. Between checks, it briefly ejects a node whose
-   connections fail. Responses never count against a node: a 503 describes the cluster, and a node
-   that is cut off from the others reports that on ``/readyz``. While no node is ready, requests go
-   to the nodes that are still serving, because a single node may still accept creates and reads.
-3. Only idempotent requests are retried. A take, or a create without an idempotency key, is retried
-   only if no byte of it can have reached a node. Reads, deletes, puts and creates with a key are
-   retried on another node if the connection breaks, the node returns 503, or it is slow to respond.
+   connections fail. An error response never ejects a node, because a 503 describes the whole
+   cluster. A node that is cut off from the others reports that on ``/readyz``. While no node is
+   ready, requests go to the nodes that are still serving, because a single node may still accept
+   creates and reads.
+3. Only idempotent requests are retried. A read-once request (take), or a create without an
+   idempotency key, is retried only if no byte can have reached a node. Reads, deletes, puts and
+   creates with a key are retried on another node if the connection breaks, the node returns 503, or
+   it is slow to respond.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
 5. Nodes enforce deadlines. The load balancer times out later than any node does.
 6. The load balancer's own error responses have the same form as a node's: a JSON problem object
@@ -182,5 +184,8 @@ def upstream_idle_timeout_s(settings: ClusterSettings) -> float:
 
 
 def connections_per_node(settings: ClusterSettings) -> int:
-    """Return the load balancer's connection limit per node, leaving a tenth for direct clients."""
+    """Return the load balancer's connection limit per node.
+
+    It is 90 % of the node's own limit, which leaves connections for clients that connect directly.
+    """
     return max(1, settings.http.connections_max * 9 // 10)

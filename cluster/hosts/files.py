@@ -10,11 +10,11 @@ Rules
 -----
 1. The directory is created atomically, with all its files.
 2. A change of nodes or settings is written to every file, preserving each host's own overrides.
-   Running hosts do not need the updated files. Nodes gossip their addresses, and changed settings
-   are copied from the hosts to these files (``members.sync_files``).
+   Running hosts do not need the updated files, because nodes learn addresses by gossip. If settings
+   are changed on the hosts, they are copied back into these files (``members.sync_files``).
 3. Files of other clusters in the same directory are left alone.
-4. Host names that clients use for all nodes, such as a load balancer's, are stored only in the
-   certificates. A new certificate gets the names that all existing certificates share.
+4. Some host names, such as a load balancer's, are in every node's certificate. They are stored
+   nowhere else. A new certificate gets the names that all existing certificates share.
 """
 
 import shutil
@@ -204,9 +204,10 @@ class ClusterFiles:
                 yield path, settings, bundle
 
     def find_host(self, name: str) -> tuple[str, list[str]]:
-        """Return a host's name and nodes, given its name or that of one of its nodes.
+        """Return (host name, node ids) for the name of a host or of one of its nodes.
 
-        If there is no file for it, the name is assumed to be a host with a single node.
+        If no node file matches, ``name`` is assumed to be a host with a single node of the same
+        name.
         """
         for path, bundle in self.node_files():
             nodes = [credentials.name for credentials in bundle.credentials]
@@ -215,9 +216,9 @@ class ClusterFiles:
         return name, [name]
 
     def rewrite(self, settings: ClusterSettings) -> list[Path]:
-        """Write new settings to all node files and operator files, keeping their overrides.
+        """Write new settings to all node files and operator files, keeping each file's overrides.
 
-        Returns the files that were deleted because none of their nodes is left.
+        A node file is deleted if all its nodes have been removed. Returns the deleted files.
         """
         before, names, gone = self._directory.settings(), {node.id for node in settings.node}, []
         own_file = self._directory.cluster_file

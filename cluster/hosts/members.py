@@ -6,10 +6,11 @@ Rules
 2. Every step is idempotent, so an interrupted command can be repeated.
 3. An added node runs, but holds no data until a layout change admits it (``cluster.admin.jobs``). A
    node that has left is removed from the files once it is stopped.
-4. Running nodes learn about new nodes by gossip. Only the operator's files are written, and a new
-   host gets the node file that is created there.
+4. Running nodes learn about new nodes by gossip. So only the files in the operator's directory are
+   written. The operator copies a new host's node file from there.
 5. Before a node file is created, ``sync_files`` copies changes that were made on the hosts or by
-   other operators into the local files. A new host must accept the same tokens as the others.
+   other operators into the local files. This is needed, for example, so that a new host accepts the
+   same tokens as the others.
 """
 
 import time
@@ -45,7 +46,11 @@ _POLL_INTERVAL_S: Final = 0.5
 
 
 def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
-    """Return a host with its nodes from the cluster file, or with new nodes if it is new."""
+    """Return the ``Host`` for a NODE=HOST argument.
+
+    If the cluster file already has the host, its existing nodes are used. Otherwise new nodes are
+    planned.
+    """
     known = tuple(node for node in settings.node if spec.name in (node.id, host_of(node.id)))
     if known and all(spec.host in ("", node.host) for node in known):
         return Host(spec.name, known, spec.listen)
@@ -215,7 +220,7 @@ def sync_files(var: ClusterDirectory, responding: Sequence[NodeSettings], consol
 def _current_nodes(
     settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> tuple[NodeSettings, ...]:
-    """Return the nodes in ``settings`` plus any newer members, with their current addresses."""
+    """Return all nodes with their current addresses, including members that ``settings`` lacks."""
 
     def fetch(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
         layout, access = routes.layout(node, timeout_s), routes.access(node, timeout_s)
@@ -238,7 +243,10 @@ def _current_nodes(
 def _changed_settings(
     settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> Iterator[tuple[str, str, Any]]:
-    """Yield (table, key, value) wherever the nodes' most common value differs from ``settings``."""
+    """Yield (table, key, value) for each setting in which the nodes differ from ``settings``.
+
+    If the nodes disagree with each other, their most common value is used.
+    """
     try:
         reports = Responses(responding[:LARGE_CLUSTER_NODES], routes.settings).received.values()
     except Unreachable:
@@ -252,7 +260,7 @@ def _changed_settings(
 
 
 def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> None:
-    """Remove stopped nodes that are not members from the cluster's files."""
+    """Remove nodes from the cluster's files. They must be stopped, and must not be members."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     with var.files_locked():
         for node in nodes:
@@ -325,7 +333,7 @@ def _require_layout_views(settings: ClusterSettings, region: str) -> list[Layout
 
 
 def gone_regions(settings: ClusterSettings) -> list[str]:
-    """Return the regions that an operator has declared permanently lost, as any node reports."""
+    """Return the regions that any node reports as declared gone (permanently lost)."""
     if len(settings.region_names) == 1:
         return []
     views = Responses(settings.node, routes.regions).received.values()

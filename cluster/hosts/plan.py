@@ -75,7 +75,7 @@ class Host(NamedTuple):
 
 
 def parse_host_spec(argument: str) -> HostSpec:
-    """Parse a NODE=HOST argument with its options. Raises UsageError."""
+    """Parse an argument such as ``a1=10.0.0.1,zone=z1``. Raises UsageError."""
     name, equals, rest = argument.partition("=")
     address, *pairs = rest.split(",")
     if not (name and equals and address):

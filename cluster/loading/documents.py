@@ -58,7 +58,7 @@ class Document(msgspec.Struct, frozen=True):
         return self.content.encode() if isinstance(self.content, str) else self.content
 
     def as_json(self) -> dict[str, object]:
-        """Return the JSON object that ``stele load`` reads back as this document."""
+        """Return this document as a JSON object in the input format of ``stele load``."""
         fields: dict[str, object] = {"content": self.content}
         if isinstance(self.content, bytes):
             fields = {"content": base64.b64encode(self.content).decode(), "encoding": "base64"}
@@ -179,7 +179,7 @@ class Columns(NamedTuple):
 
     @classmethod
     def from_names(cls, names: Collection[str], content: str) -> "Columns":
-        """Find the key and TTL among a file's column names. Full names win over aliases."""
+        """Find the key and TTL columns in ``names``. Aliases such as ``ttl`` are a fallback."""
         key, ttl = (
             alias if alias in names and alias != content and field not in names else field
             for alias, field in FIELD_ALIASES.items()
@@ -227,8 +227,8 @@ def invalid_utf_8_message(offset: int) -> str:
 def parse_ttl(value: object) -> int | None:
     """Parse a TTL in seconds from a number or a string. Returns None if invalid or ambiguous.
 
-    Spreadsheets write 60 as 60.0 or 60,0, which is accepted. But 60.000 may mean sixty or sixty
-    thousand.
+    Spreadsheets write 60 as ``60.0`` or ``60,0``, and both are accepted. ``60.000`` is rejected,
+    because it may mean sixty or sixty thousand.
     """
     if isinstance(value, str):
         digits = _WHOLE_NUMBER_PATTERN.fullmatch(value.strip())

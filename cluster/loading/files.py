@@ -88,7 +88,7 @@ class Source:
 
 
 class SkippedSource(Source):
-    """A file that is skipped or unreadable. Reading it yields ``reason`` instead of documents."""
+    """An input file that is not read. It produces only ``reason``, which explains why."""
 
     def __init__(self, reason: UnreadableFile | Skipped) -> None:
         super().__init__(Path(reason.position.file))
@@ -117,11 +117,11 @@ def spool_pipe(name: str, stream: BinaryIO) -> Source:
 
 
 def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) -> list[Source]:
-    """Return the files in ``paths``, and those in its directories, sorted by name.
+    """Return the input files for ``paths``. Directories are searched recursively, in name order.
 
-    Symlinks are followed, and a file with several names is read once. Hidden files and strfile
-    indexes (``x.dat`` next to ``x``) are skipped. ``-`` is standard input. Raises SourceError if
-    there are no files.
+    The path ``-`` is standard input. Symlinks are followed, but each file is returned only once. In
+    directories, hidden files and the ``.dat`` indexes of fortune files are skipped. Raises
+    SourceError if there are no files.
     """
     paths = list(paths)
     found_sources: dict[Path, Source] = {}
@@ -149,7 +149,10 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
 
 
 def _files_in(directory: Path) -> Iterator[Source]:
-    """Yield a directory's files recursively. Symlinks come last, so real names are preferred."""
+    """Yield a directory's files recursively.
+
+    Symlinks come last, so that a file which also has a link is found under its real name first.
+    """
     folders, links, entered = [directory], deque[Path](), set[Path]()
     while folders or links:
         path = folders.pop() if folders else links.popleft()
@@ -208,11 +211,12 @@ def read_documents(
 ) -> Iterator[ParsedItem | Duplicate]:
     """Read all sources, and yield only the first document for each idempotency key.
 
-    A later document with that key becomes a Duplicate if it is equal, and is rejected otherwise.
+    If a later document has the same key and content, it is yielded as a ``Duplicate``. If it has
+    the same key but differs, it is yielded as a ``Rejection``.
 
     Args:
-        seen: Records the first document with each key. Pass an empty dictionary, or the one from an
-            earlier pass over the same sources.
+        seen: Records the first document with each key. Pass an empty dictionary, or the dictionary
+            from an earlier pass over the same sources.
     """
     numbers = {source.name: number for number, source in enumerate(sources)}
     for item in read_items(sources, options):

@@ -3,7 +3,8 @@
 Rules
 -----
 1. A format is detected only by features that no other format has. Otherwise the user must specify
-   it: a whole file, or each of its lines, becomes a document only on request.
+   it. In particular, the formats ``text`` (one document per file) and ``lines`` (one per line) are
+   never detected.
 2. The user must also specify the format if the file's extension contradicts its content.
 3. In a fortune file, texts are separated by lines that consist of ``%`` and optional trailing
    whitespace. The line break before the ``%`` is part of the separator. All other line breaks are
@@ -49,7 +50,7 @@ class InputFormat(StrEnum):
 
 
 class InputOptions(msgspec.Struct, frozen=True):
-    """The user's options for reading files. Options that are None are detected."""
+    """The user's options for reading files. For an option that is None, the value is detected."""
 
     file_format: InputFormat | None = None
     #: A name that ``canonical_encoding`` has returned.
@@ -190,7 +191,7 @@ def _without_comments(lines: list[bytes]) -> bytes:
 
 
 def _starts_with_header(body: bytes) -> bool:
-    """Return whether the first line is a CSV header: ``content`` and other supported columns."""
+    """Return whether the first line is a CSV header with ``content`` and other known columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
     by_extension = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES}
@@ -204,7 +205,10 @@ def _is_fortune_separator(line: bytes) -> bool:
 def _read_lines_or_fortunes(
     file: str, lines: Iterable[Line], limit: int, *, per_line: bool
 ) -> Iterator[Document | Rejection]:
-    """Yield a document for each line if ``per_line`` is set, or else for each %-separated text."""
+    """Yield one document per line if ``per_line`` is set, or else one per fortune.
+
+    In a fortune file, the texts are separated by lines that contain only ``%``.
+    """
     first, text = 1, bytearray()
     for number, line in lines:
         separates = not per_line and _is_fortune_separator(line)

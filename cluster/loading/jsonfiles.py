@@ -144,7 +144,7 @@ def _skip_pattern(pattern: re.Pattern[str], text: str, offset: int) -> int:
 
 
 class _RepeatedField(NamedTuple):
-    """The decoder's result for an object that has a field twice."""
+    """Returned by the JSON decoder in place of an object that has the same field twice."""
 
     field: str
 
@@ -191,8 +191,10 @@ def _items_from_value(
 ) -> Iterator[ParsedItem]:
     """Yield the document or rejection for one JSON value.
 
-    Before a document, yield a ``Skipped`` notice for each ignored field that is not in ``reported``
-    yet, and add the field there.
+    Each ignored field is reported once, by a ``Skipped`` item that precedes the document.
+
+    Args:
+        reported: The names of the fields that were already reported. It is updated in place.
     """
     if not isinstance(value, dict):
         reason = f'expected an object such as {{"content": "..."}}, but found {format_value(value)}'

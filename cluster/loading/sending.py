@@ -4,11 +4,12 @@ Rules
 -----
 1. All files are scanned before anything is stored, so invalid input is found first.
 2. Every document is created with an idempotency key. Each batch is read back and compared right
-   away, which works because a node that lacks a document queries the other replicas.
+   away. There is no need to wait for replication, because a node that lacks a document queries the
+   other replicas.
 3. A load keeps no state. After an interruption the user repeats the command, and the keys identify
    the documents that are already stored.
 4. Creates use a strict quorum. Two strict quorums always overlap, so a repeated create is
-   recognised by any quorum, even if one of its nodes was down during the first create.
+   recognised even if a node was down during the first one.
 """
 
 import asyncio

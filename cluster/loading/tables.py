@@ -3,8 +3,9 @@
 Rules
 -----
 1. A header row must name the columns, in any letter case: ``content``, and optionally
-   ``idempotency_key`` (or ``key``) and ``ttl_seconds`` (or ``ttl``). Rows above it are a title. A
-   table without a header is rejected, because its first document could be mistaken for one.
+   ``idempotency_key`` (or ``key``) and ``ttl_seconds`` (or ``ttl``). Rows above the header are
+   skipped as a title. A table without a header is rejected, because its first document could be
+   mistaken for the header.
 2. The separator is detected from the header. For a single column it is a comma, or a tab if the
    file's extension says so.
 3. A row with more cells than columns is rejected: one of its values contains the separator, and it

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. If ``up`` cannot get all nodes ready, it stops those that it started. ``start`` leaves an unready
-   node running, because the node may be waiting for peers that are started next.
+1. If ``up`` cannot get all nodes ready, it stops the nodes that it started. ``start`` leaves an
+   unready node running, because the node may be waiting for peers that are started next.
 2. If a node of this cluster was started from another directory or machine, the command fails before
    it changes anything.
 3. The load balancer starts with the nodes, and runs its own health checks. Without Envoy the
@@ -136,8 +136,8 @@ def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list
 def replace(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
     """Start stopped nodes with empty databases, and wait for their peers to rebuild them.
 
-    The old files are moved aside. Returns the nodes that are not ready when progress stops or the
-    user presses Ctrl-C.
+    The old files are kept in a subdirectory. The wait ends early if there is no progress or the
+    user presses Ctrl-C. Returns the nodes that are not ready yet.
     """
     with interruptible(), var.locked():
         settings, nodes = var.settings(), nodes_by_name(var, names)
@@ -172,7 +172,7 @@ def replace(var: ClusterDirectory, names: Sequence[str], console: Console) -> li
 
 
 def move_data_aside(var: ClusterDirectory, names: Iterable[str], console: Console) -> None:
-    """Move the files of these nodes into timestamped subdirectories, and report that."""
+    """Move each node's files into a timestamped subdirectory, and print its path."""
     timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     for name in names:
         if aside := var.move_aside(name, timestamp):
@@ -254,7 +254,7 @@ def _check_matches_existing(
 def starting(
     var: ClusterDirectory, names: Sequence[str], console: Console
 ) -> Iterator[list[StartingProcess]]:
-    """Start the named processes unless they are running. If the body raises, stop them again."""
+    """Start the named processes unless they run already. Stop them again if the block raises."""
     running = [name for name in dict.fromkeys(names) if processes.find(var, name)]
     stopped = [name for name in dict.fromkeys(names) if name not in running]
     if not stopped:

@@ -4,10 +4,12 @@ Rules
 -----
 1. Only the end of a log is read, however long the file is.
 2. A line is returned once it is complete, or once nothing more can be appended to it.
-3. After a rename, a process keeps writing to the old file until it gets its signal, even if a new
-   file exists already. So the old file is followed too, until it is deleted or rotated again.
-4. After ``copytruncate`` the file is read from its start. It may have grown past the old offset by
-   then, so truncation is detected by the bytes before that offset and not by the file's size.
+3. After the log is renamed, its process keeps writing to the old file until it is signalled to
+   reopen the log, even if a new file exists already. So the old file is followed too, until it is
+   deleted or rotated again.
+4. After ``copytruncate`` the file is read from its start. The size does not reveal a truncation,
+   because the file may have grown past the old offset again. Instead, the bytes before that offset
+   are compared with those last read.
 """
 
 import os
@@ -34,7 +36,7 @@ class _OpenFile:
         return os.fstat(self._file.fileno())
 
     def seek_last_lines(self, count: int, start_min: int) -> None:
-        """Seek back far enough to read the last ``count`` lines, but not before ``start_min``."""
+        """Seek back to read the last ``count`` lines, but not before offset ``start_min``."""
         start, newlines = self.stat().st_size, 0
         start_min = start_min if start_min <= start else 0
         while start > start_min and newlines <= count:

@@ -8,8 +8,9 @@ Rules
 1. ``run/NAME.pid`` exists as long as the process should run. A command creates it, and removes it
    before stopping the process. The supervisor writes the pid into it.
 2. A node's process is identified by its database lock: LevelDB locks the file LOCK, and the kernel
-   reports the lock's holder. The pid file identifies the load balancer, and a node that has no
-   database open. Because pids are reused, the command line must also name the node's directory.
+   reports the lock's holder. The load balancer, and a node that has no database open, are
+   identified by their pid files. Because pids are reused, the command line must also name the
+   node's directory.
 3. Stopping a process needs no supervisor. If the supervisor was killed, its nodes keep running and
    all commands still find them.
 4. Each process has its own session, so neither Ctrl-C nor a closed terminal affects it.
@@ -45,7 +46,7 @@ _KILL_TIMEOUT_S: Final = 5.0
 _EXEC_TIMEOUT_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
-#: The time limit for inspecting a database that was set aside.
+#: The time limit for checking whether an old database is recoverable.
 _INSPECT_TIMEOUT_S: Final = 60.0
 
 
@@ -115,7 +116,10 @@ class Process:
 
 
 def _has_opened_another_link(pid: int, file: Path) -> bool:
-    """Return whether a process opened a file through another hard link, as after ``cp -al``."""
+    """Return whether a process has ``file`` open under another path, through a hard link.
+
+    That happens if the directory was replaced with a copy made by ``cp -al``.
+    """
     # Another user's descriptors cannot be listed, and a descriptor may be closed at any time.
     with suppress(OSError):
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
@@ -137,7 +141,7 @@ def _read_proc_file(pid: int, name: str) -> bytes:
 
 
 def _read_proc_stat(pid: int) -> list[bytes]:
-    """Return the fields of /proc/PID/stat from the third on, or [] if the process is gone."""
+    """Return the fields of /proc/PID/stat after the program name, or [] if the process is gone."""
     # The second field is the program's name in parentheses, and may contain any character.
     return _read_proc_file(pid, "stat").rpartition(b")")[2].split()
 
@@ -145,8 +149,9 @@ def _read_proc_stat(pid: int) -> list[bytes]:
 def command_line(pid: int) -> list[bytes]:
     """Return a process's command line, or an empty list if it has exited or is a zombie.
 
-    During exec, the kernel shows no command line for a few milliseconds, so this retries. Kernel
-    threads never have one, and are recognised by having no memory.
+    During exec, the kernel shows no command line for a few milliseconds, so this function retries.
+    It does not retry for a process without memory, such as a kernel thread, which never has a
+    command line.
     """
     deadline_s = time.monotonic() + _EXEC_TIMEOUT_S
     while not (command := _read_proc_file(pid, "cmdline")):
@@ -180,7 +185,10 @@ def lock_holder(file: Path) -> int | None:
 
 
 def find(var: ClusterDirectory, name: str) -> Process | None:
-    """Return a node's or the load balancer's local process, or None. Raises ProcessInaccessible."""
+    """Return the running local process of a node or of the load balancer, or None.
+
+    Raises ProcessInaccessible.
+    """
     place = var.process_path(name)
     for pid in (lock_holder(place / "LOCK"), read_pid_file(var, name)):
         if pid is not None and os.fsencode(place) in command_line(pid):
@@ -199,8 +207,9 @@ def read_pid_file(var: ClusterDirectory, name: str) -> int | None:
 def supervisor_pid(var: ClusterDirectory) -> int | None:
     """Return the supervisor's pid, or None if there is none. Raises ProcessInaccessible.
 
-    A background supervisor from another installation is killed, so that nodes started from now on
-    run this installation's code. Its nodes keep running.
+    If a background supervisor belongs to another installation of Stele, this function kills it and
+    returns None. Nodes started from now on then run this installation's code. Running nodes are not
+    affected.
     """
     pid = lock_holder(var.supervisor_lock)
     command = command_line(pid) if pid else []
@@ -228,8 +237,8 @@ def run_command(var: ClusterDirectory, node: str) -> list[str]:
 def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
     """Return the node's old databases whose records can be recovered, or () if that is unknown.
 
-    These are the ``damaged-*`` directories into which the node moved databases that it considered
-    corrupt. ``kvnode.replica.takeback`` decides which of them are recoverable.
+    When a node considers its database corrupt, it moves the files into a ``damaged-*`` directory.
+    ``kvnode.replica.takeback`` decides which of these directories are recoverable.
     """
     set_aside = var.node_directory(node).glob("damaged-*")
     if all((aside / "TAKEN-BACK").exists() for aside in set_aside):
@@ -328,7 +337,10 @@ def exit_reason(log: Path, since_bytes: int, fallback: str) -> str:
 
 
 def last_log_message(log: Path, since_bytes: int) -> str:
-    """Return the last line logged after ``since_bytes``, or its ``detail`` if it is an event."""
+    """Return the last log line after the offset ``since_bytes``.
+
+    If that line is a JSON event, return only its ``detail`` field.
+    """
     try:
         with closing(LogFile(log)) as file:
             lines = file.tail(_LOG_TAIL_LINES, partial=True, start_min=since_bytes)

@@ -5,9 +5,10 @@ Rules
 1. A database is created only with the cluster, or when an operator replaces the node. A node
    without one has lost its disk, and must not silently start empty.
 2. If a process exits during startup, the error quotes its last log line.
-3. A slow machine is not a failure: the command waits as long as there is progress. Three things
-   count as progress, each only the first time that it occurs: a new reason for not being ready
-   (including its counts), a new kind of log line, and more CPU time before the first response.
+3. A slow machine is not a failure: the command waits as long as there is progress. There is
+   progress if a node reports a new reason for not being ready, even one that differs only in a
+   count. There is also progress if it logs a new kind of line, or uses more CPU time before its
+   first response.
 """
 
 import os
@@ -75,7 +76,7 @@ class StartingProcess:
     is_non_member: bool = False
 
     def progress_markers(self) -> set[str]:
-        """Return strings that describe the startup state. A new string means progress."""
+        """Return strings that describe the startup state. Any new string counts as progress."""
         if self.process is None:
             return {f"{self.id} {self.unready_reason}"}
         line = _NUMBER_OR_TIME_PATTERN.sub(
@@ -261,7 +262,7 @@ def wait_for_remote_nodes(
     *,
     wait_for_membership: bool = True,
 ) -> None:
-    """Wait until nodes on other hosts are ready, after being started or rebuilt there.
+    """Wait until nodes that were started or rebuilt on other hosts are ready.
 
     ``advice`` is printed after an interruption, or when progress stops.
     """

@@ -3,18 +3,17 @@
 Rules
 -----
 1. A process that exits is restarted after a delay, like a systemd service.
-2. Signals are forwarded to all processes. After a stop signal, the supervisor exits once they all
-   have. A closed terminal counts as a stop signal, unless ``nohup`` is in use.
+2. Signals are forwarded to all processes. After a stop signal, the supervisor waits for all of them
+   to exit, and then exits. A closed terminal counts as a stop signal, unless ``nohup`` is in use.
 3. If the supervisor is killed, the nodes keep running, except under systemd or in a container. The
    next supervisor adopts them.
-4. In a directory of ``stele up``, a pid file means that a process should run
-   (``cluster.local.processes``), and SIGUSR2 means that a command is waiting for it. A lock allows
-   only one supervisor per directory.
+4. In a local cluster, a pid file means that a process should run (``cluster.local.processes``), and
+   SIGUSR2 means that a command is waiting for it. A lock allows only one supervisor per directory.
 5. On a host of a secure cluster, a node without a database gets an empty one. That is correct for a
    new cluster. If the disk was lost, the node's peers detect it, and the node is rebuilt before it
    serves (``kvnode.services.membership.checkin``).
-6. If such a host has a single node, the node replaces this process by exec, so that systemd, a
-   container runtime or a terminal controls it directly.
+6. If such a host has a single node, this process execs the node instead of supervising it. Then
+   systemd, a container runtime or a terminal controls the node directly.
 """
 
 import asyncio
@@ -60,7 +59,7 @@ SupervisedProcess = subprocess.Popen[bytes] | processes.Process
 
 @contextmanager
 def node_signals_blocked() -> Iterator[None]:
-    """Block SIGHUP, SIGUSR1 and SIGUSR2, so that a node started inside inherits the mask.
+    """Block SIGHUP, SIGUSR1 and SIGUSR2 in this context, so that a new node inherits the mask.
 
     These signals would kill a node that has no handlers yet. ``kvnode.process`` unblocks them.
     """
@@ -185,7 +184,7 @@ def restart_log_line(name: str, exit_status: str) -> str:
 
 
 def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
-    """Start a process of a local cluster and write its pid file, or return it if it is running."""
+    """Start a process of a local cluster, and write its pid file. A running process is reused."""
     if (existing := processes.find(var, name)) is not None:
         return existing
     log = var.log_file(name)
@@ -234,7 +233,7 @@ def supervise(var: ClusterDirectory, *, keep_alive: bool) -> int:
 
 
 def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
-    """Run a host's nodes and return the exit code. A single node replaces this process by exec."""
+    """Run a host's nodes, and return the exit code. With only one node, exec it instead."""
     settings, bundle = read_cluster_file(file), read_trust_bundle(file)
     if bundle is None or bundle.credentials[0].kind != "node":
         raise UsageError(

@@ -38,9 +38,11 @@ _STATUS_TIMEOUT_S: Final = 2.0
 def query_nodes(
     var: ClusterDirectory, nodes: Sequence[NodeSettings], *, full: bool = False
 ) -> list[NodeView]:
-    """Fetch every node's status. ``full`` requests full member lists even in a large cluster.
+    """Fetch every node's status. Raises Unreachable if another cluster uses all the nodes' ports.
 
-    Raises Unreachable if another cluster occupies all the nodes' ports.
+    Args:
+        full: Have every node send its full member list. By default, in a large cluster, only one
+            node per region does.
     """
     reasons: list[NoResponse] = []
     brief = len(nodes) > LARGE_CLUSTER_NODES and not full
@@ -60,7 +62,7 @@ def query_nodes(
 
 
 def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
-    """Return one node of each region that has the region's newest ring."""
+    """For each region, return one node that has the region's newest ring."""
     responding = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
     newest_last = sorted(responding, key=itemgetter(0))
     return list({node.region: node for _, node in newest_last}.values())
@@ -148,7 +150,7 @@ def members_by_region(views: Sequence[NodeView]) -> dict[str, list[str]]:
 
 
 def unlisted_members(nodes: Sequence[NodeView]) -> list[str]:
-    """Return the ids of members that are missing from the cluster file, having joined later."""
+    """Return the ids of cluster members that joined after the cluster file was written."""
     names, gone = {view.node.id for view in nodes}, gone_regions(nodes)
     return [
         name
@@ -203,7 +205,7 @@ def _edge_findings(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator
 
 
 def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Yield findings for local nodes whose database is missing, or that have old databases."""
+    """Yield findings for local nodes with a missing database, or with leftover old databases."""
     # Check for ``run``, because ``nodes`` may have disappeared with an unmounted disk.
     if not (var.root / "run").is_dir():
         return
@@ -231,7 +233,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
 
 
 def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
-    """Return why the running nodes can never become ready, and the fix, or "" if they can."""
+    """If the running nodes can never become ready, return the cause and the fix, or else ""."""
     findings = collect_findings(var, settings, query_nodes(var, settings.node))
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""

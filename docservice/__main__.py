@@ -35,13 +35,14 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--secret-file",
         type=Path,
-        help="File with the cluster secret (default: read it from the node's file).",
+        help="File with the cluster secret. Required unless --cluster-file includes the secret.",
     )
     parser.add_argument(
         "--region", help="Region to serve (default: the first in the cluster file)."
     )
     parser.add_argument(
-        "--host", help="Address to listen on (default: the file's setting, or 127.0.0.1)."
+        "--host",
+        help="Address to listen on (default: the address in --cluster-file, or 127.0.0.1).",
     )
     parser.add_argument("--port", type=int, required=True, help="Port of the document API.")
     parser.add_argument(
@@ -132,7 +133,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             client,
             client.access,
             TraceViews(
-                tracer, client.asker(PEER_TIMEOUT_S), lambda: [node.node_id for node in peers]
+                tracer, client.requester(PEER_TIMEOUT_S), lambda: [node.node_id for node in peers]
             ),
             region=region,
             host=host,

@@ -56,7 +56,7 @@ def is_short_text(new: NewDocument) -> bool:
     )
 
 
-def normalised(new: NewDocument) -> NewDocument:
+def with_canonical_content(new: NewDocument) -> NewDocument:
     """Return the document with ``str`` content if it fits record version 1, else with ``bytes``.
 
     Later steps choose the record version by the type of the content.
@@ -165,7 +165,7 @@ def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
     ).digest()
 
 
-def builder() -> Callable[..., BuiltRecords]:
+def select_record_builder() -> Callable[..., BuiltRecords]:
     """Return the native implementation of ``new_documents`` if available, else the Python one.
 
     The native implementation supports only record version 1.

@@ -41,11 +41,11 @@ from docservice.consistency import Quorums, quorums_of
 from docservice.creation import (
     BuiltRecords,
     NewDocument,
-    builder,
     is_short_text,
     new_documents,
-    normalised,
+    select_record_builder,
     split_into_batches,
+    with_canonical_content,
 )
 from docservice.events import DocumentEvents, Origin
 from docservice.session import Session, SessionEntry, deleted_entry, live_entry
@@ -74,7 +74,7 @@ from kvnode.store import (
     Stored,
     UniformResults,
     WriteOptions,
-    describe_gone,
+    deleted_or_expired_message,
     single_result_or_raise,
     write_now,
 )
@@ -215,7 +215,7 @@ class DocumentService:
         self._retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: The minimum time before a record can be purged, unless the document has a TTL.
-        self.retention_min_ms = max(self._retention_ms, self._clock_skew_ms)
+        self.purge_delay_min_ms = max(self._retention_ms, self._clock_skew_ms)
         #: The two-byte hash of this region's name.
         self.region = region_tag(region)
         self._secret = secret
@@ -227,17 +227,17 @@ class DocumentService:
         self._events = events
         self._wall_ms = clock.wall_ms
         self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
-        self._build_records = builder()
+        self._build_records = select_record_builder()
         self._local_replica = own if native.core is not None else None
         self._local_read_histogram = counts.own_region["read"][1] if counts is not None else None
         self._native_read_live: Any = None
         self._native_record_in_session: Any = None
         if native.core is not None:
-            terms = self.region, self.retention_min_ms
+            terms = self.region, self.purge_delay_min_ms
             self._native_read_live = partial(native.core.read_live, Create, *terms, self.partitions)
             self._native_record_in_session = partial(native.core.note_shown, *terms)
 
-    def of(self, tenant: str) -> "DocumentService":
+    def for_tenant(self, tenant: str) -> "DocumentService":
         """Return the document service for ``tenant``, creating and caching it if necessary.
 
         Call this on the default tenant's service, which holds the cache.
@@ -246,13 +246,15 @@ class DocumentService:
             return self
         service = self._tenant_services.get(tenant)
         if service is None:
-            assert self.tenant == DEFAULT_TENANT, "call of() on the default tenant's service"
+            assert self.tenant == DEFAULT_TENANT, (
+                "call for_tenant() on the default tenant's service"
+            )
             assert self._secret, "tenants need the cluster secret, or their ids would be guessable"
             service = copy(self)
             service.tenant, service._tenant_services = tenant, {}  # noqa: SLF001 (a copy of this one)
             mask = mask_of_tenant(self._secret, tenant)
             service.mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
-            service._store = self._store.of(tenant, mask)  # noqa: SLF001
+            service._store = self._store.for_tenant(tenant, mask)  # noqa: SLF001
             if len(self._tenant_services) >= _CACHED_TENANTS_MAX:
                 del self._tenant_services[next(iter(self._tenant_services))]
             self._tenant_services[tenant] = service
@@ -286,17 +288,17 @@ class DocumentService:
                 self._store.stored_id(self.id_of_key(new.key)),
             )
         if not is_short_text(new):
-            new = normalised(new)
+            new = with_canonical_content(new)
         creation = new, session, origin
         if isinstance(new.content, str):
             self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
         elif len(new.content) <= V1_CONTENT_BYTES_MAX:
             self._store.batch(
-                self._create_version_2, creation, stored_id, options, deadline_s, done
+                self._create_version_2_batch, creation, stored_id, options, deadline_s, done
             )
         else:
             # Batching saves little here, and the store limits batches only by their count.
-            write_now(self._create_version_2, [creation], options, deadline_s, [done])
+            write_now(self._create_version_2_batch, [creation], options, deadline_s, [done])
 
     async def create_all(
         self,
@@ -314,7 +316,7 @@ class DocumentService:
         """
         if wanted and wanted[0].key is not None:
             options = _with_keyed_flag(options)
-        wanted = [new if is_short_text(new) else normalised(new) for new in wanted]
+        wanted = [new if is_short_text(new) else with_canonical_content(new) for new in wanted]
         batches = split_into_batches(wanted)
         writes = (
             self._create_batch(
@@ -328,7 +330,7 @@ class DocumentService:
         by_index = dict(zip(chain.from_iterable(batches), results, strict=True))
         return [by_index[index] for index in range(len(wanted))]
 
-    async def _create_version_2(
+    async def _create_version_2_batch(
         self, creations: list[_CreateItem], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
         """Create a batch of documents that need version 2 of the record format.
@@ -343,7 +345,8 @@ class DocumentService:
     ) -> Sequence[Created | StoreError]:
         """Validate and store a batch of documents, and return a result or an error for each.
 
-        The documents must have passed through ``normalised``, and have the same record version.
+        The documents must have passed through ``with_canonical_content``, and have the same record
+        version.
         """
         wanted, accepted, rejections = [], [], []
         for index, creation in enumerate(creations):
@@ -355,12 +358,12 @@ class DocumentService:
                 rejections.append((index, rejection))
         results: list[Created | StoreError] = []
         if wanted:
-            flat, built = self._new_documents(wanted)
+            flat, built = self._build_ids_and_records(wanted)
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
             events = self._events
             if isinstance(stored, UniformResults):
                 stored = stored.of([create for _, create in built])
-                if events is not None and events.skip_creates(len(built)):
+                if events is not None and events.skip_if_rate_limited(len(built)):
                     events = None
             finish = partial(self._finish_create, events, self._wall_ms())
             results = list(map(finish, accepted, built, stored))
@@ -378,15 +381,15 @@ class DocumentService:
         if new.key is not None and session.rows:
             known = session.known(self.id_of_key(new.key))
             if known is not None and known.deleted and not self._may_be_purged(known):
-                return KeyDeleted(describe_gone(known.until_ms, self._clock.wall_ms()))
+                return KeyDeleted(deleted_or_expired_message(known.until_ms, self._clock.wall_ms()))
         return None
 
-    def _new_documents(self, wanted: list[NewDocument]) -> BuiltRecords:
+    def _build_ids_and_records(self, wanted: list[NewDocument]) -> BuiltRecords:
         partition, random, is_text = 0, b"", isinstance(wanted[0].content, str)
         if wanted[0].key is None or not is_text:
             random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(wanted))
         if wanted[0].key is None:
-            owned = self._store.mint_partition()
+            owned = self._store.partition_for_new_id()
             if owned is None:
                 owned = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
             partition = owned
@@ -492,7 +495,7 @@ class DocumentService:
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
-        forbidden = known is not None and create is not None and known.forbids(create)
+        forbidden = known is not None and create is not None and known.must_hide(create)
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
             seen = self._deleted_entry(record)
             session.note(document_id, seen)
@@ -607,12 +610,14 @@ class DocumentService:
             found = await self.read(document_id, strict, deadline_s, session)
         except DocumentNotFound:
             if not condition(None):
-                raise ConditionFailed("there is no such document") from None
+                raise ConditionFailed(
+                    "the condition failed because the document does not exist"
+                ) from None
         except DocumentDeleted as gone:
             # Nothing is left of an erased document to compare, and nothing to protect.
             if not gone.erased and not condition(None) and not condition(gone.create):
                 raise ConditionFailed(
-                    "the document is deleted, and did not match the condition"
+                    "the document is already deleted, and its content did not match the condition"
                 ) from None
         else:
             if not condition(found.create):
@@ -639,7 +644,7 @@ class DocumentService:
         """Return the message for a deleted document, including when its key can be reused."""
         if document_id[6] >> 4 != _KEYED_UUID_VERSION:
             return "it was deleted, or has expired"
-        return describe_gone(until_ms, self._clock.wall_ms())
+        return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
     def _may_be_purged(self, known: SessionEntry) -> bool:
         """Whether a session entry is so old that its document may already have been purged."""

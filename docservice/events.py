@@ -35,7 +35,7 @@ class DocumentEvents:
             Sampler(lines_per_s),
         )
 
-    def skip_creates(self, count: int) -> bool:
+    def skip_if_rate_limited(self, count: int) -> bool:
         """Return True if the log rate limit is reached, so that these creates are not logged.
 
         In that case ``count`` is added to the field ``unlogged`` of the next log line.

@@ -133,7 +133,7 @@ class Service:
         assert self.quotas is not None
         grant = self.authenticator.grant(token, address)
         account = self.quotas.account(grant.tenant)
-        cached = Caller(self.documents.of(grant.tenant), grant, account), grant, account
+        cached = Caller(self.documents.for_tenant(grant.tenant), grant, account), grant, account
         self._callers_by_token.keep(token, cached, len(token) + _CACHED_CALLER_BYTES)
         return cached
 

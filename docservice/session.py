@@ -51,7 +51,7 @@ _UINT32_SECONDS_MAX: Final = 2**32 - 1
 #: The id, deleted, region, seen_s, until_ms, created_at_ms and the first bytes of the checksum.
 _ENTRY_ROW: Final = Struct(">16s?2sIQQ3s")
 _ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_ROW.size
-_OLDER_ROWS_BYTES_MAX: Final = _ROWS_BYTES_MAX - _ENTRY_ROW.size
+_ALL_BUT_ONE_ROW_BYTES: Final = _ROWS_BYTES_MAX - _ENTRY_ROW.size
 
 
 class InvalidToken(Exception):
@@ -71,21 +71,21 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     until_ms: int
     #: This and the next field identify a live document; see ``kvnode.record.SeenCreate``.
     created_at_ms: int = 0
-    checksum_head: bytes = bytes(SeenCreate.HEAD_BYTES)
+    checksum_prefix: bytes = bytes(SeenCreate.HEAD_BYTES)
 
     @property
     def seen_create(self) -> SeenCreate | None:
         """The identity of the document version that the client saw; None if it saw a deletion."""
         if self.deleted:
             return None
-        return SeenCreate(self.created_at_ms, self.checksum_head, self.region)
+        return SeenCreate(self.created_at_ms, self.checksum_prefix, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
         """Whether a replica's ``record`` is older than the live document that the client saw."""
         seen_create = self.seen_create
-        return seen_create is not None and not seen_create.is_in(record)
+        return seen_create is not None and not seen_create.is_satisfied_by(record)
 
-    def forbids(self, create: Create) -> bool:
+    def must_hide(self, create: Create) -> bool:
         """Whether the client has seen this document deleted, and so must not receive it again.
 
         This is false for a newer document that reuses the same idempotency key.
@@ -102,7 +102,7 @@ def live_entry(
         until_ms = min(until_ms, create.expires_at_ms)
     head = create.checksum[: SeenCreate.HEAD_BYTES]
     return SessionEntry(
-        False, region, _clamped_seconds(now_ms), until_ms, create.created_at_ms, head
+        False, region, _to_uint32_seconds(now_ms), until_ms, create.created_at_ms, head
     )
 
 
@@ -121,7 +121,7 @@ def deleted_entry(
     else:
         assert record.create is not None
         until_ms = max(record.create.expires_at_ms, record.create.created_at_ms)
-    return SessionEntry(True, region, _clamped_seconds(now_ms), until_ms)
+    return SessionEntry(True, region, _to_uint32_seconds(now_ms), until_ms)
 
 
 def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
@@ -135,7 +135,7 @@ def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     if a.deleted:
         return min(a, b, key=lambda entry: (-entry.until_ms, *_recency_key(entry)))
     return min(
-        a, b, key=lambda entry: (entry.created_at_ms, entry.checksum_head, *_recency_key(entry))
+        a, b, key=lambda entry: (entry.created_at_ms, entry.checksum_prefix, *_recency_key(entry))
     )
 
 
@@ -164,7 +164,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
         if before is not None:
             known = join(before, known)
         row, rest = _pack_entry(document_id, known), self.noted
-        self.noted = row + _without_row(rest, document_id)[:_OLDER_ROWS_BYTES_MAX] if rest else row
+        self.noted = row + _without_row(rest, document_id)[:_ALL_BUT_ONE_ROW_BYTES] if rest else row
 
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
@@ -268,7 +268,7 @@ def _pack_entry(document_id: bytes, known: SessionEntry) -> bytes:
         known.seen_s,
         known.until_ms,
         known.created_at_ms,
-        known.checksum_head,
+        known.checksum_prefix,
     )
 
 
@@ -276,5 +276,5 @@ def _unpack_entry(rows: bytes, at: int) -> SessionEntry:
     return SessionEntry(*_ENTRY_ROW.unpack_from(rows, at)[1:])
 
 
-def _clamped_seconds(now_ms: int) -> int:
+def _to_uint32_seconds(now_ms: int) -> int:
     return min(max(now_ms // 1000, 0), _UINT32_SECONDS_MAX)

@@ -41,7 +41,7 @@ from kvnode.store import (
     UniformResults,
     WriteBatch,
     WriteOptions,
-    first_create,
+    check_repeated_key,
     write_now,
 )
 from kvnode.system import SystemClock, SystemEntropy
@@ -55,7 +55,7 @@ _REGION: Final = "test"
 _SHUTDOWN_GRACE_S: Final = 1.0
 
 
-class _AdvancingClock(SystemClock):
+class _AdjustableClock(SystemClock):
     """The system's clock, with a wall time that a test can move forward."""
 
     advanced_ms = 0
@@ -71,7 +71,7 @@ class Url(str):
 
     #: A token with all scopes. It is required only if the server was started with ``secure=True``.
     token: str
-    _clock: _AdvancingClock
+    _clock: _AdjustableClock
 
     def advance(self, seconds: float) -> None:
         """Advance the server's clock, for example to expire documents. The token stays valid."""
@@ -79,7 +79,9 @@ class Url(str):
             seconds, "seconds", zero=True
         )
         if advanced_s > arguments.TTL_SECONDS_MAX:
-            raise ValueError(f"seconds is {seconds}; the clock can advance by 100 years in total")
+            raise ValueError(
+                f"cannot advance the clock by {seconds} seconds; the limit is 100 years in total"
+            )
         self._clock.advanced_ms += math.ceil(1000 * seconds)
 
 
@@ -93,7 +95,7 @@ class MemoryStore:
         self.copies = copies
         self.records: dict[bytes, Record] = {}
 
-    def mint_partition(self) -> int | None:
+    def partition_for_new_id(self) -> int | None:
         return None
 
     def batch(
@@ -128,7 +130,7 @@ class MemoryStore:
             return self._merge(document_id, record, options)
         assert record.create is not None
         try:
-            first_create(stored, record.create.fingerprint, record.create.created_at_ms)
+            check_repeated_key(stored, record.create.fingerprint, record.create.created_at_ms)
         except StoreError as error:
             return error
         return msgspec.structs.replace(self._merge(document_id, stored, options), replayed=True)
@@ -168,7 +170,7 @@ class _PurgingStore(MemoryStore):
     A record is purged ``lifecycle.purge_bucket_s`` after its TTL or tombstone retention has ended.
     """
 
-    def __init__(self, settings: ClusterSettings, clock: _AdvancingClock) -> None:
+    def __init__(self, settings: ClusterSettings, clock: _AdjustableClock) -> None:
         super().__init__(copies=settings.replication.copies)
         self._purge_bucket_ms = 1000 * settings.lifecycle.purge_bucket_s
         self._clock = clock
@@ -234,7 +236,7 @@ async def _serve_until_stopped(
 
 @asynccontextmanager
 async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[Url]:
-    clock, entropy, log = _AdvancingClock(), SystemEntropy(), _new_logger()
+    clock, entropy, log = _AdjustableClock(), SystemEntropy(), _new_logger()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
     settings = ClusterSettings(cluster_id=cluster_id, documents=documents, node=())
     verifier = Verifier(secret, cluster_id)

@@ -54,9 +54,9 @@ class TenantStore:
         self._metrics = counts
         self._tenant = tenant
         self._id_mask = mask
-        self.mint_partition, self.batch = store.mint_partition, store.batch
+        self.partition_for_new_id, self.batch = store.partition_for_new_id, store.batch
 
-    def of(self, tenant: str, mask: int) -> "TenantStore":
+    def for_tenant(self, tenant: str, mask: int) -> "TenantStore":
         """Return a ``TenantStore`` for another tenant, on the same underlying store."""
         return TenantStore(self._store, self._clock, self._metrics, tenant, mask)
 

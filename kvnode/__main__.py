@@ -52,13 +52,20 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m kvnode", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="Run a node.")
-    run.add_argument("--cluster-file", type=Path, required=True, help="Cluster file or node file.")
-    run.add_argument("--node", help="Node id. Default: the node that the node file belongs to.")
+    run.add_argument(
+        "--cluster-file",
+        type=Path,
+        required=True,
+        help="The cluster file, or a node file from `stele cluster new`.",
+    )
+    run.add_argument(
+        "--node", help="Id of the node to run. Required unless --cluster-file is a node file."
+    )
     run.add_argument("--directory", type=Path, required=True, help="The node's data directory.")
     run.add_argument(
         "--secret-file",
         type=Path,
-        help="Cluster secret file. Default: the secret in the node file.",
+        help="File with the cluster secret. Required unless --cluster-file includes the secret.",
     )
     return parser.parse_args(argv)
 
@@ -95,7 +102,10 @@ def _open_engine(
         try:
             disk.release()
         except OSError as error:
-            raise CannotStart(f"cannot release the ballast in {directory}: {error}") from error
+            raise CannotStart(
+                f"the disk is full, and the ballast file that reserves space in {directory} "
+                f"cannot be deleted: {error}"
+            ) from error
 
     def space_changed(is_out: bool) -> None:
         disk.exhausted = is_out
@@ -184,7 +194,7 @@ async def _start(node: Node, directory: Path, log: Log) -> None:
                 f"{error}, and the database can't be marked as corrupt: {reason}"
             ) from error
         raise CannotStart(
-            f"{error}; a corrupt database was set aside here before, so check the disk"
+            f"{error}; this node's database has been corrupt before, so check the disk"
         ) from error
 
 
@@ -228,8 +238,8 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
     settings = node.settings
     try:
         await _start(node, arguments.directory, program.log)
-        asker = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
-        traces = TraceViews(node.tracer, asker, node.all_peers)
+        requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
+        traces = TraceViews(node.tracer, requester, node.all_peers)
         calls = CoordinatorMetrics(node.coordinator.copies)
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)

@@ -19,11 +19,11 @@ from msgspec import Meta
 
 from kvnode.errors import CorruptRecord
 
-_TOKEN: Final = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"  # noqa: S105 (the grammar of RFC 9110)
+_HTTP_TOKEN_PATTERN: Final = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"  # noqa: S105 (the grammar of RFC 9110)
 MediaType = Annotated[
     str,
     Meta(
-        pattern=rf"^{_TOKEN}/{_TOKEN}( *;[ -~]*)?$(?!\n)",
+        pattern=rf"^{_HTTP_TOKEN_PATTERN}/{_HTTP_TOKEN_PATTERN}( *;[ -~]*)?$(?!\n)",
         max_length=255,
         description="Returned as Content-Type by GET /objects/KEY.",
         examples=["image/png"],
@@ -64,19 +64,19 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
 
 
 NO_ATTRIBUTES: Final = Attributes()
-_NONE_STORED: Final = StoredAttributes()
+_EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
 _decode: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 
 
 def encode_attributes(attributes: StoredAttributes) -> bytes:
     """Encode attributes for ``Create.attributes``."""
-    return b"" if attributes == _NONE_STORED else msgspec.msgpack.encode(attributes)
+    return b"" if attributes == _EMPTY_STORED_ATTRIBUTES else msgspec.msgpack.encode(attributes)
 
 
 def decode_attributes(encoded: bytes) -> StoredAttributes:
     """Decode ``Create.attributes``. Raises CorruptRecord."""
     if not encoded:
-        return _NONE_STORED
+        return _EMPTY_STORED_ATTRIBUTES
     try:
         return _decode(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -47,8 +47,10 @@ from kvnode.record import (
 VERSION: Final = 2
 _HAS_CREATE: Final = 1
 _HAS_TOMBSTONE: Final = 2
-_ERASED: Final = 4
-_V2_FLAGS: Final = frozenset({_HAS_CREATE, _HAS_CREATE | _HAS_TOMBSTONE, _HAS_TOMBSTONE | _ERASED})
+_IS_ERASED: Final = 4
+_VALID_V2_FLAGS: Final = frozenset(
+    {_HAS_CREATE, _HAS_CREATE | _HAS_TOMBSTONE, _HAS_TOMBSTONE | _IS_ERASED}
+)
 
 _CRC: Final = struct.Struct(">I")
 #: crc, version, flags
@@ -82,7 +84,7 @@ def encode(document_id: bytes, record: Record) -> bytes:
             2,
             _ATTRIBUTES_LENGTH.pack(len(create.attributes)) + create.attributes + rest,
         )
-        flags |= _ERASED if tombstone.erased else 0
+        flags |= _IS_ERASED if tombstone.erased else 0
     body = (
         _HEADER_AFTER_CRC.pack(
             version,
@@ -135,12 +137,12 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
         )
         raise UnsupportedFormat(msg)
     size = len(encoded)
-    if version == 0 or flags not in _V2_FLAGS or size < _ATTRIBUTES_OFFSET:
+    if version == 0 or flags not in _VALID_V2_FLAGS or size < _ATTRIBUTES_OFFSET:
         msg = f"invalid record: version {version}, flags {flags:#x}, {size} bytes"
         raise CorruptRecord(msg)
     (attributes,) = _ATTRIBUTES_LENGTH.unpack_from(encoded, HEADER_BYTES)
     content = size - _ATTRIBUTES_OFFSET - attributes
-    if flags & _ERASED:
+    if flags & _IS_ERASED:
         valid = attributes == content == 0
     else:
         fits_version_1 = attributes == 0 and content <= V1_CONTENT_BYTES_MAX
@@ -158,7 +160,7 @@ def version_of(encoded: bytes) -> int:
 
 def is_erased(encoded: bytes) -> bool:
     """Return whether an encoded record or header belongs to an erased document."""
-    return encoded[_FLAGS_OFFSET] & _ERASED > 0
+    return encoded[_FLAGS_OFFSET] & _IS_ERASED > 0
 
 
 def has_tombstone(encoded: bytes) -> bool:
@@ -205,7 +207,7 @@ def decode_verified(encoded: bytes) -> Record:
             attributes, content = encoded[_ATTRIBUTES_OFFSET:content_at], encoded[content_at:]
         create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes)
     if flags & _HAS_TOMBSTONE:
-        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _ERASED > 0)
+        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _IS_ERASED > 0)
     return Record(create, tombstone)
 
 

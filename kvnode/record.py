@@ -102,16 +102,16 @@ class SeenCreate(msgspec.Struct, frozen=True, gc=False):
     created_at_ms: int
     #: A prefix of the checksum. It matters only if an idempotency key was used with two bodies in
     #: the same millisecond.
-    checksum_head: bytes
+    checksum_prefix: bytes
     #: The tag of the region where the client saw it (``region_tag``).
     region: bytes = b""
 
     @property
     def fields(self) -> list[int | bytes]:
         """The fields as they are sent in RPC messages."""
-        return [self.created_at_ms, self.checksum_head, self.region]
+        return [self.created_at_ms, self.checksum_prefix, self.region]
 
-    def is_in(self, record: Record | None) -> bool:
+    def is_satisfied_by(self, record: Record | None) -> bool:
         """Return whether ``record`` is at least as new as the version that the client has read."""
         if record is None:
             return False
@@ -120,7 +120,7 @@ class SeenCreate(msgspec.Struct, frozen=True, gc=False):
         create = record.create
         if create.created_at_ms != self.created_at_ms:
             return create.created_at_ms < self.created_at_ms
-        return create.checksum[: self.HEAD_BYTES] <= self.checksum_head
+        return create.checksum[: self.HEAD_BYTES] <= self.checksum_prefix
 
 
 def region_tag(region: str) -> bytes:

@@ -23,7 +23,7 @@ from kvnode.work import start
 T = TypeVar("T")
 R = TypeVar("R")
 
-_YEAR_9999_S: Final = 253_402_300_799
+_LATEST_UNIX_TIME_S: Final = 253_402_300_799
 #: The limit on records in one ``create`` call. This many documents of the default maximum size fit
 #: in one message to each other replica.
 BATCH_RECORDS_MAX: Final = 64
@@ -42,7 +42,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
     #: agree on it.
     seen: SeenCreate | None = None
     #: The peer request that a failed ``OwnDisk.confirm`` has already sent. This read reuses it.
-    started: object = None
+    sent_confirmation: object = None
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
@@ -211,7 +211,7 @@ class Counts(msgspec.Struct):
     key_conflicts: int = 0
 
 
-def describe_gone(until_ms: int, now_ms: int) -> str:
+def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
     """Format the message for a deleted or expired document, including when its key is reusable.
 
     Args:
@@ -220,11 +220,11 @@ def describe_gone(until_ms: int, now_ms: int) -> str:
     if until_ms <= now_ms:
         return "it has expired; its key can be reused once it has been removed from disk"
     # Retention may have been set to thousands of years.
-    until = datetime.fromtimestamp(min(until_ms // 1000, _YEAR_9999_S), UTC)
+    until = datetime.fromtimestamp(min(until_ms // 1000, _LATEST_UNIX_TIME_S), UTC)
     return f"it was deleted; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
+def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
     """Check a create that repeats an idempotency key, and return the key's original document.
 
     The tombstone is checked first, so that the result is the same whether or not this replica also
@@ -235,12 +235,12 @@ def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
         KeyReused: The key's document has a different body.
     """
     if held.tombstone is not None:
-        raise KeyDeleted(describe_gone(held.tombstone.purge_at_ms, now_ms))
+        raise KeyDeleted(deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
     if held.create.fingerprint != fingerprint:
         raise KeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
-        raise KeyDeleted(describe_gone(held.create.expires_at_ms, now_ms))
+        raise KeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
     return held.create
 
 
@@ -284,7 +284,7 @@ class DocumentStore(Protocol):
     its other errors.
     """
 
-    def mint_partition(self) -> int | None:
+    def partition_for_new_id(self) -> int | None:
         """Choose a partition that this process stores, in which to generate a new document id.
 
         Returns None if the store has no preference.

@@ -7,7 +7,7 @@ import time
 from functools import partial
 from typing import Final, NoReturn
 
-_POOL_BYTES: Final = 4096
+_RANDOM_BUFFER_BYTES: Final = 4096
 #: The garbage collector runs after this many allocations. With the default of 700 it repeatedly
 #: scanned the requests in flight, which took a quarter of the CPU time of bulk creates.
 _GC_THRESHOLD: Final = 50_000
@@ -46,7 +46,11 @@ class SystemEntropy:
     def random_bytes(self, count: int) -> bytes:
         end = self._used_bytes + count
         if end > len(self._pool):
-            self._pool, self._used_bytes, end = os.urandom(max(_POOL_BYTES, count)), 0, count
+            self._pool, self._used_bytes, end = (
+                os.urandom(max(_RANDOM_BUFFER_BYTES, count)),
+                0,
+                count,
+            )
         drawn = self._pool[self._used_bytes : end]
         self._used_bytes = end
         return drawn

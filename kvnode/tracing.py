@@ -139,7 +139,7 @@ class OpenSpan:
             tuple(self.attributes.items()),
             error,
         )
-        self.tracer.ended(span)
+        self.tracer.record_span(span)
 
 
 #: The current task's active span; None if its request is not traced.
@@ -165,16 +165,16 @@ class Tracer:
         self.entropy = entropy
         self.store = TraceStore()
         #: The context of the span that appended each outbox entry, by sequence number.
-        self.hops: RecentCache[bytes] = RecentCache(_OUTBOX_CONTEXTS_BYTES_MAX)
+        self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_OUTBOX_CONTEXTS_BYTES_MAX)
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
         self.slow_s = settings.slow_ms / 1000
         #: The wall time at which the monotonic clock read 0.
-        self._epoch_us = 0
+        self._wall_clock_offset_us = 0
         self._sample_ratio = settings.sample_ratio
         #: The number of requests until the next sampled one; 0 or less if sampling is off.
         #: ``should_sample`` decrements it, and so do fast paths that bypass that method.
-        self.until_next_sample = round(1 / self._sample_ratio) if self._sample_ratio else 0
+        self.requests_until_next_sample = round(1 / self._sample_ratio) if self._sample_ratio else 0
         self._trace_limiter = Sampler(settings.per_s_max)
         self._unsampled_span_limiter = Sampler(settings.per_s_max)
         self.span_count = 0
@@ -185,18 +185,18 @@ class Tracer:
         The gap between sampled requests is random, so a client with a periodic pattern cannot
         escape sampling. A random number is drawn only once per sampled request.
         """
-        self.until_next_sample -= 1
-        if self.until_next_sample:
+        self.requests_until_next_sample -= 1
+        if self.requests_until_next_sample:
             return False
         low, high = 0.5 / self._sample_ratio, 1.5 / self._sample_ratio
-        self.until_next_sample = max(1, round(self.entropy.uniform(low, high)))
+        self.requests_until_next_sample = max(1, round(self.entropy.uniform(low, high)))
         return True
 
-    def admits(self) -> bool:
+    def allows_new_trace(self) -> bool:
         """Return whether the rate limit allows a new trace, even one that a client requests."""
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
-    def admits_unsampled_span(self) -> bool:
+    def allows_unsampled_span(self) -> bool:
         """Return whether the rate limit allows a span for a slow or failed untraced request."""
         return self._unsampled_span_limiter.admit(self.clock.monotonic_s()) is not None
 
@@ -219,24 +219,26 @@ class Tracer:
         trace_id = parent[:TRACE_ID_BYTES] or trace_id or self.entropy.random_bytes(TRACE_ID_BYTES)
         context = trace_id + self.entropy.random_bytes(SPAN_ID_BYTES)
         epoch_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
-        if not 0 <= self._epoch_us - epoch_us <= _CLOCK_OFFSET_TOLERANCE_US:
+        if not 0 <= self._wall_clock_offset_us - epoch_us <= _CLOCK_OFFSET_TOLERANCE_US:
             # The wall clock is rounded down, so the largest offset is the most accurate.
-            self._epoch_us = epoch_us
+            self._wall_clock_offset_us = epoch_us
         began_s = self.clock.monotonic_s() if started_s is None else started_s
         parent_id = parent[TRACE_ID_BYTES:]
-        return OpenSpan(self, context, parent_id, self._epoch_us, name, kind, {}, began_s)
+        return OpenSpan(
+            self, context, parent_id, self._wall_clock_offset_us, name, kind, {}, began_s
+        )
 
-    def received(self, contexts: object, name: str) -> list[OpenSpan]:
+    def begin_from_contexts(self, contexts: object, name: str) -> list[OpenSpan]:
         """Start a span for each trace context in a peer's request. Raises ValueError."""
         if not isinstance(contexts, bytes) or not contexts or len(contexts) % CONTEXT_BYTES:
-            raise ValueError("malformed trace contexts")
+            raise ValueError(f"malformed trace contexts: expected {CONTEXT_BYTES} bytes for each")
         if len(contexts) > CONTEXTS_MAX * CONTEXT_BYTES:
-            raise ValueError(f"more than {CONTEXTS_MAX} trace contexts")
+            raise ValueError(f"the request has more than {CONTEXTS_MAX} trace contexts")
         starts = range(0, len(contexts), CONTEXT_BYTES)
         parents = (contexts[start : start + CONTEXT_BYTES] for start in starts)
         return [self.begin(name, "server", parent=parent) for parent in parents]
 
-    def ended(self, span: Span) -> None:
+    def record_span(self, span: Span) -> None:
         self.span_count += 1
         slow = span.duration_us >= self.slow_s * 1e6
         self.store.add(span, keep=slow or bool(span.error))
@@ -273,7 +275,7 @@ class TraceStore:
     def __init__(self) -> None:
         self._recent, self._retained = _TraceBuffer(), _TraceBuffer()
         #: The ids of the traces in the first buffer that will move to the second.
-        self._to_retain: set[bytes] = set()
+        self._trace_ids_to_retain: set[bytes] = set()
 
     def __len__(self) -> int:
         return self._recent.span_count + self._retained.span_count
@@ -281,12 +283,12 @@ class TraceStore:
     def add(self, span: Span, *, keep: bool) -> None:
         buffer = self._retained if span.trace_id in self._retained else self._recent
         if keep and buffer is self._recent:
-            self._to_retain.add(span.trace_id)
+            self._trace_ids_to_retain.add(span.trace_id)
         if len(self.trace(span.trace_id)) >= TRACE_SPANS_MAX:
             return
         for trace_id, spans in buffer.put(span.trace_id, [span]).items():
-            if buffer is self._recent and trace_id in self._to_retain:
-                self._to_retain.remove(trace_id)
+            if buffer is self._recent and trace_id in self._trace_ids_to_retain:
+                self._trace_ids_to_retain.remove(trace_id)
                 self._retained.put(trace_id, spans)
 
     def trace(self, trace_id: bytes) -> list[Span]:
@@ -296,19 +298,19 @@ class TraceStore:
         """Return all traces: first the recent ones, then the retained ones, each newest first."""
         return [*reversed(self._recent.values()), *reversed(self._retained.values())]
 
-    def of_document(self, document_id: str) -> list[list[Span]]:
+    def traces_of_document(self, document_id: str) -> list[list[Span]]:
         return [
             spans for spans in self.traces() if any(span.document == document_id for span in spans)
         ]
 
 
 #: The limit on spans in a response to TRACES. More would not fit in a frame.
-SPANS_MAX: Final = 1000
+RESPONSE_SPANS_MAX: Final = 1000
 #: The limit on trace ids in one TRACES request.
 TRACES_MAX: Final = 200
 
 
-def spans_for(tracer: Tracer, fields: list[Any]) -> list[Span]:
+def spans_for_request(tracer: Tracer, fields: list[Any]) -> list[Span]:
     """Return the local spans that match a TRACES request.
 
     The request's fields are a list of trace ids and a document id, which may be empty. Raises
@@ -316,13 +318,13 @@ def spans_for(tracer: Tracer, fields: list[Any]) -> list[Span]:
     """
     trace_ids, document_id = fields
     if not (isinstance(document_id, bytes) and isinstance(trace_ids, list)):
-        raise TypeError("expected a list of trace ids and a document id")
+        raise TypeError("a TRACES request must have a list of trace ids and a document id")
     if len(trace_ids) > TRACES_MAX or not all(isinstance(item, bytes) for item in trace_ids):
-        raise TypeError(f"expected at most {TRACES_MAX} trace ids, as bytes")
+        raise TypeError(f"a TRACES request must have at most {TRACES_MAX} trace ids, as bytes")
     found = [tracer.store.trace(trace_id) for trace_id in trace_ids]
     if document_id:
-        found += tracer.store.of_document(format_document_id(document_id))
-    return [span for spans in found for span in spans][:SPANS_MAX]
+        found += tracer.store.traces_of_document(format_document_id(document_id))
+    return [span for spans in found for span in spans][:RESPONSE_SPANS_MAX]
 
 
 def spans_to_wire(spans: Iterable[Span]) -> list[Any]:

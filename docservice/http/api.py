@@ -24,9 +24,9 @@ from docservice.consistency import Quorums
 from docservice.documents import Created, DocumentService
 from docservice.http.bodies import (
     BULK_BYTES_MAX,
-    CREATE_BYTES_MAX,
+    SMALL_CREATE_BODY_BYTES_MAX,
     BodyReader,
-    create_bytes_max,
+    create_body_bytes_max,
     new_document,
 )
 from docservice.http.bulk import (
@@ -35,7 +35,7 @@ from docservice.http.bulk import (
     estimate_bulk_memory_bytes,
     require_document_id,
 )
-from docservice.http.conditions import CONDITIONAL_HEADERS, delete_condition, is_not_modified
+from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
 from docservice.http.headers import (
     ACCEPT,
     IDEMPOTENCY_KEY,
@@ -85,7 +85,7 @@ _QUERY_CACHE_SIZE: Final = 256
 
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
-Admission = Caller | Exception | None
+CallerOrError = Caller | Exception | None
 #: A callback that receives the response, or None if the client has disconnected.
 _OnReply = Callable[[Reply | None], None]
 
@@ -108,7 +108,7 @@ class _CreateCall(msgspec.Struct):
     session: Session
     key: str | None
     options: WriteOptions
-    within_ms: int
+    effective_timeout_ms: int
     done: _OnReply
 
 
@@ -132,7 +132,7 @@ class DocumentApi:
         #: Parses a query string.
         self.quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
         self._object_api = ObjectApi(service, replies, self.quorums, clock)
-        self._create_bytes_max = create_bytes_max(content_bytes_max)
+        self._create_body_bytes_max = create_body_bytes_max(content_bytes_max)
 
     async def respond(
         self,
@@ -140,7 +140,7 @@ class DocumentApi:
         route: str,
         path: str,
         query: str,
-        caller: Admission,
+        caller: CallerOrError,
         attempt: MissedLocalRead | None = None,
     ) -> Reply | None:
         """Serve any request. Returns None if the client has disconnected."""
@@ -175,7 +175,7 @@ class DocumentApi:
             reply = replies.error(error, headers, session)
         return self.complete(reply, route, request, caller)
 
-    def complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
+    def complete(self, reply: Reply, route: str, request: Request, caller: CallerOrError) -> Reply:
         """Label a response with its route, add CORS headers, and charge its size to the quota."""
         reply.route, cors = route, self.replies.cors
         if cors is not None and not reply.code:
@@ -235,10 +235,13 @@ class DocumentApi:
         headers: Headers,
     ) -> Reply:
         erase, query = pop_erase(query) if query else (False, "")
-        quorums, within_ms = self.quorums(query), timeout_ms(headers, self.timeout_ms_max)
-        condition, request_id = delete_condition(headers), self.replies.new_request_id()
+        quorums, effective_timeout_ms = (
+            self.quorums(query),
+            timeout_ms(headers, self.timeout_ms_max),
+        )
+        condition, request_id = parse_delete_condition(headers), self.replies.new_request_id()
         deadline_s, origin = (
-            self._now_s() + within_ms / 1000,
+            self._now_s() + effective_timeout_ms / 1000,
             partial(log_fields, headers, request_id),
         )
         stored = await documents.delete(
@@ -264,7 +267,9 @@ class DocumentApi:
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_SUFFIX)])
         if query:
-            raise rejection("invalid-query", "A take has no parameters except key")
+            raise rejection(
+                "invalid-query", "A take accepts no query parameters, except key at /documents/take"
+            )
         if IDEMPOTENCY_KEY in headers or not CONDITIONAL_HEADERS.isdisjoint(headers):
             # Load balancers would retry a request that has an idempotency key.
             detail = "A take can't be repeated or conditional; remove Idempotency-Key and If-*"
@@ -286,7 +291,7 @@ class DocumentApi:
         This is written with callbacks, which cost less CPU than a coroutine.
         """
         request, session = exchange.request, None
-        headers, body, within_ms = request.headers, request.body, self.timeout_ms_max
+        headers, body, effective_timeout_ms = request.headers, request.body, self.timeout_ms_max
         try:
             sessions = self._service.sessions
             session = parse_session(headers, sessions) if SESSION in headers else Session()
@@ -296,17 +301,19 @@ class DocumentApi:
             key = idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None
             options = self.quorums(query).write
             if TIMEOUT_MS in headers:
-                within_ms = timeout_ms(headers, within_ms)
+                effective_timeout_ms = timeout_ms(headers, effective_timeout_ms)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = self.replies.error(error, headers, session)
             done(self.complete(reply, DOCUMENTS, request, caller))
             return
-        call = _CreateCall(request, caller, session, key, options, within_ms, done)
-        if isinstance(body, bytes) and len(body) <= CREATE_BYTES_MAX:
+        call = _CreateCall(request, caller, session, key, options, effective_timeout_ms, done)
+        if isinstance(body, bytes) and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
             self._on_body(call, body)
         else:
             exchange.read_body(
-                self._create_bytes_max, partial(self._on_body, call), _create_memory_bytes
+                self._create_body_bytes_max,
+                partial(self._on_body, call),
+                _estimate_create_memory_bytes,
             )
 
     def _on_body(self, call: _CreateCall, body: bytes | Exception) -> None:
@@ -330,7 +337,7 @@ class DocumentApi:
         caller.documents.create(
             new,
             call.options,
-            self._now_s() + call.within_ms / 1000,
+            self._now_s() + call.effective_timeout_ms / 1000,
             call.session,
             partial(log_fields, call.request.headers, request_id),
             partial(self._on_created, call, request_id),
@@ -368,14 +375,17 @@ class DocumentApi:
                 "Idempotency-Key is not allowed here; set idempotency_key in each operation",
             )
         quorums = self.quorums(query)
-        within_ms = timeout_ms(headers, self.timeout_ms_max)
+        effective_timeout_ms = timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback(
             partial(exchange.read_body, BULK_BYTES_MAX, cost=estimate_bulk_memory_bytes)
         )
         operations = self._body_reader.bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
-        deadline_s, origin = self._now_s() + within_ms / 1000, partial(log_fields, headers, None)
+        deadline_s, origin = (
+            self._now_s() + effective_timeout_ms / 1000,
+            partial(log_fields, headers, None),
+        )
         bulk = BulkRequest(
             caller, session, quorums, deadline_s, headers, origin, exchange.reserve_memory
         )
@@ -396,9 +406,9 @@ def _reconcile_keys(in_header: str | None, in_body: str) -> str:
     return in_body
 
 
-def _create_memory_bytes(length: int) -> int:
+def _estimate_create_memory_bytes(length: int) -> int:
     """Estimate the memory to reserve for a create whose body has ``length`` bytes.
 
     This covers the body, its content, the record and the RPC messages. Small creates reserve none.
     """
-    return CONTENT_COPIES_IN_MEMORY * length if length > CREATE_BYTES_MAX else 0
+    return CONTENT_COPIES_IN_MEMORY * length if length > SMALL_CREATE_BODY_BYTES_MAX else 0

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from docservice.http.api import Admission, DocumentApi
+from docservice.http.api import CallerOrError, DocumentApi
 from docservice.http.credentials import Proxies, bearer_token
 from docservice.http.headers import HEADER_NAMES, TRACEPARENT
 from docservice.http.localreads import LocalReads
@@ -63,7 +63,7 @@ class DocumentApplication:
         metrics: HttpMetrics,
     ) -> None:
         self._service = service
-        self._anonymous_caller: Admission = service.anonymous
+        self._anonymous_caller: CallerOrError = service.anonymous
         self._replies = replies
         self._proxies = Proxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
@@ -105,7 +105,7 @@ class DocumentApplication:
         cors = self._replies.cors
         return cors is not None and bool(cors.preflight(request.method, request.headers))
 
-    def _admit(self, exchange: Exchange, route: str) -> Admission:
+    def _admit(self, exchange: Exchange, route: str) -> CallerOrError:
         request = exchange.request
         scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPE_BY_METHOD.get(request.method)
         address = partial(self._proxies.client_address, exchange)

@@ -41,10 +41,10 @@ from kvnode.record import CONTENT_BYTES_MAX, NEVER_MS, V1_CONTENT_BYTES_MAX, Cre
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
-_Encode = Callable[[bytes, Create], bytes]
+_DocumentEncoder = Callable[[bytes, Create], bytes]
 
 #: The size limit of a create with the default ``documents.content_bytes_max``.
-CREATE_BYTES_MAX: Final = 16 * 1024
+SMALL_CREATE_BODY_BYTES_MAX: Final = 16 * 1024
 #: The longest that one byte of content can be in JSON, as in ``\u0000``.
 _JSON_ESCAPE_BYTES: Final = 6
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -56,11 +56,14 @@ _DECODER_MESSAGE_LENGTH_MAX: Final = 160
 #: The number of JSON strings in an operation's tag, such as ``"op": "get"``.
 _OP_TAG_STRING_COUNT: Final = 2
 
-_LIMIT: Final = f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
+_CONTENT_LIMIT_TEXT: Final = (
+    f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
+)
 _Content = Annotated[
     str,
     Meta(
-        description=f"Stored byte for byte. In UTF-8, or after base64 decoding, at most {_LIMIT}.",
+        description="Stored byte for byte. In UTF-8, or after base64 decoding, "
+        f"at most {_CONTENT_LIMIT_TEXT}.",
         # The limit is in bytes, which JSON Schema can't express. The service enforces it.
         extra_json_schema={"maxLength": 4 * -(-CONTENT_BYTES_MAX // 3)},
     ),
@@ -84,7 +87,7 @@ _Key = Annotated[
 ]
 _Erase = Annotated[bool, Meta(description="Drop the content at once, so it cannot be recovered.")]
 _Id = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
-_KeyOfCreate = Annotated[
+_LookupKey = Annotated[
     str,
     Meta(
         description="The idempotency key that the document was created with, instead of its id.",
@@ -114,9 +117,9 @@ class _RawAttributes(msgspec.Struct):
     attributes: msgspec.Raw
 
 
-class _OperationOnExisting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
+class _IdOrKeyOperation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
     id: _Id | UnsetType | None = UNSET
-    key: _KeyOfCreate | UnsetType | None = UNSET
+    key: _LookupKey | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.key)
@@ -124,11 +127,11 @@ class _OperationOnExisting(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
             raise ValueError("Expected exactly one of id and key")
 
 
-class GetOperation(_OperationOnExisting, frozen=True, tag="get"):
+class GetOperation(_IdOrKeyOperation, frozen=True, tag="get"):
     """Read a document, by its id or by the key that it was created with."""
 
 
-class DeleteOperation(_OperationOnExisting, frozen=True, tag="delete"):
+class DeleteOperation(_IdOrKeyOperation, frozen=True, tag="delete"):
     """Delete a document, by its id or by the key that it was created with."""
 
     erase: _Erase | UnsetType | None = UNSET
@@ -253,8 +256,10 @@ class BodyWriter:
     def __init__(self) -> None:
         core = native.core
         self.is_native = core is not None
-        self._encode_text_document: _Encode = core.document_json if core else document_json
-        self.create_result: _Encode = core.create_result_json if core else create_result_json
+        self._encode_text_document: _DocumentEncoder = core.document_json if core else document_json
+        self.create_result: _DocumentEncoder = (
+            core.create_result_json if core else create_result_json
+        )
 
     def document(self, document_id: bytes, create: Create) -> bytes:
         """Encode a document as JSON. The native core is not used for a document with attributes."""
@@ -263,9 +268,11 @@ class BodyWriter:
         )
 
 
-def create_bytes_max(content_bytes_max: int) -> int:
+def create_body_bytes_max(content_bytes_max: int) -> int:
     """Return the size limit of a create's JSON body, allowing for an escape of every byte."""
-    return CREATE_BYTES_MAX + _JSON_ESCAPE_BYTES * (content_bytes_max - V1_CONTENT_BYTES_MAX)
+    return SMALL_CREATE_BODY_BYTES_MAX + _JSON_ESCAPE_BYTES * (
+        content_bytes_max - V1_CONTENT_BYTES_MAX
+    )
 
 
 def new_document(create: CreateRequest, key: str | None) -> NewDocument:
@@ -314,7 +321,7 @@ class BodyReader:
 
     def __init__(self) -> None:
         self._create_decoder = msgspec.json.Decoder(CreateRequest)
-        self._bulk = msgspec.json.Decoder(_BulkEnvelope)
+        self._bulk_decoder = msgspec.json.Decoder(_BulkEnvelope)
         self._operation_decoder: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
         self._count_json_strings: Callable[[bytes], int] = (
             strings_in if native.core is None else native.core.strings_in
@@ -333,7 +340,7 @@ class BodyReader:
 
         Raises RequestRefused if the request as a whole is invalid.
         """
-        given = _decode(self._bulk, body, len(body), diagnostics.explain_bulk).operations
+        given = _decode(self._bulk_decoder, body, len(body), diagnostics.explain_bulk).operations
         if len(given) > OPERATIONS_MAX:
             count = f"The request has {len(given):,} operations"
             raise RequestRefused("body-too-large", f"{count}; send at most {OPERATIONS_MAX:,}")
@@ -400,30 +407,34 @@ def _decode(
 def _syntax_error(part: bytes, length: int) -> str:
     """Return the syntax error in JSON that msgspec has rejected, or "" if it is well-formed."""
     try:
-        if length > CREATE_BYTES_MAX:
+        if length > SMALL_CREATE_BODY_BYTES_MAX:
             # Building its values could take seconds, so only the syntax is checked.
             msgspec.json.decode(part, type=msgspec.Raw)
             return ""
         value = msgspec.json.decode(part)
-        json.loads(part, object_pairs_hook=_unique_fields, parse_int=str)
-        return f"JSON is nested over {DEPTH_MAX} levels deep" if _depth(value) > DEPTH_MAX else ""
+        json.loads(part, object_pairs_hook=_dict_without_duplicates, parse_int=str)
+        return (
+            f"JSON is nested over {DEPTH_MAX} levels deep"
+            if _nesting_depth(value) > DEPTH_MAX
+            else ""
+        )
     except _RepeatedField:
         return diagnostics.explain_duplicate_field(part) or _DUPLICATE_FIELD_MESSAGE
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         return diagnostics.explain_encoding(part) or str(error)
 
 
-def _depth(value: object) -> int:
+def _nesting_depth(value: object) -> int:
     """Return the nesting depth of a decoded JSON value."""
     inner = list(value.values()) if isinstance(value, dict) else value
-    return 1 + max(map(_depth, inner), default=0) if isinstance(inner, list) else 0
+    return 1 + max(map(_nesting_depth, inner), default=0) if isinstance(inner, list) else 0
 
 
 class _RepeatedField(Exception):
     """An object has the same field twice."""
 
 
-def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:
+def _dict_without_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
     """Build a dict from a JSON object's members. Raises _RepeatedField."""
     if len(fields := dict(pairs)) < len(pairs):
         raise _RepeatedField

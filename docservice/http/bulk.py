@@ -49,7 +49,7 @@ from kvnode.work import run_concurrently
 
 #: The limit on operations in flight, shared by all bulk requests. Without it, several large
 #: requests could keep the event loop busy for seconds while other clients wait.
-CONCURRENT_MAX: Final = 256
+CONCURRENT_OPERATIONS_MAX: Final = 256
 #: The limit on content in flight, assuming that every document has the maximum size.
 IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: Large enough for OPERATIONS_MAX documents of the default maximum size, even if fully escaped.
@@ -99,7 +99,7 @@ class BulkRunner:
         #: How many bulk requests are being executed.
         self._running_request_count = 0
         by_size = IN_FLIGHT_BYTES_MAX // service.documents.content_bytes_max
-        self._concurrent_operations_max = min(CONCURRENT_MAX, by_size)
+        self._concurrent_operations_max = min(CONCURRENT_OPERATIONS_MAX, by_size)
 
     async def run(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest

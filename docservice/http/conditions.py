@@ -43,12 +43,12 @@ _ENTITY_TAG = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
 _ENTITY_TAGS = re.compile(rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})*[ \t,]*")
 _ENTITY_TAG_FINDER = re.compile(r'(?:W/)?"[^"]*"')
 _WILDCARD: Final = "*"
-_TIME = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
+_TIME_OF_DAY_PATTERN = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
 #: The current form of an HTTP date, and the two obsolete ones that servers must still accept.
-_DATE = re.compile(
-    rf"[A-Z][a-z]{{2}}, [0-9]{{2}} [A-Z][a-z]{{2}} [0-9]{{4}} {_TIME} GMT"
-    rf"|[A-Z][a-z]{{5,8}}, [0-9]{{2}}-[A-Z][a-z]{{2}}-[0-9]{{2}} {_TIME} GMT"
-    rf"|[A-Z][a-z]{{2}} [A-Z][a-z]{{2}} [0-9 ][0-9] {_TIME} [0-9]{{4}}"
+_HTTP_DATE_PATTERN = re.compile(
+    rf"[A-Z][a-z]{{2}}, [0-9]{{2}} [A-Z][a-z]{{2}} [0-9]{{4}} {_TIME_OF_DAY_PATTERN} GMT"
+    rf"|[A-Z][a-z]{{5,8}}, [0-9]{{2}}-[A-Z][a-z]{{2}}-[0-9]{{2}} {_TIME_OF_DAY_PATTERN} GMT"
+    rf"|[A-Z][a-z]{{2}} [A-Z][a-z]{{2}} [0-9 ][0-9] {_TIME_OF_DAY_PATTERN} [0-9]{{4}}"
 )
 
 
@@ -57,9 +57,9 @@ def etag_of(create: Create) -> str:
     return f'"{create.checksum.hex()}"'
 
 
-def delete_condition(headers: Headers) -> Condition | None:
+def parse_delete_condition(headers: Headers) -> Condition | None:
     """Parse the preconditions of a delete, or return None if it has none. Raises RequestRefused."""
-    precondition = _precondition(headers, strict=True)
+    precondition = _parse_match_condition(headers, strict=True)
     if IF_NONE_MATCH not in headers:
         return precondition
     excluded = _parse_etags(headers, IF_NONE_MATCH, strict=True)
@@ -74,7 +74,7 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
 
     Raises RequestRefused if If-Match or If-Unmodified-Since does not hold.
     """
-    precondition = _precondition(headers, strict=False)
+    precondition = _parse_match_condition(headers, strict=False)
     if precondition is not None and not precondition(create):
         raise RequestRefused("precondition-failed")
     value = headers.get(IF_NONE_MATCH)
@@ -87,7 +87,7 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
     )
 
 
-def _precondition(headers: Headers, *, strict: bool) -> Condition | None:
+def _parse_match_condition(headers: Headers, *, strict: bool) -> Condition | None:
     """Build a predicate from If-Match, or else If-Unmodified-Since. None if both are absent."""
     if IF_MATCH in headers:
         tags = _parse_etags(headers, IF_MATCH, strict=strict)
@@ -127,7 +127,7 @@ def _etags_match(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
 def _parse_date_s(headers: Headers, name: str) -> float | None:
     """Parse a date as seconds since 1970. Returns None if the header is not a single valid date."""
     value = headers.get(name, "")
-    if not _DATE.fullmatch(value):
+    if not _HTTP_DATE_PATTERN.fullmatch(value):
         return None
     try:
         date = parsedate_to_datetime(value)

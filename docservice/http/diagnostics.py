@@ -22,10 +22,10 @@ from docservice.http.problems import quoted
 from kvnode.attributes import Attributes
 
 #: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
-_Check = Callable[[bytes], str]
+_FieldCheck = Callable[[bytes], str]
 
-_EXAMINED_BYTES_MAX: Final = 16 * 1024
-_SHOWN_BYTES_MAX: Final = 40
+_DIAGNOSED_BODY_BYTES_MAX: Final = 16 * 1024
+_QUOTED_VALUE_BYTES_MAX: Final = 40
 _NULL: Final = b"null"
 #: JSON types by the first byte of a value. All other values are numbers.
 _JSON_TYPE_BY_FIRST_BYTE: Final = {
@@ -60,7 +60,7 @@ def explain_encoding(body: bytes) -> str:
 
 def explain_duplicate_field(part: bytes) -> str:
     """Return a message that names a duplicate field in a JSON object, or "" if none is found."""
-    names = _FIELD_NAME.findall(part[:_EXAMINED_BYTES_MAX])
+    names = _FIELD_NAME.findall(part[:_DIAGNOSED_BODY_BYTES_MAX])
     name = next((name for name in dict.fromkeys(names) if names.count(name) > 1), None)
     return f"The field {name.decode()} appears twice" if name else ""
 
@@ -93,7 +93,7 @@ def explain_operation(part: bytes) -> str:
     return _explain_object(part, checks, "op") or f"A {op} needs exactly one of id and key."
 
 
-def _explain_object(part: bytes, checks: Mapping[str, _Check], required: str) -> str:
+def _explain_object(part: bytes, checks: Mapping[str, _FieldCheck], required: str) -> str:
     if not part.lstrip().startswith(b"{"):
         return f"Expected an object with {required}, not {_json_type_name(part.lstrip())}."
     fields = _split_object(part)
@@ -110,7 +110,7 @@ def _explain_object(part: bytes, checks: Mapping[str, _Check], required: str) ->
 
 def _split_object(part: bytes) -> dict[str, bytes] | None:
     """Split an object into its fields. Returns None for any other value, or a large object."""
-    if len(part) > _EXAMINED_BYTES_MAX:
+    if len(part) > _DIAGNOSED_BODY_BYTES_MAX:
         return None
     try:
         fields = msgspec.json.decode(part, type=dict[str, msgspec.Raw])
@@ -190,7 +190,7 @@ def _decode_json_string(value: bytes) -> str:
 
 def _describe_value(value: bytes) -> str:
     """Describe a JSON value for an error message: a short scalar itself, or else its type."""
-    if len(value) > _SHOWN_BYTES_MAX or value.startswith((b"[", b"{")):
+    if len(value) > _QUOTED_VALUE_BYTES_MAX or value.startswith((b"[", b"{")):
         return _json_type_name(value)
     return (
         f"the string {quoted(_decode_json_string(value))}"
@@ -199,14 +199,14 @@ def _describe_value(value: bytes) -> str:
     )
 
 
-_CREATE_FIELD_CHECKS: Final[Mapping[str, _Check]] = {
+_CREATE_FIELD_CHECKS: Final[Mapping[str, _FieldCheck]] = {
     "content": _check_string,
     "ttl_seconds": _check_ttl,
     "idempotency_key": _check_key,
     "encoding": _check_encoding,
     "attributes": _check_attributes,
 }
-_ID_OR_KEY_CHECKS: Final[Mapping[str, _Check]] = {"id": _check_string, "key": _check_key}
+_ID_OR_KEY_CHECKS: Final[Mapping[str, _FieldCheck]] = {"id": _check_string, "key": _check_key}
 _FIELD_CHECKS_BY_OPERATION: Final = {
     "create": _CREATE_FIELD_CHECKS,
     "get": _ID_OR_KEY_CHECKS,

@@ -58,7 +58,7 @@ HEADER_NAMES: Final = (
 )
 
 _JSON: Final = "application/json"
-_COMMON_ACCEPTS: Final = ("*/*", _JSON)
+_COMMON_ACCEPT_VALUES: Final = ("*/*", _JSON)
 #: Media ranges that include JSON. A larger number means a more specific range.
 _JSON_RANGE_SPECIFICITY: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
 
@@ -72,7 +72,7 @@ _BACKSLASH_ESCAPE_PATTERN = re.compile(r"\\(.)")
 _DIGITS = re.compile(r"[0-9]+")
 #: A timeout or TTL with more digits exceeds every limit, so it is not converted.
 _DIGITS_MAX: Final = 12
-_CONTENT_TYPE = re.compile(
+_JSON_CONTENT_TYPE_PATTERN = re.compile(
     r'application/json[ \t]*(?:;[ \t]*charset=(?:utf-8|"utf-8")[ \t]*)?', re.IGNORECASE
 )
 _Q_VALUE_PATTERN = re.compile(r"q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
@@ -93,7 +93,7 @@ _QUORUM_VALUES: Final = {
     **{str(count): count for count in range(10)},
 }
 #: For each query parameter, its valid spellings and their parsed values.
-_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
+_CONSISTENCY_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
     "consistency": {level: level for level in get_args(Consistency)},
     "r": _QUORUM_VALUES,
     "w": _QUORUM_VALUES,
@@ -177,7 +177,7 @@ def require_json_body(headers: Headers) -> None:
         coding = first_value(headers[CONTENT_ENCODING])
         raise rejection("unsupported-media-type", f"Content-Encoding is {quoted(coding)}")
     value = headers.get(CONTENT_TYPE, "")
-    if value != _JSON and not _CONTENT_TYPE.fullmatch(value):
+    if value != _JSON and not _JSON_CONTENT_TYPE_PATTERN.fullmatch(value):
         raise rejection("unsupported-media-type", f"Content-Type is {quoted(value)}")
 
 
@@ -195,7 +195,7 @@ def _single_value(headers: Headers, name: str) -> str:
 def require_json_accepted(headers: Headers) -> None:
     """Reject a request whose Accept header excludes JSON."""
     value = headers.get(ACCEPT)
-    if value is None or value in _COMMON_ACCEPTS:
+    if value is None or value in _COMMON_ACCEPT_VALUES:
         return
     accepts = (
         _accepts_json if len(value) <= _ACCEPT_CACHED_LENGTH_MAX else _accepts_json.__wrapped__
@@ -306,7 +306,9 @@ def pop_erase(query: str) -> tuple[bool, str]:
 
 def drop_unknown_parameters(query: str) -> str:
     """Return a query string with only the consistency parameters: consistency, r, w and sloppy."""
-    return "&".join(item for item in query.split("&") if item.partition("=")[0] in _PARAMETERS)
+    return "&".join(
+        item for item in query.split("&") if item.partition("=")[0] in _CONSISTENCY_PARAMETERS
+    )
 
 
 def parse_consistency(query: str) -> dict[str, Any]:
@@ -317,11 +319,13 @@ def parse_consistency(query: str) -> dict[str, Any]:
     given: dict[str, Any] = {}
     for item in query.split("&"):
         name, _, value = item.partition("=")
-        allowed = _PARAMETERS.get(name, {})
+        allowed = _CONSISTENCY_PARAMETERS.get(name, {})
         if name in given or value not in allowed:
             # The value of an unknown parameter may be a key, which must never be quoted.
             wrong = quoted(item if allowed else name)
-            raise rejection("invalid-query", f"{wrong} is unknown or repeated")
+            raise rejection(
+                "invalid-query", f"The parameter {wrong} is unknown, invalid or repeated"
+            )
         given[name] = allowed[value]
     level = given.get("consistency")
     if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and given.get("sloppy")):

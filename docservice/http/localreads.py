@@ -63,7 +63,7 @@ class LocalReads:
         self._native_responder = native.core.ReadResponder(
             service.sessions.key,
             documents.region,
-            documents.retention_min_ms,
+            documents.purge_delay_min_ms,
             documents.partitions,
             *api.replies.local_read_parts(),
             acks_header(1, 1, documents.copies),
@@ -88,7 +88,7 @@ class LocalReads:
         started_s = now_s()
         headers = exchange.request.headers
         options = self._default_read_options
-        within_ms = self._timeout_ms_max
+        effective_timeout_ms = self._timeout_ms_max
         name: str | bytes = path
         session = None
         try:
@@ -104,7 +104,7 @@ class LocalReads:
                     return None
                 require_json_accepted(headers)
                 if TIMEOUT_MS in headers:
-                    within_ms = timeout_ms(headers, within_ms)
+                    effective_timeout_ms = timeout_ms(headers, effective_timeout_ms)
         except (RequestRefused, StoreError):
             return None
         own = self._local_replica
@@ -130,9 +130,9 @@ class LocalReads:
             found = self._native_responder.prepare(database, mask, now_ms, name, session)
             if found is not None and own.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
-                deadline_s = started_s + within_ms / 1000
+                deadline_s = started_s + effective_timeout_ms / 1000
                 return partial(self._confirm_with_peer, read, found, options, started_s, deadline_s)
-        attempt = MissedLocalRead(options, started_s + within_ms / 1000)
+        attempt = MissedLocalRead(options, started_s + effective_timeout_ms / 1000)
         return self._api.respond(exchange, route, path, query, caller, attempt)
 
     def _confirm_with_peer(

@@ -24,7 +24,7 @@ from docservice.client.arguments import KEY_RULE
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
 from docservice.documents import ContentTooLarge, Created, DocumentDeleted, DocumentService
-from docservice.http.conditions import CONDITIONAL_HEADERS, delete_condition, is_not_modified
+from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
 from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
@@ -144,7 +144,8 @@ class ObjectApi:
         except KeyReused:
             if exclusive:
                 raise RequestRefused(
-                    "precondition-failed", "If-None-Match is *, but the key is in use"
+                    "precondition-failed",
+                    "The request has If-None-Match: *, but the key already has a document",
                 ) from None
             detail = "The key has other content, and documents never change; use another key"
             raise RequestRefused("object-conflict", detail) from None
@@ -164,7 +165,7 @@ class ObjectApi:
         erase: bool,
     ) -> Reply:
         headers, request_id = request.headers, self._replies.new_request_id()
-        condition = delete_condition(headers)
+        condition = parse_delete_condition(headers)
         deadline_s = self._now_s() + self._timeout_s(headers)
         try:
             # The tombstone of an absent key would block that key.
@@ -210,7 +211,10 @@ def _attributes_of(headers: Headers) -> Attributes:
         raise RequestRefused("unsupported-media-type", detail)
     if CONTENT_RANGE in headers:
         # RFC 9110, section 14.5: a part must not be mistaken for the complete content.
-        raise RequestRefused("invalid-header", "Content-Range is not supported; send all content")
+        raise RequestRefused(
+            "invalid-header",
+            "Content-Range is not supported; send the whole content in one request",
+        )
     media_type = headers.get(CONTENT_TYPE)
     if not media_type:
         return NO_ATTRIBUTES

@@ -2,10 +2,10 @@
 
 Rules
 -----
-1. Keys are fetched every REFRESH_S. They are fetched sooner after a failed fetch, or when a token
-   names an unknown key, because the provider may have rotated its keys. Fetches are at least
-   FETCH_INTERVAL_MIN_S apart, so clients can't trigger a flood of them. While there are no keys at
-   all, the interval is RETRY_S.
+1. Keys are fetched every REFRESH_INTERVAL_S. They are fetched sooner after a failed fetch, or when
+   a token names an unknown key, because the provider may have rotated its keys. Fetches are at
+   least FETCH_INTERVAL_MIN_S apart, so clients can't trigger a flood of them. While there are no
+   keys at all, the interval is RETRY_INTERVAL_S.
 2. A fetch has a deadline, and reads at most KEYS_BYTES_MAX. Redirects are not followed, because the
    settings name the one address that is trusted.
 3. If a fetch fails, the previous keys stay valid, however long the provider is unavailable. A node
@@ -28,16 +28,16 @@ from kvnode.log import Log
 from kvnode.security.provider import IdentityProvider, UnusableKeys
 from kvnode.topology.settings import AuthSettings
 
-REFRESH_S: Final = 300.0
+REFRESH_INTERVAL_S: Final = 300.0
 FETCH_INTERVAL_MIN_S: Final = 30.0
-RETRY_S: Final = 5.0
+RETRY_INTERVAL_S: Final = 5.0
 FETCH_TIMEOUT_S: Final = 30.0
 FIRST_FETCH_TIMEOUT_S: Final = 5.0
 KEYS_BYTES_MAX: Final = 256 * 1024
 #: The file in a node's directory that caches the last keys.
 CACHE_FILE: Final = "provider-keys.json"
 _HTTP_OK: Final = 200
-_UNKNOWN_AUTHORITY: Final = (
+_UNKNOWN_CA_MESSAGE: Final = (
     "its certificate is from an unknown authority; set SSL_CERT_FILE to the authority's certificate"
 )
 
@@ -88,7 +88,7 @@ async def download_keys(url: str) -> bytes:
         session.get(url, allow_redirects=False) as response,
     ):
         if response.status != _HTTP_OK:
-            raise UnusableKeys(f"The server responded with status {response.status}.")
+            raise UnusableKeys(f"The identity provider responded with status {response.status}.")
         body = bytearray()
         async for chunk in response.content.iter_any():
             body += chunk
@@ -132,10 +132,12 @@ class _KeyRefresher:
             self._unknown_key_seen.clear()
             await self._refresh()
             self.first_fetch_done.set()
-            await asyncio.sleep(FETCH_INTERVAL_MIN_S if self.provider.has_keys else RETRY_S)
+            await asyncio.sleep(
+                FETCH_INTERVAL_MIN_S if self.provider.has_keys else RETRY_INTERVAL_S
+            )
             if not self.provider.trouble:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(REFRESH_S - FETCH_INTERVAL_MIN_S):
+                    async with asyncio.timeout(REFRESH_INTERVAL_S - FETCH_INTERVAL_MIN_S):
                         await self._unknown_key_seen.wait()
 
     async def _refresh(self) -> None:
@@ -159,7 +161,9 @@ class _KeyRefresher:
         try:
             cached = msgspec.json.decode(self._cache_path.read_bytes(), type=_CachedKeys)
             if (cached.jwks, cached.issuer) != (settings.jwks, settings.issuer):
-                raise UnusableKeys(f"{self._cache_path} has the keys of another provider.")  # noqa: TRY301
+                raise UnusableKeys(  # noqa: TRY301
+                    f"The signing keys cached in {self._cache_path} are from another provider."
+                )
             count = self.provider.use(cached.published)
         except (OSError, UnusableKeys, msgspec.MsgspecError) as error:
             self._log.warning("provider.keys_not_recalled", reason=str(error))
@@ -187,7 +191,7 @@ class _KeyRefresher:
 
 def _failure_reason(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return _UNKNOWN_AUTHORITY
+        return _UNKNOWN_CA_MESSAGE
     if isinstance(error, TimeoutError):
         return f"no response within {FETCH_TIMEOUT_S:g} s"
     return str(error) or type(error).__name__

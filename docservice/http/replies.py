@@ -56,10 +56,10 @@ _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
 #: For reads by key. At the same URL, other tenants and clusters have other documents, which have
 #: the same ETag if their content is the same.
 _NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
-_REQUEST_ID: Final = "X-Request-Id: "
-_PAGES: Final = (ROOT, DOCS, OPENAPI)
+_REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
+_PAGE_ROUTES: Final = (ROOT, DOCS, OPENAPI)
 _REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
-_REPRESENTATION: Final = "Preference-Applied: return=representation\r\n"
+_PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
 #: An error body may quote the request, so browsers must not interpret it as a page.
 _PROBLEM_HEADERS: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
@@ -94,7 +94,7 @@ class Reply(Response, gc=False):
 
     def request_id(self) -> str:
         """Return the value of the X-Request-Id header."""
-        return self.head.decode().partition(_REQUEST_ID)[2].partition("\r")[0]
+        return self.head.decode().partition(_REQUEST_ID_HEADER_PREFIX)[2].partition("\r")[0]
 
 
 class ReplyWriter:
@@ -116,10 +116,10 @@ class ReplyWriter:
         self._log = log
         self.bodies = BodyWriter()
         # An id is a random prefix and a count, which makes it unique across processes and restarts.
-        self._id_prefix = self._new_id_prefix()
+        self._request_id_prefix = self._new_request_id_prefix()
         self._request_id_counter = 0
         # The region's name was validated with the settings, so it contains no line break.
-        common_lines = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID}"
+        common_lines = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID_HEADER_PREFIX}"
         self._head_prefixes = {
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{common_lines}"
             for status in HTTPStatus
@@ -130,7 +130,7 @@ class ReplyWriter:
         if native.core is not None:
             # The core counts its responses itself, so it has its own prefix.
             core = native.core.CreateResponder(
-                tokens.key, self._new_id_prefix(), self._head_prefixes[201]
+                tokens.key, self._new_request_id_prefix(), self._head_prefixes[201]
             )
             self.new_create_request_id, self._native_create_response = (
                 core.new_request_id,
@@ -179,13 +179,14 @@ class ReplyWriter:
         id; the content headers for a read by id; and the content headers for a read by key.
         """
         by_id, by_key = _JSON_TYPE_HEADER + _NO_CACHE_HEADER, _JSON_TYPE_HEADER + _NO_STORE_HEADER
-        return self._new_id_prefix(), self._head_prefixes[200], by_id, by_key
+        return self._new_request_id_prefix(), self._head_prefixes[200], by_id, by_key
 
     def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
         """Build the 304 response to a conditional read."""
         fetched = found.fetched
         head = (
-            f"{self._head_start(304)}{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
+            f"{self._status_and_common_headers(304)}"
+            f"{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
             f'ETag: "{found.create.checksum.hex()}"\r\n'
             f"{_read_acks_header(fetched)}{self._session_header(session)}"
         )
@@ -210,7 +211,7 @@ class ReplyWriter:
             f"{_JSON_TYPE_HEADER}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
             f"{_REPLAYED_HEADER if created.replayed else ''}"
-            f"{_REPRESENTATION if representation else ''}"
+            f"{_PREFERENCE_APPLIED_HEADER if representation else ''}"
             f"{replicas}{self._session_header(session)}Content-Length: {len(body)}\r\n"
         )
         return Reply(201, head.encode(), body, self.bodies.is_native)
@@ -236,18 +237,22 @@ class ReplyWriter:
     def ok(self, body: bytes, media_type: str, headers: str = "") -> Reply:
         """Build a 200 response. ``headers`` are additional header lines, each ending in CRLF."""
         head = (
-            f"{self._head_start(200)}Content-Type: {media_type}\r\n{headers}"
+            f"{self._status_and_common_headers(200)}Content-Type: {media_type}\r\n{headers}"
             f"Content-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
 
     def no_content(self, headers: str) -> Reply:
         """Build a 204 response. ``headers`` are additional header lines, each ending in CRLF."""
-        return Reply(204, f"{self._head_start(204)}{headers}".encode(), route=UNMATCHED)
+        return Reply(
+            204, f"{self._status_and_common_headers(204)}{headers}".encode(), route=UNMATCHED
+        )
 
     def redirect(self, location: str) -> Reply:
         """Build a 302 response."""
-        head = f"{self._head_start(302)}Location: {location}\r\nContent-Length: 0\r\n"
+        head = (
+            f"{self._status_and_common_headers(302)}Location: {location}\r\nContent-Length: 0\r\n"
+        )
         return Reply(302, head.encode())
 
     def problem(self, error: Exception, headers: Headers) -> Problem:
@@ -297,12 +302,12 @@ class ReplyWriter:
     def new_request_id(self) -> str:
         """Generate a unique value for a response's X-Request-Id header."""
         self._request_id_counter += 1
-        return f"{self._id_prefix}{self._request_id_counter:x}"
+        return f"{self._request_id_prefix}{self._request_id_counter:x}"
 
-    def _new_id_prefix(self) -> str:
+    def _new_request_id_prefix(self) -> str:
         return f"{self._entropy.random_bytes(6).hex()}-"
 
-    def _head_start(self, status: int) -> str:
+    def _status_and_common_headers(self, status: int) -> str:
         return f"{self._head_prefixes[status]}{self.new_request_id()}\r\n"
 
 
@@ -320,7 +325,7 @@ def route_of(path: str) -> str:
         return DOCUMENTS
     if path.startswith(OBJECTS_PREFIX):
         return OBJECT
-    if path in _PAGES:
+    if path in _PAGE_ROUTES:
         return path
     return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED
 

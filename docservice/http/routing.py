@@ -18,7 +18,7 @@ from kvnode.topology.settings import ClusterSettings
 #: With more partitions, the header would exceed what proxies accept by default.
 PARTITIONS_MAX: Final = 4096
 _BITMAP_CACHE_TTL_S: Final = 1.0
-_BITS_PER_DIGIT: Final = 4
+_BITS_PER_HEX_DIGIT: Final = 4
 
 
 class RoutingHints:
@@ -45,12 +45,12 @@ class RoutingHints:
         if self._now_s() >= self._cached_until_s:
             self._cached_until_s = self._now_s() + _BITMAP_CACHE_TTL_S
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
-            repeat = max(1, _BITS_PER_DIGIT // partitions)
+            repeat = max(1, _BITS_PER_HEX_DIGIT // partitions)
             bits = "".join(
                 "01"[own.can_read_locally(number)] * repeat for number in range(partitions)
             )
             # A node that serves nothing is starting or being rebuilt, which may end at any moment.
-            digits = len(bits) // _BITS_PER_DIGIT
+            digits = len(bits) // _BITS_PER_HEX_DIGIT
             self._partition_bitmap = f"{int(bits, 2):0{digits}x}" if "1" in bits else ""
         if not self._partition_bitmap:
             return b""

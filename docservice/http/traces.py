@@ -46,7 +46,7 @@ class RequestTraces:
         self, request: Request, reply: Reply, started_s: float, seconds: float
     ) -> None:
         """Record a span afterwards for an untraced request that was slow or failed."""
-        if reply.is_traced or not self.tracer.admits_unsampled_span():
+        if reply.is_traced or not self.tracer.allows_unsampled_span():
             return
         parent = trace_parent(request.headers)
         span = self.tracer.begin(
@@ -69,7 +69,7 @@ class RequestTraces:
         is_sampled = (
             parent.sampled if parent else TRACEPARENT not in headers or self._should_sample()
         )
-        if not is_sampled or not self.tracer.admits():
+        if not is_sampled or not self.tracer.allows_new_trace():
             return None
         return self.tracer.begin("", "server", parent=parent.context if parent else b"")
 

@@ -21,7 +21,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
-from kvnode.tracing import TRACES_MAX, Span, Tracer, spans_for, spans_from_wire
+from kvnode.tracing import TRACES_MAX, Span, Tracer, spans_for_request, spans_from_wire
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
 #: The timeout for peers when a node queries them on an operator's behalf.
@@ -96,7 +96,7 @@ class TraceViews(msgspec.Struct):
         """Return the matching spans of this process and its peers, and the unresponsive peers."""
         responses = await self.asker.send_all(peers, Op.TRACES, fields)
         unresponsive = [peer for peer, response in responses if isinstance(response, Lost)]
-        spans = spans_for(self.tracer, fields)
+        spans = spans_for_request(self.tracer, fields)
         for _, response in responses:
             if not isinstance(response, Lost):
                 spans += spans_from_wire(response)

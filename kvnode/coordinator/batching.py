@@ -34,7 +34,7 @@ BATCH_DELAY_S: Final = 0.002
 _CONCURRENT_LOAD_BATCH_SIZE: Final = 3
 _CONCURRENT_LOAD_WINDOW_S: Final = 0.02
 #: Timeouts are compared in steps of 10 ms.
-_TIMEOUT_STEPS_PER_S: Final = 100
+_TIMEOUT_BUCKETS_PER_S: Final = 100
 #: Beyond this many kinds of batches, all queues are evicted. Their items are still written.
 _QUEUES_MAX: Final = 256
 
@@ -88,7 +88,7 @@ class Batcher:
             group: Identifies the owners of an item that has an id (``WritePlan.group``).
         """
         now_s = self._now_s()
-        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_STEPS_PER_S)
+        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
         queue = self._queues.get(kind)
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:

@@ -27,7 +27,7 @@ from kvnode.topology.ids import PartitionId
 
 #: Looked up once, because that takes Python 3.11 ten times as long as reading a global.
 _FETCH: Final = Op.FETCH
-_SAME: Final = [FetchResult.SAME.value, None]
+_SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
 
 
 class Confirmation:
@@ -38,13 +38,13 @@ class Confirmation:
 
     __slots__ = (
         "_context",
+        "_context_variables",
         "_done",
-        "_hedge_number",
+        "_hedge_timer_handle",
+        "_on_peer_response",
         "_options",
         "_partition",
-        "_reader",
-        "_sent_s",
-        "_variables",
+        "_sent_at_s",
         "deadline_s",
         "header",
         "outcome",
@@ -65,9 +65,9 @@ class Confirmation:
         self._context, self._partition = context, partition
         self._options, self._done = options, done
         # Connections and timers call back in their own context, which may have a request's span.
-        self._variables = copy_context()
+        self._context_variables = copy_context()
         #: The callback of the ordinary read that now waits for the peer's response.
-        self._reader: OnOutcome | None = None
+        self._on_peer_response: OnOutcome | None = None
         self.header, self.request_deadline_s = header, deadline_s
         #: The peer's response, or None while it is outstanding.
         self.outcome: Outcome | None = None
@@ -78,34 +78,36 @@ class Confirmation:
             return
         self.target = targets[1]
         node = self.target.node
-        self._sent_s = context.clock.monotonic_s()
+        self._sent_at_s = context.clock.monotonic_s()
         context.peers.request(node, _FETCH, deadline_s, [document_id, header], 0, self._on_outcome)
         #: When to hedge (``kvnode.rpc.timers.Expiring``).
-        self.deadline_s = self._sent_s + context.latencies.hedge_delay_s(node)
-        self._hedge_number = context.hedge_sweep.add(self)
+        self.deadline_s = self._sent_at_s + context.latencies.hedge_delay_s(node)
+        self._hedge_timer_handle = context.hedge_sweep.add(self)
 
     def expire(self) -> None:
         """Tell the caller to fall back to an ordinary read, which reuses this peer request."""
-        self._variables.run(self._done, replace(self._options, started=self))
+        self._context_variables.run(self._done, replace(self._options, sent_confirmation=self))
 
     def forward(self, reader: OnOutcome) -> None:
         """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
         if self.outcome is None:
-            self._reader = reader
+            self._on_peer_response = reader
         else:
             reader(self.outcome)
 
     def _on_outcome(self, outcome: Outcome) -> None:
         context, self.outcome = self._context, outcome
         if isinstance(outcome, list) or outcome.code == "timeout":
-            context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_s)
-        if context.hedge_sweep.pop(self._hedge_number) is None:
+            context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_at_s)
+        if context.hedge_sweep.pop(self._hedge_timer_handle) is None:
             # The caller has stopped waiting for a confirmation. Dropping the reader avoids a
             # reference cycle through the traceback of a failed read.
-            reader, self._reader = self._reader, None
+            reader, self._on_peer_response = self._on_peer_response, None
             if reader is not None:
                 reader(outcome)
-        elif outcome == _SAME and not context.placement.ring.extra_acks(self._partition):
-            self._variables.run(self._done, None)
+        elif outcome == _SAME_RECORD_RESPONSE and not context.placement.ring.extra_acks(
+            self._partition
+        ):
+            self._context_variables.run(self._done, None)
         else:
             self.expire()

@@ -79,7 +79,7 @@ class Coordinator:
         self._batcher = Batcher(context.loop, self.clock)
         self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
-    def mint_partition(self) -> int | None:
+    def partition_for_new_id(self) -> int | None:
         """Choose a random local partition for a new document id, or None if this node has none.
 
         The document's first copy then needs no network hop.
@@ -114,7 +114,7 @@ class Coordinator:
         group: Hashable = None
         can_share = not options.each_region and CURRENT.get() is None
         if document_id is not None:
-            plan = self.writes.plan_of(document_id, sloppy=options.sloppy)
+            plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
             group = plan.group
             if options.keyed and self._keyed_creates.needs_election(options):
                 can_share = can_share and allows_fast_election(plan)
@@ -181,7 +181,7 @@ class Coordinator:
             )
         if options.each_region:
             fetched = await self.each_region.read(document_id, options, self.read_here, deadline_s)
-            if seen is None or seen.is_in(fetched.record):
+            if seen is None or seen.is_satisfied_by(fetched.record):
                 return fetched
         other_regions = self.other_regions
         if seen is not None and other_regions is not None and other_regions.regions:
@@ -190,7 +190,7 @@ class Coordinator:
             )
         fetched = await self.read_here(document_id, options, deadline_s)
         if fetched.record is None and other_regions is not None:
-            regions = other_regions.possible_origins(document_id)
+            regions = other_regions.regions_that_may_have_created(document_id)
             if regions:
                 found = await other_regions.read(regions, document_id, options.quorum, deadline_s)
                 return found or fetched
@@ -218,21 +218,21 @@ class Coordinator:
         context, required, seen = self.context, options.quorum, options.seen
         partition = partition_of(document_id, self._partitions)
         is_authoritative, held = self._look_up_locally(document_id)
-        if held is not None and required == 1 and (seen is None or seen.is_in(held[0])):
+        if held is not None and required == 1 and (seen is None or seen.is_satisfied_by(held[0])):
             return Fetched(held[0], 1, required, context.copies)
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         read = Read(
             context, document_id, targets, required=required, seen=seen, deadline_s=deadline_s
         )
         if is_authoritative:
-            read.take_local(targets[0], *(held or (None, None)))
-        if isinstance(options.started, Confirmation):
-            read.resume(options.started)
+            read.add_local_response(targets[0], *(held or (None, None)))
+        if isinstance(options.sent_confirmation, Confirmation):
+            read.resume(options.sent_confirmation)
         else:
             read.start()
         fetched = await read.answer
         if required > 1 and context.placement.ring.extra_acks(partition):
-            await self._write_back(document_id, fetched.record, required, deadline_s)
+            await self._write_back_to_quorum(document_id, fetched.record, required, deadline_s)
         return fetched
 
     def _look_up_locally(self, document_id: bytes) -> tuple[bool, tuple[Record, bytes] | None]:
@@ -244,7 +244,7 @@ class Coordinator:
                 pass
         return False, None
 
-    async def _write_back(
+    async def _write_back_to_quorum(
         self, document_id: bytes, record: Record | None, required: int, deadline_s: float
     ) -> None:
         """Write a read's result to a quorum, because its partition is moving between nodes.
@@ -284,7 +284,7 @@ class Coordinator:
     ) -> Awaitable[Sequence[Result]]:
         # The owners may have changed while the deletes waited for their batch.
         records = EncodedRecords.of(deletions)
-        return self.writes.by_owners(self.writes.start, records, options, deadline_s)
+        return self.writes.write_per_replica_set(self.writes.start, records, options, deadline_s)
 
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
         """Read a document and erase it, so that at most one caller ever receives it."""
@@ -297,14 +297,16 @@ class Coordinator:
             raise self._disk_low_error()
         # No quorum is required here. The take counts the responding replicas itself, and a single
         # replica with a tombstone is enough to report "deleted".
-        rejection = self.writes.rejection(self.writes.plan_of(document_id, sloppy=False), 0)
+        rejection = self.writes.admission_error(
+            self.writes.plan_for_document(document_id, sloppy=False), 0
+        )
         if rejection is not None:
             raise rejection
         return await take(
             context, self._entropy, self.writes.start, document_id, record, deadline_s
         )
 
-    def store_shipped(
+    def store_from_other_region(
         self,
         document_id: bytes,
         encoded: bytes,
@@ -324,7 +326,7 @@ class Coordinator:
             verify(document_id, encoded)
             self._format.admit(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
-            return self.writes.rejected(1, error)
+            return self.writes.failed_results(1, error)
         records = EncodedRecords([document_id, encoded])
         return self.writes.start(
             records,

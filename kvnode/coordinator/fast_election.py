@@ -32,7 +32,7 @@ from kvnode.store import EncodedRecords, Result, WriteOptions
 from kvnode.topology.ring import ReplicaTarget
 
 #: With more owners, a peer can't tell from its own vote and the coordinator's that a body has won.
-_OWNERS_MAX: Final = 3
+_FAST_ELECTION_REPLICAS_MAX: Final = 3
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
@@ -41,7 +41,11 @@ def allows_fast_election(plan: WritePlan) -> bool:
     All replicas must be up, and this node must be one of them. This node and any one peer must form
     a majority.
     """
-    return plan.is_healthy and plan.local is not None and 1 < len(plan.targets) <= _OWNERS_MAX
+    return (
+        plan.is_healthy
+        and plan.local is not None
+        and 1 < len(plan.targets) <= _FAST_ELECTION_REPLICAS_MAX
+    )
 
 
 class FastElection:

@@ -87,7 +87,9 @@ async def _write_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> Answer:
     document_id, encoded = fields
-    write = coordinator.store_shipped(document_id, encoded, deadline_s, count_quarantined=False)
+    write = coordinator.store_from_other_region(
+        document_id, encoded, deadline_s, count_quarantined=False
+    )
     return stored_to_wire(document_id, single_result_or_raise(await write))
 
 
@@ -166,7 +168,7 @@ class CoordinatorHandlers:
 
     async def _store_batch(self, pairs: list[tuple[bytes, bytes]], deadline_s: float) -> Answer:
         """Store a batch. If any write fails, wait for the others and then raise the first error."""
-        writes = [self._coordinator.store_shipped(*pair, deadline_s) for pair in pairs]
+        writes = [self._coordinator.store_from_other_region(*pair, deadline_s) for pair in pairs]
         for results in [await write for write in writes]:
             single_result_or_raise(results)
         return [], 0

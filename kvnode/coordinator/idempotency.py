@@ -46,11 +46,11 @@ from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
 
 #: How long a primary that has failed to vote is expected to keep failing.
-_VOTER_UNAVAILABLE_S: Final = 10.0
+_VOTER_FAILURE_MEMORY_S: Final = 10.0
 #: The first polling delay while waiting for the winning body. It doubles with each poll.
 _INITIAL_POLL_DELAY_S: Final = 0.005
 #: The longest total wait for the winning body.
-_WINNER_TIMEOUT_S: Final = 1.5
+_WAIT_FOR_WINNER_TIMEOUT_S: Final = 1.5
 
 
 def election_verdict(
@@ -92,14 +92,16 @@ async def hold_election(
     if is_moving or not _can_all_vote(context, voters):
         await _request_first_vote(context, voters, document_id, fingerprint, deadline_s)
     votes: list[bytes] = []
-    open_count = len(voters)
+    pending_count = len(voters)
     result: asyncio.Future[Record | None] = context.loop.create_future()
 
     def on_outcome(outcome: Outcome) -> None:
-        nonlocal open_count
-        open_count -= 1
+        nonlocal pending_count
+        pending_count -= 1
         if isinstance(outcome, Lost):
-            context.voter_unavailable_until_s = context.clock.monotonic_s() + _VOTER_UNAVAILABLE_S
+            context.voter_unavailable_until_s = (
+                context.clock.monotonic_s() + _VOTER_FAILURE_MEMORY_S
+            )
         if result.done():
             return
         vote = _parse_vote(outcome, document_id)
@@ -112,7 +114,7 @@ async def hold_election(
             elif verdict is Verdict.LOST:
                 context.counts.key_conflicts += 1
                 result.set_exception(KeyReused("this key was used with another body"))
-        if open_count == 0:
+        if pending_count == 0:
             fail_as_undecided("too few replicas could vote")
 
     def fail_as_undecided(why: str) -> None:
@@ -159,7 +161,7 @@ async def _request_first_vote(
             del remaining[0]
             continue
         voted, held = vote
-        winner_due_s = winner_due_s or min(until_s, now_s() + _WINNER_TIMEOUT_S)
+        winner_due_s = winner_due_s or min(until_s, now_s() + _WAIT_FOR_WINNER_TIMEOUT_S)
         if voted == fingerprint or held is not None or now_s() + pause_s >= winner_due_s:
             return
         await asyncio.sleep(pause_s)

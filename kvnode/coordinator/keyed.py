@@ -38,12 +38,12 @@ from kvnode.store import (
     Stored,
     UniformResults,
     WriteOptions,
-    first_create,
+    check_repeated_key,
 )
 from kvnode.tracing import CURRENT
 
 #: Any replica, or a fallback node, is enough to recognise a repeated key.
-_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
+_READ_FROM_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
 
 #: Returns whether this node is authoritative for a document, and its record, decoded and encoded.
 LookUpLocally = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
@@ -88,7 +88,9 @@ class KeyedCreates:
         done: asyncio.Future[None] = self._context.loop.create_future()
         in_flight.update(dict.fromkeys(ids, done))
         try:
-            return await self._writes.by_owners(self._create_group, records, options, deadline_s)
+            return await self._writes.write_per_replica_set(
+                self._create_group, records, options, deadline_s
+            )
         finally:
             for document_id in ids:
                 in_flight.pop(document_id, None)
@@ -121,7 +123,7 @@ class KeyedCreates:
             if election is not None and (write := await election.outcome) is not None:
                 results = await write
             elif election is not None and election.was_sent:
-                create = self._create_after_fast_election
+                create = self._create_after_failed_fast_election
         elif all(map(self._is_key_unused_locally, records.ids)):
             results = await self._writes.start(records, options, deadline_s)
         if results is None:
@@ -145,7 +147,7 @@ class KeyedCreates:
 
         A traced create always uses a full election, so that its trace shows each vote.
         """
-        plan = self._writes.plan_of(records.flat[0], sloppy=options.sloppy)
+        plan = self._writes.plan_for_document(records.flat[0], sloppy=options.sloppy)
         is_possible = partial(self._can_use_fast_election, records.flat[0], plan, options)
         if CURRENT.get() is not None or not allows_fast_election(plan) or not is_possible():
             return None
@@ -161,10 +163,10 @@ class KeyedCreates:
             if not context.peers.supports(peer.node, VOTE_MERGE_FEATURE):
                 return False
         return (
-            writes.plan_of(document_id, sloppy=options.sloppy) is plan
+            writes.plan_for_document(document_id, sloppy=options.sloppy) is plan
             and not context.clock_guard.is_suspect
             and context.clock.monotonic_s() >= context.voter_unavailable_until_s
-            and writes.rejection(plan, options.quorum) is None
+            and writes.admission_error(plan, options.quorum) is None
         )
 
     async def _look_up_and_create(
@@ -184,7 +186,7 @@ class KeyedCreates:
             return error
         return replace(stored, replayed=True)
 
-    async def _create_after_fast_election(
+    async def _create_after_failed_fast_election(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
         """Create one document with a full election, after the one-round-trip attempt failed.
@@ -216,7 +218,7 @@ class KeyedCreates:
         if is_authoritative:
             return held[0] if held is not None else None
         try:
-            fetched = await self._read(document_id, _ANY_REPLICA, deadline_s)
+            fetched = await self._read(document_id, _READ_FROM_ANY_REPLICA, deadline_s)
         except Unavailable:
             return None
         return fetched.record
@@ -258,7 +260,7 @@ class KeyedCreates:
         """Raise KeyReused or KeyDeleted if the key's record does not match the wanted document."""
         assert wanted.create is not None
         try:
-            first_create(held, wanted.create.fingerprint, self._context.clock.wall_ms())
+            check_repeated_key(held, wanted.create.fingerprint, self._context.clock.wall_ms())
         except KeyReused:
             self._context.counts.key_conflicts += 1
             raise

@@ -35,26 +35,26 @@ class Verdict(Enum):
 class WriteTally:
     """Counts a write's acknowledgements toward the write quorum W.
 
-    ``open_count`` is the number of nodes that were sent the write and have not responded. It grows
-    if the caller sends the write to further nodes.
+    ``pending_count`` is the number of nodes that were sent the write and have not responded. It
+    grows if the caller sends the write to further nodes.
     """
 
-    def __init__(self, required: int, open_count: int = 0) -> None:
+    def __init__(self, required: int, pending_count: int = 0) -> None:
         self.required = required
         self.acked = 0
         self.hints = 0
         #: How many nodes may have stored the write without acknowledging it.
         self.unknown = 0
-        self.open_count = open_count
+        self.pending_count = pending_count
         self.acked_by: list[NodeId] = []
 
     def add_pending(self) -> None:
         """Count one more node that was sent the write."""
-        self.open_count += 1
+        self.pending_count += 1
 
     def acknowledge(self, node: NodeId, *, hint: bool) -> None:
         """Count an acknowledgement from ``node``, which has the write on disk."""
-        self.open_count -= 1
+        self.pending_count -= 1
         if node not in self.acked_by:
             self.acked_by.append(node)
             self.acked += 1
@@ -62,7 +62,7 @@ class WriteTally:
 
     def fail(self, *, maybe_stored: bool) -> None:
         """Count a node without a valid acknowledgement. ``maybe_stored``: it may have the write."""
-        self.open_count -= 1
+        self.pending_count -= 1
         self.unknown += maybe_stored
 
     @property
@@ -70,7 +70,7 @@ class WriteTally:
         """Whether the write quorum is REACHED, LOST, or still PENDING on outstanding responses."""
         if self.acked >= self.required:
             return Verdict.REACHED
-        if self.acked + self.open_count < self.required:
+        if self.acked + self.pending_count < self.required:
             return Verdict.LOST
         return Verdict.PENDING
 
@@ -78,31 +78,31 @@ class WriteTally:
 class ReadTally:
     """Counts responses toward R.
 
-    ``open_count`` is the number of nodes that can still respond, including those not queried yet.
-    The caller sets ``straggler_wait_expired`` once a healthy node would have responded.
+    ``pending_count`` is the number of nodes that can still respond, including those not queried
+    yet. The caller sets ``straggler_wait_expired`` once a healthy node would have responded.
     """
 
     def __init__(self, required: int, copies: int, queryable_count: int) -> None:
         self.required = required
         self.absent_responses_required = max(required, copies // 2 + 1)
-        self.open_count = queryable_count
+        self.pending_count = queryable_count
         self.found = 0
         self.absent = 0
         self.straggler_wait_expired = False
 
-    def find(self) -> None:
+    def add_found(self) -> None:
         """Count a replica or a fallback node that has a record."""
-        self.open_count -= 1
+        self.pending_count -= 1
         self.found += 1
 
-    def miss(self) -> None:
+    def add_absent(self) -> None:
         """Count a replica that serves the partition and has no record of the document."""
-        self.open_count -= 1
+        self.pending_count -= 1
         self.absent += 1
 
     def fail(self) -> None:
         """Count a node that did not respond, or that can't tell whether the document exists."""
-        self.open_count -= 1
+        self.pending_count -= 1
 
     @property
     def verdict(self) -> Verdict:
@@ -115,9 +115,9 @@ class ReadTally:
             reached = answered >= self.required
         else:
             enough = self.absent >= self.absent_responses_required
-            reached = enough and (self.straggler_wait_expired or not self.open_count)
+            reached = enough and (self.straggler_wait_expired or not self.pending_count)
         if reached:
             return Verdict.REACHED
-        if not self.open_count or answered + self.open_count < self.required:
+        if not self.pending_count or answered + self.pending_count < self.required:
             return Verdict.LOST
         return Verdict.PENDING

@@ -41,7 +41,7 @@ from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT
 
 #: Time limit for a repair that no client waits for.
-_REPAIR_WITHIN_S: Final = 1.0
+_BACKGROUND_REPAIR_TIMEOUT_S: Final = 1.0
 
 
 class Read:
@@ -63,29 +63,29 @@ class Read:
         self._tally = ReadTally(required, context.copies, len(targets))
         self._deadline_s = deadline_s
         self._span = CURRENT.get()
-        self._merged: Record | None = None
+        self._merged_record: Record | None = None
         #: The first record found, and its header. Requests carry the header, so that a replica with
         #: an equal copy need not send it. The merged record may be newer by then.
-        self._first: Record | None = None
-        self._header: bytes | None = None
+        self._first_record: Record | None = None
+        self._first_record_header: bytes | None = None
         #: The record of each owner that has responded; None if the owner has none.
         self._owner_records: list[tuple[NodeId, Record | None]] = []
-        self._owner_responses = 0
+        self._owner_response_count = 0
         self._seen_by_client = seen
         #: Records of fallback nodes. They count, but fallback nodes are not repaired.
         self._fallback_records: list[Record] = []
         #: The merged record while the result waits for repairs; see rule 4.
-        self._being_repaired: Record | None = None
+        self._record_being_repaired: Record | None = None
         #: How many replicas have that record on disk.
-        self._holders = 0
+        self._up_to_date_replica_count = 0
         #: How many repairs have neither succeeded nor failed yet.
         self._repairs_in_flight = 0
         self._queried_count = 0
-        self._outstanding = 0
+        self._requests_in_flight = 0
         self._timed_out = False
         #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = 0.0
-        self._hedge_number = 0
+        self._hedge_timer_handle = 0
         self.answer: asyncio.Future[Fetched] = context.loop.create_future()
 
     def start(self) -> None:
@@ -98,11 +98,11 @@ class Read:
         # The local record or the plan may have changed since. A request that is still outstanding
         # must also fail in time for this read, whose deadline may be earlier.
         if (
-            self._header == confirmation.header
+            self._first_record_header == confirmation.header
             and self._targets[1:2] == (confirmation.target,)
             and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
         ):
-            self._queried_count, self._outstanding = 2, 1
+            self._queried_count, self._requests_in_flight = 2, 1
             confirmation.forward(partial(self._on_outcome, confirmation.target, 0.0))
         else:
             self._advance()
@@ -113,10 +113,10 @@ class Read:
 
     def expire(self) -> None:
         """Handle the timer: hedge, or stop waiting for slow replicas or for repairs."""
-        self._hedge_number = 0
+        self._hedge_timer_handle = 0
         if self.answer.done():
             return
-        if self._being_repaired is not None and self.deadline_s >= self._deadline_s:
+        if self._record_being_repaired is not None and self.deadline_s >= self._deadline_s:
             self._fail_repair()
             return
         if self._queried_count < len(self._targets):
@@ -130,30 +130,30 @@ class Read:
 
     def _advance(self) -> None:
         """Take the next step after a response: query more replicas, repair, or finish."""
-        if self._being_repaired is not None and not self.answer.done():
-            self._repair(self._being_repaired, self._deadline_s, awaited=1)
-            self._await_repair(self._being_repaired)
-        if self._being_repaired is not None or self.answer.done():
-            self._repair_when_complete()
+        if self._record_being_repaired is not None and not self.answer.done():
+            self._repair(self._record_being_repaired, self._deadline_s, awaited=1)
+            self._finish_if_repaired(self._record_being_repaired)
+        if self._record_being_repaired is not None or self.answer.done():
+            self._repair_after_last_response()
             return
         verdict = self._verdict()
         if verdict is Verdict.PENDING:
-            wanted = self._wanted_in_flight()
-            while self._outstanding < wanted and self._queried_count < len(self._targets):
+            wanted = self._target_request_count()
+            while self._requests_in_flight < wanted and self._queried_count < len(self._targets):
                 self._query_next()
             self._start_timer()
             return
         self._stop_timer()
         if verdict is not Verdict.REACHED:
             self._fail()
-        elif self._merged is None or self._has_quorum(self._merged):
-            self._succeed(self._merged)
+        elif self._merged_record is None or self._has_quorum(self._merged_record):
+            self._succeed(self._merged_record)
         else:
-            self._being_repaired = self._merged
-            self._repair(self._merged, self._deadline_s, awaited=1)
+            self._record_being_repaired = self._merged_record
+            self._repair(self._merged_record, self._deadline_s, awaited=1)
             # If only fallback nodes are stale, no repair starts, so no response would call this.
-            self._await_repair(self._merged)
-        self._repair_when_complete()
+            self._finish_if_repaired(self._merged_record)
+        self._repair_after_last_response()
 
     def _verdict(self) -> Verdict:
         """Return whether the read quorum is REACHED, LOST or PENDING, allowing for the session.
@@ -162,16 +162,18 @@ class Read:
         read is LOST if one does not.
         """
         verdict = self._tally.verdict
-        if verdict is not Verdict.REACHED or not self._is_behind():
+        if verdict is not Verdict.REACHED or not self._is_behind_session():
             return verdict
-        if self._owner_responses >= self._context.copies:
+        if self._owner_response_count >= self._context.copies:
             return verdict
-        more = self._outstanding or self._queried_count < len(self._targets)
+        more = self._requests_in_flight or self._queried_count < len(self._targets)
         return Verdict.PENDING if more else Verdict.LOST
 
-    def _is_behind(self) -> bool:
+    def _is_behind_session(self) -> bool:
         """Whether the client has seen a newer state than the replicas have returned so far."""
-        return self._seen_by_client is not None and not self._seen_by_client.is_in(self._merged)
+        return self._seen_by_client is not None and not self._seen_by_client.is_satisfied_by(
+            self._merged_record
+        )
 
     @property
     def _has_only_misses(self) -> bool:
@@ -179,9 +181,9 @@ class Read:
         return self._tally.absent > 0 and not self._tally.found
 
     def _stop_timer(self) -> None:
-        if self._hedge_number:
-            self._context.hedge_sweep.pop(self._hedge_number)
-            self._hedge_number = 0
+        if self._hedge_timer_handle:
+            self._context.hedge_sweep.pop(self._hedge_timer_handle)
+            self._hedge_timer_handle = 0
 
     def _succeed(self, record: Record | None) -> None:
         tally = self._tally
@@ -193,16 +195,16 @@ class Read:
     def _has_quorum(self, merged: Record) -> bool:
         """Whether R of the responding replicas have the merged record, or a tombstone."""
         held = [record for _, record in self._owner_records] + self._fallback_records
-        self._holders = held.count(merged)
+        self._up_to_date_replica_count = held.count(merged)
         deleted = sum(record is not None and record.tombstone is not None for record in held)
-        return max(self._holders, deleted) >= self._tally.required
+        return max(self._up_to_date_replica_count, deleted) >= self._tally.required
 
     def _repair(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
         """Send the merged record to the owners that have returned an older one or none."""
         stale = [
             node
             for node, record in self._owner_records
-            if record is None or not _contains(record, merged)
+            if record is None or not _is_at_least_as_new(record, merged)
         ]
         self._owner_records = []
         if not stale:
@@ -224,21 +226,21 @@ class Read:
     def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:  # noqa: ARG002
         """Handle a replica's response to a read repair (``kvnode.rpc.merges.Sender``)."""
         self._repairs_in_flight -= 1
-        self._holders += not isinstance(exceptions.get(0), Lost)
-        if self._being_repaired is not None and not self.answer.done():
-            self._await_repair(self._being_repaired)
+        self._up_to_date_replica_count += not isinstance(exceptions.get(0), Lost)
+        if self._record_being_repaired is not None and not self.answer.done():
+            self._finish_if_repaired(self._record_being_repaired)
 
-    def _await_repair(self, merged: Record) -> None:
+    def _finish_if_repaired(self, merged: Record) -> None:
         """Finish the read if R replicas have the merged record, or else wait for the repairs.
 
         If no request is left in flight, this queries another replica, or fails the read if there is
         none.
         """
-        if self._holders >= self._tally.required:
+        if self._up_to_date_replica_count >= self._tally.required:
             self._stop_timer()
             self._succeed(merged)
             return
-        if not (self._repairs_in_flight or self._outstanding):
+        if not (self._repairs_in_flight or self._requests_in_flight):
             if self._queried_count >= len(self._targets):
                 self._stop_timer()
                 self._fail_repair()
@@ -248,12 +250,16 @@ class Read:
 
     def _fail_repair(self) -> None:
         required = self._tally.required
-        detail = f"{self._holders} of {required} replicas have stored the newest record"
-        self.answer.set_exception(ReadTimeout(detail, acked=self._holders, required=required))
+        detail = (
+            f"{self._up_to_date_replica_count} of {required} replicas have stored the newest record"
+        )
+        self.answer.set_exception(
+            ReadTimeout(detail, acked=self._up_to_date_replica_count, required=required)
+        )
 
     # Querying replicas --------------------------------------------------------------------------
 
-    def _wanted_in_flight(self) -> int:
+    def _target_request_count(self) -> int:
         """Return how many requests to replicas should be in flight.
 
         Normally that is the number of responses that R still needs. It is all replicas if the
@@ -261,14 +267,14 @@ class Read:
         """
         tally = self._tally
         responses = tally.found + tally.absent
-        if responses and (not tally.found or self._is_behind()):
+        if responses and (not tally.found or self._is_behind_session()):
             return len(self._targets)
         return tally.required - tally.found - tally.absent
 
     def _query_next(self) -> None:
         target = self._targets[self._queried_count]
         self._queried_count += 1
-        self._outstanding += 1
+        self._requests_in_flight += 1
         if self._queried_count == len(self._targets):
             # No replica is left for a hedge.
             self._stop_timer()
@@ -283,22 +289,22 @@ class Read:
             target.node,
             Op.FETCH,
             self._deadline_s,
-            [self._document_id, self._header],
+            [self._document_id, self._first_record_header],
             0,
             partial(self._on_outcome, target, context.clock.monotonic_s()),
         )
 
-    def take_local(
+    def add_local_response(
         self, target: ReplicaTarget, record: Record | None, encoded: bytes | None
     ) -> None:
         """Count this node's own record, which the caller has already read."""
         assert self._queried_count == 0
         assert self._targets[0] is target
         self._queried_count = 1
-        self._take(target, record, encoded)
+        self._add_response(target, record, encoded)
 
     def _on_outcome(self, target: ReplicaTarget, sent_s: float, outcome: Outcome) -> None:
-        self._outstanding -= 1
+        self._requests_in_flight -= 1
         if sent_s and (isinstance(outcome, list) or outcome.code == "timeout"):
             context = self._context
             context.latencies.add(target.node, context.clock.monotonic_s() - sent_s)
@@ -309,45 +315,49 @@ class Read:
             return
         result, encoded = outcome[0], outcome[1]
         if result == FetchResult.SAME:
-            self._take(target, self._first, None)
+            self._add_response(target, self._first_record, None)
         elif result == FetchResult.ABSENT:
-            self._take(target, None, None)
+            self._add_response(target, None, None)
         elif result == FetchResult.FOUND and encoded is not None:
             try:
-                self._take(target, decode(self._document_id, encoded), encoded)
+                self._add_response(target, decode(self._document_id, encoded), encoded)
             except (CorruptRecord, UnsupportedFormat):
                 self._tally.fail()
         else:
             self._tally.fail()
         self._advance()
 
-    def _take(self, target: ReplicaTarget, record: Record | None, encoded: bytes | None) -> None:
+    def _add_response(
+        self, target: ReplicaTarget, record: Record | None, encoded: bytes | None
+    ) -> None:
         """Count a replica's response, and merge its record (None if absent) into the result."""
         if target.hint_for is None:
             self._owner_records.append((target.node, record))
-            self._owner_responses += 1
+            self._owner_response_count += 1
         elif record is not None:
             self._fallback_records.append(record)
         if record is None:
-            self._tally.miss()
+            self._tally.add_absent()
             return
-        if self._being_repaired is not None:
-            self._holders += _contains(record, self._being_repaired)
-        if self._merged is None:
-            self._merged = self._first = record
-            self._header = header_of(encoded) if encoded is not None else None
+        if self._record_being_repaired is not None:
+            self._up_to_date_replica_count += _is_at_least_as_new(
+                record, self._record_being_repaired
+            )
+        if self._merged_record is None:
+            self._merged_record = self._first_record = record
+            self._first_record_header = header_of(encoded) if encoded is not None else None
         else:
-            self._merged = merge(self._merged, record)
-        self._tally.find()
+            self._merged_record = merge(self._merged_record, record)
+        self._tally.add_found()
 
     def _start_timer(self) -> None:
         """Schedule ``expire`` for the next hedge or time limit, if there is one."""
-        if self._hedge_number or not (self._outstanding or self._repairs_in_flight):
+        if self._hedge_timer_handle or not (self._requests_in_flight or self._repairs_in_flight):
             return
         context = self._context
         # Peers respond by the deadline or count as lost. A repair of this node's own disk may take
         # longer.
-        until_s = self._deadline_s if self._being_repaired is not None else inf
+        until_s = self._deadline_s if self._record_being_repaired is not None else inf
         if self._queried_count < len(self._targets):
             last_queried = self._targets[self._queried_count - 1].node
             hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(last_queried)
@@ -356,13 +366,13 @@ class Read:
             until_s = context.straggler_deadline_s(self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
-            self._hedge_number = context.hedge_sweep.add(self)
+            self._hedge_timer_handle = context.hedge_sweep.add(self)
 
     def _fail(self) -> None:
         tally = self._tally
         responses = tally.found + tally.absent
         required = tally.required if tally.found else tally.absent_responses_required
-        if self._is_behind():
+        if self._is_behind_session():
             required = self._context.copies
             detail = f"{responses} of {required} replicas responded, and all lag behind the session"
         elif tally.found:
@@ -372,13 +382,13 @@ class Read:
         kind = ReadTimeout if self._timed_out else Unavailable
         self.answer.set_exception(kind(detail, acked=responses, required=required))
 
-    def _repair_when_complete(self) -> None:
+    def _repair_after_last_response(self) -> None:
         """Repair the stale replicas in the background, once no more responses are expected."""
-        if self._merged is not None and not self._outstanding:
-            deadline_s = self._context.clock.monotonic_s() + _REPAIR_WITHIN_S
-            self._repair(self._merged, deadline_s, awaited=0)
+        if self._merged_record is not None and not self._requests_in_flight:
+            deadline_s = self._context.clock.monotonic_s() + _BACKGROUND_REPAIR_TIMEOUT_S
+            self._repair(self._merged_record, deadline_s, awaited=0)
 
 
-def _contains(held: Record, wanted: Record) -> bool:
+def _is_at_least_as_new(held: Record, wanted: Record) -> bool:
     """Whether the record ``held`` is at least as new as the record ``wanted``."""
     return held is wanted or merge(held, wanted) is held

@@ -91,7 +91,7 @@ class _RegionResult(msgspec.Struct, frozen=True):
         return counts if self.lost is None else f"{counts} ({self.lost.detail})"
 
 
-async def _request_region(
+async def _send_to_region(
     context: RequestContext,
     region: str,
     op: Op,
@@ -150,7 +150,7 @@ class OtherRegions:
         """The other regions, except those that are declared gone."""
         return self.context.replica.region_states.others
 
-    def possible_origins(self, document_id: bytes) -> list[str]:
+    def regions_that_may_have_created(self, document_id: bytes) -> list[str]:
         """Return the regions whose replication lag could explain why a document is missing here."""
         at_ms = minted_ms(document_id)
         if not at_ms:
@@ -197,7 +197,7 @@ class OtherRegions:
         except Unavailable as error:
             lost = error
         else:
-            if seen.is_in(merged.record):
+            if seen.is_satisfied_by(merged.record):
                 return merged
         self.read_count += 1
         seen_in = [region for region in self.regions if self._region_tags[region] == seen.region]
@@ -213,7 +213,7 @@ class OtherRegions:
             if found is None:
                 continue
             merged = _merge(merged, found)
-            if seen.is_in(merged.record):
+            if seen.is_satisfied_by(merged.record):
                 self.found_count += 1
                 return merged
         if lost is not None:
@@ -237,7 +237,7 @@ class OtherRegions:
         fields = [document_id, required, False, seen.fields if seen is not None else None]
         tasks = [
             asyncio.ensure_future(
-                _request_region(
+                _send_to_region(
                     self.context, region, Op.READ_HERE, document_id, fields, 64, deadline_s
                 )
             )
@@ -252,7 +252,7 @@ class OtherRegions:
             elif result.record is not None:
                 fetched = Fetched(result.record, result.acked, result.required, result.copies)
                 found = _merge(found, fetched)
-                if seen is None or seen.is_in(found.record):
+                if seen is None or seen.is_satisfied_by(found.record):
                     break
         for task in tasks:
             task.cancel()
@@ -309,7 +309,7 @@ class EachRegion:
         encoded = encode(document_id, here.record)
         fields, size_bytes = [document_id, encoded], len(encoded)
         own = _RegionResult(self._region, here.acked, here.required, here.copies, here.record)
-        others = await self._request_other_regions(
+        others = await self._send_to_other_regions(
             Op.WRITE_HERE, document_id, fields, size_bytes, deadline_s
         )
         results = [own, *others]
@@ -341,10 +341,12 @@ class EachRegion:
         strict = ReadOptions(options.quorum, sloppy=False)
         fields = [document_id, strict.quorum, False, None]
         others = asyncio.ensure_future(
-            self._request_other_regions(Op.READ_HERE, document_id, fields, 64, deadline_s)
+            self._send_to_other_regions(Op.READ_HERE, document_id, fields, 64, deadline_s)
         )
         results = [
-            await self._local_result(document_id, read_here(document_id, strict, deadline_s)),
+            await self._await_own_region_result(
+                document_id, read_here(document_id, strict, deadline_s)
+            ),
             *await others,
         ]
         found = _combine_region_results(results)
@@ -380,7 +382,9 @@ class EachRegion:
 
     # Requests to the individual regions.
 
-    async def _local_result(self, document_id: bytes, read: Awaitable[Fetched]) -> _RegionResult:
+    async def _await_own_region_result(
+        self, document_id: bytes, read: Awaitable[Fetched]
+    ) -> _RegionResult:
         try:
             here = await read
         except Unavailable as error:
@@ -389,11 +393,11 @@ class EachRegion:
             return _RegionResult(self._region, error.acked, required, lost=lost)
         return _RegionResult(self._region, here.answered, here.required, here.copies, here.record)
 
-    async def _request_other_regions(
+    async def _send_to_other_regions(
         self, op: Op, document_id: bytes, fields: Fields, size_bytes: int, deadline_s: float
     ) -> list[_RegionResult]:
         requests = [
-            _request_region(self._context, region, op, document_id, fields, size_bytes, deadline_s)
+            _send_to_region(self._context, region, op, document_id, fields, size_bytes, deadline_s)
             for region in self._context.replica.region_states.others
         ]
         return await asyncio.gather(*requests)

@@ -102,17 +102,17 @@ async def take(
     reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _RETRY_DELAY_MIN_S
     while True:
         token = entropy.random_bytes(TOKEN_BYTES)
-        attempt = _Attempt(context, write, document_id, token, deadline_s)
+        attempt = _TakeAttempt(context, write, document_id, token, deadline_s)
         taken = await attempt.run(record, reserve_until_s)
         if taken is not None:
             return taken
         if now_s() + pause_s >= reserve_until_s:
-            raise Unavailable("another take of this document has not finished: try again")
+            raise Unavailable("another request is taking this document right now: try again")
         await asyncio.sleep(entropy.uniform(pause_s / 2, pause_s))
         pause_s = min(2 * pause_s, _RETRY_DELAY_MAX_S)
 
 
-class _Attempt:
+class _TakeAttempt:
     """One attempt to reserve and erase a document. A random token identifies it to the replicas."""
 
     def __init__(
@@ -138,7 +138,7 @@ class _Attempt:
         self._reserved_nodes: list[NodeId] = []
         self._voted_nodes: list[NodeId] = []
         #: Whether a replica has reported that the document is reserved for another take.
-        self._is_reserved_by_other = False
+        self._is_reserved_by_other_take = False
         self._is_erasing = False
         #: The merge of the replicas' records, and the header of the first record received.
         self._merged_record: Record | None = None
@@ -158,7 +158,7 @@ class _Attempt:
                 self._release_reservations()
         if found is not None and found.tombstone is not None:
             await self._replicate_tombstone(Record(tombstone=found.tombstone))
-        elif self._is_reserved_by_other:
+        elif self._is_reserved_by_other_take:
             return None
         elif not self._is_majority(self._reserved_nodes):
             raise self._error(
@@ -185,7 +185,7 @@ class _Attempt:
         for node, epoch in owners:
             self._send_reserve(node, epoch)
             await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
-            if self._is_reserved_by_other or self._is_deleted():
+            if self._is_reserved_by_other_take or self._is_deleted():
                 return
             if self._reserved_nodes:
                 break
@@ -208,7 +208,7 @@ class _Attempt:
         return is_ready or self._is_deleted() or not self._awaited_nodes
 
     def _send_reserve(self, node: NodeId, epoch: int) -> None:
-        context, on_outcome = self._context, partial(self._on_reserved, node)
+        context, on_outcome = self._context, partial(self._on_reserve_response, node)
         self._possible_reservation_holders.append(node)
         self._awaited_nodes.append(node)
         if node != context.node:
@@ -221,7 +221,7 @@ class _Attempt:
         except StoreError as error:
             on_outcome(Lost(error.code, str(error), sent=False))
 
-    def _on_reserved(self, node: NodeId, outcome: Outcome) -> None:
+    def _on_reserve_response(self, node: NodeId, outcome: Outcome) -> None:
         if self._is_erasing:
             return
         self._awaited_nodes.remove(node)
@@ -230,7 +230,7 @@ class _Attempt:
                 self._possible_reservation_holders.remove(node)
         else:
             state, encoded = outcome
-            self._is_reserved_by_other |= state == Reserved.BUSY
+            self._is_reserved_by_other_take |= state == Reserved.BUSY
             is_readable = encoded is None or self._merge_replica_record(encoded)
             if state != Reserved.GRANTED:
                 self._possible_reservation_holders.remove(node)
@@ -304,7 +304,7 @@ class _Attempt:
         return self._is_majority(self._voted_nodes) or not can_win
 
     def _send_consume(self, node: NodeId, tombstone: bytes) -> None:
-        on_outcome = partial(self._on_voted, node)
+        on_outcome = partial(self._on_vote_response, node)
         if node != self._context.node:
             self._request(node, Op.CONSUME, [tombstone], on_outcome)
             return
@@ -315,7 +315,7 @@ class _Attempt:
         except StoreError as error:
             on_outcome(Lost(error.code, str(error), sent=False))
 
-    def _on_voted(self, node: NodeId, outcome: Outcome) -> None:
+    def _on_vote_response(self, node: NodeId, outcome: Outcome) -> None:
         self._awaited_nodes.remove(node)
         if outcome == [True]:
             self._voted_nodes.append(node)

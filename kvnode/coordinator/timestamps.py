@@ -27,7 +27,7 @@ def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
 def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
     """Return a read's result if it does not depend on this node's clock, or raise ClockWrong."""
     record, seen = fetched.record, options.seen
-    if record is None or options.each_region or not (seen is None or seen.is_in(record)):
+    if record is None or options.each_region or not (seen is None or seen.is_satisfied_by(record)):
         raise wrong_clock_error(guard)
     if record.tombstone is None and record.create and record.create.expires_at_ms != NEVER_MS:
         raise wrong_clock_error(guard)
@@ -58,6 +58,7 @@ def with_safe_timestamps(
         elif lifetime.family is EXPIRING or lifetime.created_at_ms <= maybe_purged_before_ms:
             raise Unavailable(
                 f"the clocks have jumped back by {-guard.jump_ms // 1000:,} s, so this document "
-                "could be lost: correct them, or run `stele clocks --confirm` if they are right"
+                "could be lost if it were stored now: correct the clocks, or run "
+                "`stele clocks --confirm` if the new time is right"
             )
     return EncodedRecords(flat)

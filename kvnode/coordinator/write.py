@@ -112,7 +112,7 @@ class Write:
                 pass each response to ``on_sent``. The plan must have all owners up.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
-        if context.clock_guard.is_suspect and not self._check_timestamps():
+        if context.clock_guard.is_suspect and not self._make_timestamps_safe():
             return
         if plan.local is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
@@ -143,7 +143,7 @@ class Write:
             context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)
         return absent
 
-    def _check_timestamps(self) -> bool:
+    def _make_timestamps_safe(self) -> bool:
         """Make the timestamps safe after a clock jump, and return whether the write may start.
 
         If it may not, every document's result is set to the error.
@@ -175,7 +175,9 @@ class Write:
                 outbox.append(document_id, flat[2 * position + 1] if position in absent else None)
                 if span is not None:
                     # Cross-region replication continues the trace.
-                    span.tracer.hops.keep(outbox.last, span.context, len(span.context))
+                    span.tracer.outbox_span_contexts.keep(
+                        outbox.last, span.context, len(span.context)
+                    )
         self.is_in_outbox = True
         self.context.replica.when_durable(self._on_outbox_durable, deferrable=False)
 
@@ -209,14 +211,14 @@ class Write:
 
     def _complete_all_if_ready(self) -> None:
         for write in self._document_writes.values():
-            write.progress()
+            write.complete_if_decided()
         self._complete_batch_if_ready()
 
     def _complete_batch_if_ready(self) -> None:
         if not self.is_outbox_durable:
             return
         tally, context = self._tally, self.context
-        is_awaited = self.waits_for_all_replicas and tally.open_count
+        is_awaited = self.waits_for_all_replicas and tally.pending_count
         if not (self._is_quorum_reached or is_awaited) and tally.verdict is _REACHED:
             self._is_quorum_reached = True
             context.merges.flush()
@@ -232,10 +234,10 @@ class Write:
     def release_if_finished(self) -> None:
         """Cancel the write's timeout and free its state if all replicas have responded."""
         individual = self._document_writes
-        has_all = not self._tally.open_count or len(individual) == len(self.records)
+        has_all = not self._tally.pending_count or len(individual) == len(self.records)
         if not (has_all and self.is_outbox_durable):
             return
-        if not (individual and any(write.tally.open_count for write in individual.values())):
+        if not (individual and any(write.tally.pending_count for write in individual.values())):
             self.context.sweep.pop(self._timeout_handle)
             # Break the reference cycles. While a node is down every write has some, and the garbage
             # collector would stall requests for a tenth of a second to find them.
@@ -338,15 +340,15 @@ class DocumentWrite:
                 self._last_response_record = held
             except (CorruptRecord, UnsupportedFormat) as error:
                 held = Lost(error.code, str(error), sent=True)
-        if not self._write.shipped and self._had_no_effect(held):
+        if not self._write.shipped and self._was_quarantined_or_ignored(held):
             self.tally.fail(maybe_stored=True)
         elif isinstance(held, Lost):
             self._hint_for_failed_target(target, held)
         else:
             self._acknowledge(target)
-        self.progress()
+        self.complete_if_decided()
 
-    def _had_no_effect(self, held: bytes | Lost | None) -> bool:
+    def _was_quarantined_or_ignored(self, held: bytes | Lost | None) -> bool:
         """Return whether a replica quarantined the document or ignored the tombstone (rule 8)."""
         if isinstance(held, Lost):
             return held.code == StaleCopy.code
@@ -413,25 +415,25 @@ class DocumentWrite:
             self._acknowledge(target)
         else:
             self.tally.fail(maybe_stored=False)
-        self.progress()
+        self.complete_if_decided()
 
     def _on_non_quorum_hint_stored(self, _: ReplicaTarget, kept: bool) -> None:
         self._pending_non_quorum_hints -= 1
         self._has_non_quorum_hint = self._has_non_quorum_hint or kept
 
-    def progress(self) -> None:
+    def complete_if_decided(self) -> None:
         """Complete the write if its outcome is known."""
         tally, write = self.tally, self._write
         if not self._is_complete:
             verdict = tally.verdict
-            is_awaited = write.waits_for_all_replicas and tally.open_count
+            is_awaited = write.waits_for_all_replicas and tally.pending_count
             if verdict is Verdict.REACHED and write.is_outbox_durable and not is_awaited:
                 self._context.merges.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies
                 self._complete(Stored(self._merged_record, acked, required, copies, tally.hints))
             elif verdict is Verdict.LOST:
                 self._fail("too few replicas could store it")
-        if tally.open_count == 0:
+        if tally.pending_count == 0:
             write.release_if_finished()
 
     def _fail(self, why: str) -> None:
@@ -440,7 +442,7 @@ class DocumentWrite:
         is_elsewhere = (
             self._write.is_in_outbox or self._has_non_quorum_hint or self._pending_non_quorum_hints
         )
-        left_something = is_elsewhere or tally.acked or tally.unknown or tally.open_count
+        left_something = is_elsewhere or tally.acked or tally.unknown or tally.pending_count
         kind = WriteTimeout if left_something else Unavailable
         self._complete(kind(detail, acked=tally.acked, required=tally.required))
 

@@ -32,7 +32,7 @@ class Writes:
         #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
         self.is_member = True
 
-    def plan_of(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
+    def plan_for_document(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
         """Return the nodes to which a write of this document would be sent now."""
         partition = partition_of(document_id, self._partitions)
         return self._context.placement.write_plan(partition, sloppy=sloppy)
@@ -48,10 +48,10 @@ class Writes:
     ) -> "asyncio.Future[Sequence[Result]]":
         """Start to store records that have the same owners, in this region only."""
         context, records = self._context, EncodedRecords.of(records)
-        plan = self.plan_of(records.flat[0], sloppy=options.sloppy)
-        rejection = self.rejection(plan, options.quorum + plan.extra_acks)
+        plan = self.plan_for_document(records.flat[0], sloppy=options.sloppy)
+        rejection = self.admission_error(plan, options.quorum + plan.extra_acks)
         if rejection is not None:
-            return self.rejected(len(records), rejection)
+            return self.failed_results(len(records), rejection)
         write = Write(
             context,
             records,
@@ -64,7 +64,7 @@ class Writes:
         write.start()
         return write.results
 
-    def by_owners(
+    def write_per_replica_set(
         self, write: WriteGroup, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Awaitable[Sequence[Result]]:
         """Call ``write`` once for each group of records with the same owners."""
@@ -73,7 +73,7 @@ class Writes:
             return write(records, options, deadline_s)
         groups: dict[Hashable, list[int]] = {}
         for position, document_id in enumerate(records.ids):
-            plan = self.plan_of(document_id, sloppy=options.sloppy)
+            plan = self.plan_for_document(document_id, sloppy=options.sloppy)
             groups.setdefault(plan.group, []).append(position)
         if len(groups) == 1:
             return write(records, options, deadline_s)
@@ -90,13 +90,13 @@ class Writes:
         write_here = partial(self.start, records, strict, deadline_s)
         return await self._each_region.write(document_id, write_here, deadline_s)
 
-    def rejected(self, count: int, error: StoreError) -> "asyncio.Future[Sequence[Result]]":
+    def failed_results(self, count: int, error: StoreError) -> "asyncio.Future[Sequence[Result]]":
         """Return an already completed future that holds ``error`` for each of ``count`` records."""
         results: asyncio.Future[Sequence[Result]] = self._context.loop.create_future()
         results.set_result([error] * count)
         return results
 
-    def rejection(self, plan: WritePlan, required: int) -> StoreError | None:
+    def admission_error(self, plan: WritePlan, required: int) -> StoreError | None:
         """Return why this node can't start a write now, or None if it can."""
         if len(self._context.sweep) >= WRITES_MAX:
             return Overloaded(f"{WRITES_MAX} writes are in flight on this node: retry in a moment")

@@ -21,7 +21,7 @@ from kvnode.errors import NotMember, StoreError, Unavailable
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.rpc.operations import Fields, Op
-from kvnode.tracing import OpenSpan, Tracer, spans_for, spans_to_wire, use_span
+from kvnode.tracing import OpenSpan, Tracer, spans_for_request, spans_to_wire, use_span
 
 #: The limit on incoming requests that are waiting for other nodes.
 OPEN_REQUESTS_MAX: Final = 10_000
@@ -126,7 +126,7 @@ class Dispatch:
         contexts, op, *fields = fields
         if op not in _TRACEABLE_OPS:
             raise ValueError(f"operation {op} cannot be traced")
-        spans = self._tracer.received(contexts, f"rpc.{Op(op).name.lower()}")
+        spans = self._tracer.begin_from_contexts(contexts, f"rpc.{Op(op).name.lower()}")
         responder = _TracedResponder(connection, spans)
         try:
             with use_span(spans[0] if op in _COORDINATOR_OPS else None):
@@ -137,7 +137,7 @@ class Dispatch:
     def _handle_traces(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        spans = spans_for(self._tracer, fields)
+        spans = spans_for_request(self._tracer, fields)
         connection.reply(request_id, spans_to_wire(spans), 512 * len(spans))
 
 

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from docservice.http.bodies import BulkResponse, Document
-from docservice.http.bulk import CONCURRENT_MAX
+from docservice.http.bulk import CONCURRENT_OPERATIONS_MAX
 from docservice.http.problems import CATALOGUE, Problem
 from kvnode.errors import WriteTimeout
 from kvnode.store import WriteOptions
@@ -65,7 +65,7 @@ async def test_bulk_results_match_those_of_single_requests(served):
 @settings(
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-@given(kinds=st.lists(st.sampled_from("cgdx"), max_size=3 * CONCURRENT_MAX))
+@given(kinds=st.lists(st.sampled_from("cgdx"), max_size=3 * CONCURRENT_OPERATIONS_MAX))
 async def test_results_are_in_the_order_of_the_operations(served, kinds):
     operations = {"c": create("x"), "g": get(UNKNOWN), "d": delete(UNKNOWN), "x": {"op": "x"}}
     statuses = {"c": [201], "g": [404, 410], "d": [204], "x": [422]}

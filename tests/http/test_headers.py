@@ -352,7 +352,7 @@ def test_arbitrary_precondition_is_parsed_ignored_or_rejected(value):
         value == "*"
     )
     try:
-        condition = conditions.delete_condition(having((hdrs.IF_MATCH, value)))
+        condition = conditions.parse_delete_condition(having((hdrs.IF_MATCH, value)))
     except RequestRefused:
         return
     assert condition is not None
@@ -362,6 +362,6 @@ def test_arbitrary_precondition_is_parsed_ignored_or_rejected(value):
 @given(st.integers(0, 2**32))
 def test_if_unmodified_since_parses_any_http_date(wall_s):
     headers = having((hdrs.IF_UNMODIFIED_SINCE, formatdate(wall_s, usegmt=True)))
-    condition = conditions.delete_condition(headers)
+    condition = conditions.parse_delete_condition(headers)
     assert condition is not None
     assert condition(HELLO) == (wall_s * 1000 >= NOW_MS)

@@ -181,4 +181,4 @@ async def test_the_trace_of_a_request_by_key_names_the_document(served):
     document_id = await create(served, "k")
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
     await served.call("GET", by_key("k"), traceparent=trace)
-    assert served.traces.of_document(document_id)
+    assert served.traces.traces_of_document(document_id)

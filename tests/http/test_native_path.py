@@ -213,7 +213,7 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
         served.store.create = lambda records, *more: (
             sizes.append(len(records)) or store_create(records, *more)
         )
-        other = documents.of("other")
+        other = documents.for_tenant("other")
         other._store.batch = documents._store.batch
         clients = [(documents, "a"), (other, "b"), (documents, "x" * 3000), (documents, "c")]
         sessions, options = [Session() for _ in clients], documents.default_quorums.write

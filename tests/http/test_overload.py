@@ -184,7 +184,7 @@ async def test_pipelining_client_does_not_starve_others(served):
 
 
 async def test_bulk_requests_share_one_concurrency_limit(monkeypatch):
-    monkeypatch.setattr(bulks, "CONCURRENT_MAX", 60)
+    monkeypatch.setattr(bulks, "CONCURRENT_OPERATIONS_MAX", 60)
     raw = bulk({"op": "delete", "id": TARGET[11:]}, 100)
     async with serving() as served, AsyncExitStack() as stack:
         served.store.gate = asyncio.Event()
@@ -206,7 +206,7 @@ async def test_client_disconnect_cancels_unstarted_bulk_operations(monkeypatch):
     One that leaves with an answer unread resets the connection. One that has read all only closes
     it, which looks like a client that has said all and still listens: it is served to the end.
     """
-    monkeypatch.setattr(bulks, "CONCURRENT_MAX", 10)
+    monkeypatch.setattr(bulks, "CONCURRENT_OPERATIONS_MAX", 10)
     raw = bulk({"op": "create", "content": "x"}, 100)
     async with serving() as served:
         async with await served.connect() as wire:

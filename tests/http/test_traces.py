@@ -35,7 +35,7 @@ async def test_traces_of_create_read_and_delete_are_found_by_document_id(served)
     document_id = created.json(dict)["id"]
     for method in ("GET", "DELETE"):
         answer = await served.call(method, f"/documents/{document_id}", traceparent=SAMPLED)
-    (spans,) = served.traces.of_document(document_id)
+    (spans,) = served.traces.traces_of_document(document_id)
     assert [span.name for span in spans] == [
         "coordinator.create", "POST /documents",
         "coordinator.read", "GET /documents/{id}",
@@ -286,7 +286,7 @@ async def test_internal_storage_id_never_appears_in_responses_logs_or_traces():
             served, traceparent=SAMPLED, **bearer(tenant="shop")
         )
         (stored,) = served.store.records
-        spans = served.traces.of_document(document_id)
+        spans = served.traces.traces_of_document(document_id)
     assert [one.status for one in answers] == [201, 200, 200, 304, 412, 200, 204, 410, 504]
     assert stored != parse_document_id(document_id)
     seen = (
@@ -302,7 +302,7 @@ async def test_logs_and_spans_include_the_tenant():
     """So an operator knows whose id it is."""
     async with serving(book=AccessRegistry()) as served:
         document_id, _ = await whole_life(served, **SHOP)
-        (spans,) = served.traces.of_document(document_id)
+        (spans,) = served.traces.traces_of_document(document_id)
     events = [line for line in served.logged if line["event"].startswith("document.")]
     assert {(line["document"], line["tenant"]) for line in events} == {(document_id, "shop")}
     attributes = [dict(span.attributes) for span in spans if span.name.startswith("coordinator.")]
@@ -313,4 +313,4 @@ async def test_logs_and_spans_omit_the_default_tenant(served):
     """Its lines and spans are as they were before there were others."""
     document_id, _ = await whole_life(served, **SHOP)
     assert list(served.store.records) == [parse_document_id(document_id)]
-    assert "tenant" not in repr((served.logged, served.traces.of_document(document_id)))
+    assert "tenant" not in repr((served.logged, served.traces.traces_of_document(document_id)))

@@ -70,5 +70,5 @@ def in_force(conditions):
     """Change production code for the time of a history, as far as its conditions need that."""
     with sizes.in_force(conditions.sizes), pytest.MonkeyPatch.context() as patch:
         if conditions.hints_alone:
-            patch.setattr(Read, "_repair_when_complete", lambda _: None)
+            patch.setattr(Read, "_repair_after_last_response", lambda _: None)
         yield

@@ -55,7 +55,7 @@ async def test_repair_job_finishes_only_after_all_peers_are_compared(cluster):
 async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluster):
     """And learns the id that logs and other views of the nodes have."""
     machine = cluster.nodes["a1"]
-    (made,) = await machine.documents.of("shop").create_all(
+    (made,) = await machine.documents.for_tenant("shop").create_all(
         [NewDocument("theirs")],
         WriteOptions(quorum=3, sloppy=False),
         machine.clock.monotonic_s() + 1.0,

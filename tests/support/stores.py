@@ -29,7 +29,7 @@ class MemoryStore(standin.MemoryStore):
         #: The options of the last call.
         self.asked = None
 
-    def mint_partition(self):
+    def partition_for_new_id(self):
         """Choose a partition for a new id."""
         return self.partition
 

@@ -453,7 +453,7 @@ async def test_session_read_never_returns_less_than_the_client_has_seen(region, 
     has_it = able & region.having(LIVE)
     found, failed, _ = await region.read(1, sloppy=False, seen=seen)
     if failed is None:
-        assert seen.is_in(found.record) == bool(has_it)
+        assert seen.is_satisfied_by(found.record) == bool(has_it)
         assert has_it or able == {*OWNERS}
     else:
         assert not has_it
@@ -533,7 +533,9 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
     """Without fallback nodes, and it is not sent back."""
     region = Region(here, regions=["b"])
     region.begin(**dict.fromkeys([A2, A3][:gone], Fate.GONE))
-    taken = region.coordinator.store_shipped(region.id, encode(region.id, LIVE), region._deadline_s)
+    taken = region.coordinator.store_from_other_region(
+        region.id, encode(region.id, LIVE), region._deadline_s
+    )
     if gone < 2:
         stored = single_result_or_raise(await taken)
         assert (stored.acked, stored.required, stored.hints) == (2, 2, 0)
@@ -543,14 +545,18 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
     assert region.nodes[here].replica.outbox.waiting("b") == 0
     damaged, until_s = encode(region.id, LIVE)[:-1] + b"?", region._deadline_s
     with pytest.raises(CorruptRecord):
-        single_result_or_raise(await region.coordinator.store_shipped(region.id, damaged, until_s))
+        single_result_or_raise(
+            await region.coordinator.store_from_other_region(region.id, damaged, until_s)
+        )
     create, fields = handlers._OPERATIONS[Op.CREATE], [region.id, damaged, False, 1, True, False]
     with pytest.raises(CorruptRecord):
         await create(region.coordinator, fields, until_s)
     region.begin(a3=Fate.HANGS)
     async with asyncio.timeout(SOON_S):
         single_result_or_raise(
-            await region.coordinator.store_shipped(region.id, encode(region.id, GONE), until_s)
+            await region.coordinator.store_from_other_region(
+                region.id, encode(region.id, GONE), until_s
+            )
         )
 
 
@@ -561,7 +567,9 @@ async def test_majority_is_more_than_half_of_the_replication_factor(copies, majo
     region = Region(A1)
     region.context.copies = copies
     taking = Coordinator(region.context, SystemEntropy())
-    results = await taking.store_shipped(region.id, encode(region.id, LIVE), region._deadline_s)
+    results = await taking.store_from_other_region(
+        region.id, encode(region.id, LIVE), region._deadline_s
+    )
     assert single_result_or_raise(results).required == majority
 
 
@@ -980,21 +988,23 @@ async def test_new_ids_are_spread_over_all_local_partitions():
         random_bytes=lambda count: next(numbers).to_bytes(2, "big")[-count:]
     )
     region.placement.readable_partitions = tuple(range(5, 1005))
-    assert {region.coordinator.mint_partition() for _ in range(1000)} == {*range(5, 1005)}
+    assert {region.coordinator.partition_for_new_id() for _ in range(1000)} == {*range(5, 1005)}
     region.placement.readable_partitions = ()
-    assert region.coordinator.mint_partition() is None
+    assert region.coordinator.partition_for_new_id() is None
 
 
 @virtually
 async def test_delete_batch_is_split_when_its_replicas_change():
     region = Region(A3)
-    plan_of = region.coordinator.writes.plan_of
-    region.coordinator.writes.plan_of = lambda _, sloppy: plan_of(region.id, sloppy=sloppy)
+    plan_for_document = region.coordinator.writes.plan_for_document
+    region.coordinator.writes.plan_for_document = lambda _, sloppy: plan_for_document(
+        region.id, sloppy=sloppy
+    )
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
     options, results = WriteOptions(1, sloppy=False), []
     for one in ids:
         start(region.coordinator.delete(one, GONE, options, region._deadline_s), results.append)
-    region.coordinator.writes.plan_of = plan_of
+    region.coordinator.writes.plan_for_document = plan_for_document
     await region.settled()
     assert [type(result) for result in results] == [Stored] * 4
     for number, region.id in enumerate(ids):
@@ -1015,12 +1025,12 @@ async def test_node_reads_locally_only_for_owned_and_leased_partitions(here):
 
 @pytest.mark.parametrize("here", [None, LIVE])
 @pytest.mark.parametrize("there", [None, LIVE])
-@pytest.mark.parametrize("possible_origins", [[], ["b"]])
+@pytest.mark.parametrize("regions_that_may_have_created", [[], ["b"]])
 @pytest.mark.parametrize("seen", [None, SeenCreate(5, b"ccc")])
 @pytest.mark.parametrize("regions", [[], ["b"]])
 @virtually
 async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
-    here, there, possible_origins, seen, regions
+    here, there, regions_that_may_have_created, seen, regions
 ):
     """None, if all of them were given up."""
     region = Region(A4)
@@ -1041,7 +1051,7 @@ async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
 
     region.coordinator.other_regions = SimpleNamespace(
         regions=regions,
-        possible_origins=lambda _: possible_origins if regions else [],
+        regions_that_may_have_created=lambda _: regions_that_may_have_created if regions else [],
         read=read,
         read_for_session=read_for_session,
     )
@@ -1053,7 +1063,7 @@ async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
     if seen is not None and regions:
         assert found is answer
         assert [request[0] for request in asked] == [region.id]
-    elif here is None and possible_origins and regions:
+    elif here is None and regions_that_may_have_created and regions:
         assert found.record == there
         assert [request[:3] for request in asked] == [(["b"], region.id, 2)]
     else:

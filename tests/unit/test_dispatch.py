@@ -104,7 +104,7 @@ class StubCoordinator:
     async def take(self, _, record, __):
         return Taken(RECORD.create, record, 2, 2, 3)
 
-    async def store_shipped(self, *_, count_quarantined):
+    async def store_from_other_region(self, *_, count_quarantined):
         assert not count_quarantined
         return [Stored(RECORD, 2, 2, 3, 0)]
 
@@ -489,13 +489,15 @@ async def test_shipped_batch_fails_if_any_of_its_records_fails(fates):
     }
     waited_for = []
 
-    async def store_shipped(document_id, encoded, deadline_s):
+    async def store_from_other_region(document_id, encoded, deadline_s):
         assert (encoded, deadline_s) == (ENCODED, 5.0)
         waited_for.append(document_id)
         return [results[fates[document_id[0]]]]
 
     handlers = CoordinatorHandlers(
-        SimpleNamespace(store_shipped=store_shipped), Watermarks(RINGS, A1), OpenRequests()
+        SimpleNamespace(store_from_other_region=store_from_other_region),
+        Watermarks(RINGS, A1),
+        OpenRequests(),
     )
     pairs = [(bytes([number]) * 16, ENCODED) for number in range(3)]
     if {*fates} == {"stored"}:

@@ -220,7 +220,7 @@ pairs = st.permutations(NAMES).map(lambda names: names[:2])
 class Tenant(World):
     def __init__(self, world, name):
         self.store, self.clock = world.store, world.clock
-        self.service = world.service.of(name)
+        self.service = world.service.for_tenant(name)
 
 
 def answer(tenant, document_id, session=None):
@@ -275,10 +275,10 @@ def test_per_tenant_service_cache_is_bounded(monkeypatch):
     """Names come from tokens, of which there may be any number."""
     monkeypatch.setattr("docservice.documents._CACHED_TENANTS_MAX", 2)
     world = World()
-    shop = world.service.of("shop")
+    shop = world.service.for_tenant("shop")
     created = Tenant(world, "shop").create("text")
-    assert world.service.of("shop") is shop
+    assert world.service.for_tenant("shop") is shop
     for name in ("a", "b"):
-        world.service.of(name)
-    assert world.service.of("shop") is not shop
+        world.service.for_tenant(name)
+    assert world.service.for_tenant("shop") is not shop
     assert answer(Tenant(world, "shop"), created.document_id) == "text"

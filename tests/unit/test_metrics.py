@@ -79,7 +79,7 @@ async def test_each_call_is_counted_once_by_its_outcome(failure, outcome):
     calls, memory = CoordinatorMetrics(3), MemoryStore(partition=3)
     memory.failure = failure
     store = TenantStore(memory, StoppedWallClock(), calls)
-    assert store.mint_partition() == 3
+    assert store.partition_for_new_id() == 3
     options = WriteOptions(2, sloppy=True)
     everywhere = msgspec.structs.replace(options, each_region=True)
     records = [(bytes(16), RECORD), (bytes(range(16)), RECORD)]

@@ -164,11 +164,11 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
     found, failed = await result_of(
         world.others.read_for_session(ID, options, world.read_here, world.deadline_s)
     )
-    has_it = [isinstance(says, Record) and SEEN.is_in(says) for says in case]
+    has_it = [isinstance(says, Record) and SEEN.is_satisfied_by(says) for says in case]
     asked = [*dict.fromkeys(region for region, _, _ in world.asked)]
     connected = [region for region in "bc" if world.says[region] != GONE]
     if True in has_it:
-        assert SEEN.is_in(found.record)
+        assert SEEN.is_satisfied_by(found.record)
         last = has_it.index(True)
     else:
         last = 2
@@ -250,8 +250,8 @@ async def test_region_is_queried_until_its_watermark_passes_the_id_timestamp(bef
     world = World()
     for node in ("b1", "b2", "b3"):
         world.watermarks.take(NodeId(node), 1000 + 10 + 1 - before_ms)
-    assert world.others.possible_origins(ID) == (["b", "c"] if before_ms else ["c"])
-    assert world.others.possible_origins(uuid8_of_key(bytes(16), "", "key")) == []
+    assert world.others.regions_that_may_have_created(ID) == (["b", "c"] if before_ms else ["c"])
+    assert world.others.regions_that_may_have_created(uuid8_of_key(bytes(16), "", "key")) == []
 
 
 @virtually

@@ -111,7 +111,7 @@ def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, 
     """Exactly then must a read go on: with an equal or a later state it ends."""
     known = knowledge(seen)
     if known.deleted:
-        assert held.create is None or known.forbids(held.create)
+        assert held.create is None or known.must_hide(held.create)
         return
     assert known.is_newer_than(None)
     before = (seen.create.created_at_ms, seen.create.checksum)
@@ -137,7 +137,7 @@ def test_merged_delete_entries_reject_every_create_that_either_rejects(deleted, 
         for at_ms, seen_s in deleted
     ]
     create = created(b"one", created_ms)
-    assert join(*known).forbids(create) == any(each.forbids(create) for each in known)
+    assert join(*known).must_hide(create) == any(each.must_hide(create) for each in known)
 
 
 @given(knowns, knowns)
@@ -166,7 +166,7 @@ def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
     deletion = gone(Record(created(b"old", 10), Tombstone(20, 120)), now_ms=20)
     other = created(b"new", created_ms)
     seen = shown(other, now_ms=500)
-    assert deletion.forbids(other) == is_old
+    assert deletion.must_hide(other) == is_old
     assert join(deletion, seen) == join(seen, deletion) == (deletion if is_old else seen)
 
 
@@ -180,7 +180,7 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
     now_ms = create.created_at_ms + ahead_ms
     record = None if told else Record(tombstone=Tombstone(now_ms, now_ms + retention_ms))
     deletion = gone(record, now_ms=now_ms)
-    assert deletion.forbids(create)
+    assert deletion.must_hide(create)
     lives = [
         shown(one, now_ms=0, retention_ms=retention_ms)
         for one in (create, created(b"other", now_ms))

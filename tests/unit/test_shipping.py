@@ -120,7 +120,7 @@ class Regions:
         self.noted = []
         self.told = []
         log = SimpleNamespace(info=lambda event, **fields: self.told.append((event, fields)))
-        tracer = SimpleNamespace(hops=self.contexts, begin=self._begin)
+        tracer = SimpleNamespace(outbox_span_contexts=self.contexts, begin=self._begin)
         self.shipping = Shipping(
             context_of(
                 A1,

@@ -27,7 +27,7 @@ from kvnode.tracing import (
     Span,
     Tracer,
     TraceStore,
-    spans_for,
+    spans_for_request,
     spans_from_wire,
     spans_to_wire,
 )
@@ -101,13 +101,16 @@ def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
     never, _, draws = new_tracer(sample_ratio=0)
     assert (any(never.should_sample() for _ in range(3000)), draws.count) == (False, 0)
     tracer, clocks, _ = new_tracer(per_s_max=3)
-    assert [tracer.admits() for _ in range(5)] == [True, True, True, False, False]
+    assert [tracer.allows_new_trace() for _ in range(5)] == [True, True, True, False, False]
     clocks.advance(1.0)
-    assert tracer.admits()
-    assert len(tracer.received(bytes(CONTEXT_BYTES * CONTEXTS_MAX), "rpc.merge")) == CONTEXTS_MAX
+    assert tracer.allows_new_trace()
+    assert (
+        len(tracer.begin_from_contexts(bytes(CONTEXT_BYTES * CONTEXTS_MAX), "rpc.merge"))
+        == CONTEXTS_MAX
+    )
     for contexts in (b"", b"x", bytes(CONTEXT_BYTES * (CONTEXTS_MAX + 1)), "text", None, 7):
         with pytest.raises(ValueError, match=r"(malformed|more than \d+) trace contexts"):
-            tracer.received(contexts, "rpc.merge")
+            tracer.begin_from_contexts(contexts, "rpc.merge")
 
 
 def test_span_times_are_unaffected_by_wall_clock_steps():
@@ -177,7 +180,7 @@ class OtherNodes:
         tracer = self.tracers[node]
         if tracer is None:
             return Lost("timeout", "", sent=True)
-        return spans_to_wire(spans_for(tracer, fields))
+        return spans_to_wire(spans_for_request(tracer, fields))
 
 
 def views(own, **others):
@@ -226,7 +229,7 @@ def test_malformed_spans_from_another_node_are_skipped(answer):
     """A view must not fail because one node is of another version."""
     assert spans_from_wire([answer]) == [] or isinstance(answer, list)
     with pytest.raises((TypeError, ValueError)):
-        spans_for(new_tracer()[0], [answer, None])
+        spans_for_request(new_tracer()[0], [answer, None])
 
 
 def test_rejects_invalid_query_parameters_and_trace_ids():

@@ -83,7 +83,7 @@ def test_write_tally_matches_a_reference_recount(required, replies):
         if reply != "lost":
             roles.setdefault(node, reply)
         assert tally.verdict is write_verdict(required, len(replies), replies[:count])
-    assert tally.open_count == 0
+    assert tally.pending_count == 0
     assert tally.unknown == [reply for _, reply in replies].count("lost")
     # A coordinator that holds a replica and a hint is one disk, not two.
     assert tally.acked_by == list(roles)
@@ -100,9 +100,9 @@ def test_read_tally_matches_a_reference_recount(required, copies, replies, patie
     for count, reply in enumerate(replies, start=1):
         straggler_wait_expired = tally.straggler_wait_expired = count >= patience
         if reply == "found":
-            tally.find()
+            tally.add_found()
         elif reply == "absent":
-            tally.miss()
+            tally.add_absent()
         else:
             tally.fail()
         references.append(

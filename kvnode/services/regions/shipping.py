@@ -161,7 +161,7 @@ class Shipping(OutboxReader):
                 if record is not None:
                     batch.records[entry.document_id, record] = None
                     batch.size_bytes += len(record)
-                    if context := self._context.tracer.hops.get(entry.sequence):
+                    if context := self._context.tracer.outbox_span_contexts.get(entry.sequence):
                         batch.contexts.append(context)
                 is_full = batch.size_bytes >= self._settings.regions.batch_bytes_max
                 if is_full or len(batch.records) == RECORDS_MAX:

@@ -80,7 +80,7 @@ def jumps_during_a_write_ignored(self, original, results):
 
 @instead(
     DocumentWrite,
-    "_had_no_effect",
+    "_was_quarantined_or_ignored",
     "DID NOT RAISE",
     partial(test_clocks.test_write_that_replicas_discard_is_not_acknowledged, 0),
 )

@@ -56,7 +56,7 @@ def level_phase_repair_skipped(patch):
     _without_work(patch, Phase.LEVEL)
 
 
-@instead(Coordinator, "_write_back", "a later one misses", first_failing(_SHOWN))
+@instead(Coordinator, "_write_back_to_quorum", "a later one misses", first_failing(_SHOWN))
 async def read_write_back_skipped(self, *_):
     """A read during a layout change does not write its result to the other quorum."""
 

@@ -58,7 +58,7 @@ def cursor_moved_when_sent(self, original, target, batch):
 async def batch_acknowledged_before_it_is_stored(self, pairs, deadline_s):
     """The other region acknowledges a batch before its owners have stored it."""
     for document_id, encoded in pairs:
-        self._coordinator.store_shipped(document_id, encoded, deadline_s)
+        self._coordinator.store_from_other_region(document_id, encoded, deadline_s)
     return [], 0
 
 
@@ -131,14 +131,16 @@ def shipped_writes_forwarded(self, original, *args, **named):
     original(self, *args, **{**named, "shipped": False})
 
 
-@instead(OtherRegions, "possible_origins", "is absent in the other", first_failing(_FOUND))
+@instead(
+    OtherRegions, "regions_that_may_have_created", "is absent in the other", first_failing(_FOUND)
+)
 def local_miss_treated_as_absent(self, document_id):
     """A document that this region lacks gets a 404, even if it may still be in transit."""
     return []
 
 
 @instead(
-    EachRegion, "_request_other_regions", "assert|is absent|still", first_failing(_EACH_REGION)
+    EachRegion, "_send_to_other_regions", "assert|is absent|still", first_failing(_EACH_REGION)
 )
 async def each_quorum_acknowledged_early(self, original, op, document_id, fields, *rest):
     """A write at ``each_quorum`` is acknowledged when it is on its way to the other regions."""

@@ -162,7 +162,7 @@ def fallback_nodes_report_absence(self, original, document_id, known):
 @instead(WriteTally, "acknowledge", "I18: ", played(random_history, 1))
 def node_counted_twice(self, node, *, hint):
     """A replica and a hint on one disk count as two acknowledgements."""
-    self.open_count -= 1
+    self.pending_count -= 1
     self.acked += 1
     self.hints += hint
 
@@ -218,7 +218,7 @@ def record_sent_before_the_vote_is_durable(self, original):
 
 @instead(
     KeyedCreates,
-    "_create_after_fast_election",
+    "_create_after_failed_fast_election",
     "unavailable|I12: ",
     first_failing(test_keys.test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost),
 )
@@ -282,12 +282,14 @@ def record_checksums_not_verified(patch):
 def read_repair_skips_matching_replicas(patch):
     """Read repair skips a replica that matched the first copy, although another had a newer one."""
     without_comparing(patch)
-    original = Read._take
+    original = Read._add_response
 
     def take(self, target, record, encoded):
-        original(self, target, self._merged if record is self._first else record, encoded)
+        original(
+            self, target, self._merged_record if record is self._first_record else record, encoded
+        )
 
-    patch.setattr(Read, "_take", take)
+    patch.setattr(Read, "_add_response", take)
 
 
 @instead(
@@ -343,7 +345,7 @@ def suspicions_not_refuted(self, incarnation, heartbeat):
 healthy = first_failing(test_reading.test_next_request_sees_an_acknowledged_write)
 
 
-@instead(ReadTally, "miss", "I29: not found", healthy)
+@instead(ReadTally, "add_absent", "I29: not found", healthy)
 def a_majority_is_enough_for_absence(self, original):
     """A read returns 404 as soon as a majority lacks the document, without waiting for the rest."""
     self.straggler_wait_expired = True

@@ -39,7 +39,7 @@ def deletions_not_kept_in_the_token(self, original, document_id, known):
         original(self, document_id, known)
 
 
-@instead(SeenCreate, "is_in", "I14: ", played(random_sessions, 2))
+@instead(SeenCreate, "is_satisfied_by", "I14: ", played(random_sessions, 2))
 def absence_satisfies_the_session(self, original, record):
     """A read returns 404 if a majority lacks the document, even if the session has seen it."""
     return record is None or original(self, record)
@@ -47,7 +47,7 @@ def absence_satisfies_the_session(self, original, record):
 
 @instead(
     Read,
-    "_is_behind",
+    "_is_behind_session",
     "not found, though it can be reached",
     partial(
         test_sessions.test_session_read_tries_more_replicas_until_it_finds_the_document, 1, "a1"
@@ -60,7 +60,7 @@ def session_read_stops_at_a_majority(self):
 
 @instead(
     SeenCreate,
-    "is_in",
+    "is_satisfied_by",
     "DID NOT RAISE",
     partial(test_sessions.test_session_never_reads_the_losing_version_of_a_key_conflict, 0),
 )

@@ -4,7 +4,7 @@ from functools import partial
 
 from kvnode import client
 from kvnode.coordinator import take
-from kvnode.coordinator.take import _Attempt
+from kvnode.coordinator.take import _TakeAttempt
 from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import Reservations
 from kvnode.services.repair import probation
@@ -56,7 +56,7 @@ def vote_requires_the_first_tombstone(self, original, document_id, token, tombst
 )
 def one_vote_wins(patch):
     """A take wins with the first replica's vote instead of a majority."""
-    patch.setattr(_Attempt, "_is_majority", lambda self, nodes: bool(nodes))
+    patch.setattr(_TakeAttempt, "_is_majority", lambda self, nodes: bool(nodes))
 
 
 @instead(
@@ -119,7 +119,7 @@ def probation_shorter_than_a_take(patch):
 
 
 @instead(
-    _Attempt,
+    _TakeAttempt,
     "_release_reservations",
     "'unavailable'",
     _played(test_takes.test_taking_an_absent_expired_or_deleted_document_changes_nothing),

@@ -419,7 +419,7 @@ def _older(before, op, evidence):
         if isinstance(op.answer, Found):
             create = op.answer.create
             seen_create = SeenCreate(shown.created_at_ms, shown.checksum[: SeenCreate.HEAD_BYTES])
-            newer = seen_create.is_in(Record(create)) or created_after(
+            newer = seen_create.is_satisfied_by(Record(create)) or created_after(
                 create, purged_s, evidence.bounds
             )
             another_life = (

@@ -71,7 +71,7 @@ class Run(msgspec.Struct):
         if session.testsfailed:
             return None
         tried, killed, end_s = 0, 0, time.monotonic() + self.minutes * 60
-        for mutation, killer in self._test_mutants(Suite(session.items)):
+        for mutation, killer in self._test_mutants(Suite(session.items), end_s):
             tried, killed = tried + 1, killed + bool(killer)
             typer.echo(f"{mutation}: {f'killed by {killer}' if killer else 'SURVIVED'}")
             if time.monotonic() > end_s:
@@ -79,8 +79,12 @@ class Run(msgspec.Struct):
         typer.echo(f"\n{killed} of {tried} mutants were killed")
         return True
 
-    def _test_mutants(self, suite: Suite) -> Iterator[tuple[Mutation, str]]:
-        """Yield each mutant with the test that killed it, or "" if it survived."""
+    def _test_mutants(self, suite: Suite, end_s: float) -> Iterator[tuple[Mutation, str]]:
+        """Yield each mutant with the test that killed it, or "" if it survived.
+
+        Yields nothing if the coverage is not recorded by ``end_s``, because a mutant whose tests
+        are unknown would seem to survive.
+        """
         functions, root = Functions(), self.root
         # Forked children share this memory. Freezing it keeps their garbage collector from scanning
         # it, which matters because simulated clusters collect often.
@@ -92,7 +96,12 @@ class Run(msgspec.Struct):
             str(file.relative_to(root)): file.read_bytes() for file in paths if file.is_file()
         }
         coverage = Coverage(root, sources, root / "mutants" / "reach.json")
-        coverage.record(suite, functions)
+        if not coverage.record(suite, functions, end_s):
+            typer.echo(
+                f"The time limit of {self.minutes:g} minutes expired while recording which tests "
+                "cover which code. Run the command again to continue, or raise MINUTES."
+            )
+            return
 
         def attempt(mutation: Mutation) -> bytes:
             mutated_code = [*functions.changed_in(mutation.compiled(root))]
@@ -126,7 +135,10 @@ class Run(msgspec.Struct):
 def command(
     seed: Annotated[int, typer.Option(min=0, help="Seed for choosing the mutants.")] = 0,
     count: Annotated[int, typer.Option(min=1, help="Number of mutants.")] = 100,
-    minutes: Annotated[float, typer.Option(min=0.01, help="Time limit in minutes.")] = 30.0,
+    minutes: Annotated[
+        float,
+        typer.Option(min=0.01, help="Time limit in minutes. Tests that are running may finish."),
+    ] = 30.0,
     at: Annotated[
         str,
         typer.Option(

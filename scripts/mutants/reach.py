@@ -13,6 +13,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -94,8 +95,12 @@ class Coverage:
         lines.sort()
         return tree
 
-    def record(self, suite: Suite, functions: Functions) -> None:
-        """Record the coverage of all new or changed test files, and print the progress."""
+    def record(self, suite: Suite, functions: Functions, end_s: float) -> bool:
+        """Record the coverage of all new or changed test files, and print the progress.
+
+        No further file is started after ``end_s`` on the monotonic clock. Returns False if that
+        left files unrecorded. The next run continues with them.
+        """
         instrumented = [
             pair
             for path, tree in zip(self._lines, self._instrumented, strict=True)
@@ -121,13 +126,17 @@ class Coverage:
                 started_s = time.process_time()
             return msgspec.json.encode((digests[path], tests))
 
-        for count, (path, result) in enumerate(run_in_forks(missing, run), 1):
+        left = len(missing)
+        in_time = takewhile(lambda _: time.monotonic() < end_s, missing)
+        for path, result in run_in_forks(in_time, run):
+            left -= 1
             # There is no result if a test hangs. The next run tries again.
             if result is not None:
                 known[path] = msgspec.json.decode(result, type=tuple[str, dict[str, _Test]])
                 self._cache_file.parent.mkdir(exist_ok=True)
                 self._cache_file.write_bytes(msgspec.json.encode((self._blocks, known)))
-            typer.echo(f"recording coverage: {len(missing) - count} files are left", err=True)
+            typer.echo(f"recording coverage: {left} test files are left", err=True)
+        return not left
 
     def tests_of(self, path: str, line: int, within_s: float) -> list[str]:
         """Return the tests that cover a line, up to a total of ``within_s`` CPU seconds.

@@ -178,11 +178,13 @@ _PROJECT = {
             pathlib.Path("passed").touch(exist_ok=False)
         """,
     "run.py": """
-        import sys
+        import os, sys
         from pathlib import Path
         from scripts.mutants.__main__ import Run
 
-        sys.exit(Run(count=9, root=Path.cwd(), modules=["shop"], tests=["tests"]).play())
+        minutes = float(os.environ.get("MINUTES", "30"))
+        run = Run(count=9, minutes=minutes, root=Path.cwd(), modules=["shop"], tests=["tests"])
+        sys.exit(run.play())
         """,
 }
 
@@ -212,6 +214,14 @@ def test_run_lists_surviving_mutants(started, tmp_path):
     assert told.count("SURVIVED") == 1
     assert "3 of 4 mutants were killed\n" in told
     assert (tmp_path / "shop/sums.py").read_text() == textwrap.dedent(_PROJECT["shop/sums.py"])
+
+
+def test_time_limit_also_stops_the_recording_of_coverage(started, tmp_path):
+    """The first recording takes minutes. Without it, no mutant may be reported as a survivor."""
+    output, _ = started(MINUTES="0").communicate(timeout=_DEADLINE_S)
+    assert "Run the command again to continue" in output
+    assert "0 of 0 mutants were killed\n" in output
+    assert not (tmp_path / "passed").exists()
 
 
 def test_ctrl_c_ends_a_run_with_all_its_processes(started, tmp_path):

@@ -223,8 +223,8 @@ ablations: $(INSTALLED_DEV) ## Disable each safeguard and check that a test fail
 	@$(PYTEST) -v tests/simulation/test_ablations.py
 
 .PHONY: crash-points
-crash-points: $(INSTALLED_DEV) ## Kill nodes at each step of an operation
-	@STELE_STRIDE=1 $(PYTEST) -v tests/simulation/test_crash_points.py
+crash-points: $(INSTALLED_DEV) ## Kill nodes at each step of an operation: make crash-points ONLY=delete
+	@STELE_STRIDE=1 $(PYTEST) -v $(if $(ONLY),-k "$(ONLY)") tests/simulation/test_crash_points.py
 
 .PHONY: mutants
 mutants: $(INSTALLED_DEV) ## List code mutations that no test detects: make mutants SEED=1 COUNT=100 MINUTES=30 AT=kvnode/replica

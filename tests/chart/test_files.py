@@ -62,7 +62,7 @@ def test_rejects_secret_of_another_release_even_if_host_names_match(files):
         Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
-def test_copied_secret_is_accepted_for_a_restore_but_not_as_existing_secret(files):
+def test_secret_of_another_release_is_valid_as_identity_secret_but_not_as_existing_secret(files):
     secrets = Secrets({"docs": files})
     store = Store(secrets, replace(DRILL, identity_secret="docs"))
     assert store.load() is None
@@ -82,7 +82,7 @@ def test_a_renamed_release_does_not_start_an_empty_cluster(files):
         Store(Secrets({"docs": files}), replace(PROD, name="docs-stele")).load()
 
 
-def test_a_lost_secret_is_not_replaced_by_a_new_identity():
+def test_chart_does_not_create_a_new_cluster_when_its_secret_is_lost():
     check_can_create(PROD, set(), running=False, stamp="")
     check_can_create(PROD, {"id/derived"}, running=True, stamp="id/derived")
     for stamps, running, stamp in (
@@ -94,7 +94,7 @@ def test_a_lost_secret_is_not_replaced_by_a_new_identity():
             check_can_create(PROD, stamps, running=running, stamp=stamp)
 
 
-def test_saved_certificate_host_names_are_cleared_if_a_node_file_changes(files):
+def test_recorded_certificate_host_names_are_discarded_if_a_node_file_changed(files):
     """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
     state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
     data = Cluster(files, state).to_secret()
@@ -144,7 +144,7 @@ def start(files, tmp_path, monkeypatch):
         ("[tls]\ncertificate = 'absent'\nkey = 'absent'", "does not mount"),
     ],
 )
-def test_a_node_with_invalid_settings_starts_with_the_last_accepted_ones(start, config, reason):
+def test_node_with_invalid_settings_starts_with_the_last_accepted_settings(start, config, reason):
     """Regression: a typo in config crashed every pod that restarted."""
     problem, settings = start(config)
     assert reason in problem
@@ -163,7 +163,7 @@ def test_removed_config_table_is_omitted_from_the_operator_file(files):
     assert "novel" not in cluster.accepting({}).operator
 
 
-def test_editing_node_files_does_not_change_the_controllers_settings(files):
+def test_editing_node_files_leaves_the_operator_file_unchanged(files):
     cluster = Cluster(files, State())
     assert cluster.edited(cluster.accepting(IDLE).files).operator == cluster.operator
 
@@ -172,14 +172,14 @@ TEXT = st.text(st.characters(codec="utf-8"), max_size=8)
 
 
 @given(st.dictionaries(TEXT, TEXT | st.booleans() | st.integers() | st.lists(TEXT, max_size=2)))
-def test_toml_round_trips(table):
+def test_config_round_trips_through_toml(table):
     file = {"secure": True, "http": table, "node": [table, table]}
     assert tomllib.loads(to_toml(file)) == file
 
 
 @pytest.mark.parametrize("name", ["docs", "operator", "operator-db", "x" * 40])
 @pytest.mark.parametrize("machine", ["eu-west-1a", "ip-10-0-0-1.ec2.internal", "M" * 63])
-def test_any_release_and_machine_name_gives_a_valid_node(name, machine):
+def test_any_release_name_and_kubernetes_node_name_give_valid_node_settings(name, machine):
     release = replace(PROD, name=name)
     settings, _ = plan("ab" * 16, [parse_host_spec(release.place(12, zone_name(machine)))])
     assert ordinal_of(settings.node[0].id) == 12

@@ -164,11 +164,11 @@ def step_for(nodes=3, values=(), **changes):
     return next_step(release, replace(Model(3).observed(), **changes))
 
 
-def test_a_stopped_cluster_is_left_alone():
+def test_controller_does_nothing_when_scaled_to_zero_replicas():
     assert step_for(replicas=0, pods={}, layout=None).action is Action.WAIT
 
 
-def test_extra_volume_claim_is_deleted_only_after_all_nodes_see_the_scale_down():
+def test_volume_claim_of_a_removed_node_is_deleted_only_after_all_nodes_know_it_left():
     claims = dict.fromkeys(range(4), "stamp")
     assert step_for(claims=claims).action is Action.DONE
     layout = replace(Model(3).layout(), epoch=9)
@@ -185,7 +185,7 @@ def test_settings_are_accepted_only_after_every_node_runs_with_them():
         step_for(values=values, pods={**pods, 2: replace(pods[2], rejected="a typo")})
 
 
-def test_certificates_are_renewed_monthly_for_new_names_and_before_they_expire():
+def test_certificates_are_renewed_monthly_and_on_new_host_names_or_near_expiry():
     assert step_for(values={"names": ["docs.example"]}).action is Action.RENEW
     month = NOW_S + RENEW_AFTER_S + 1
     assert step_for(now_s=month).action is Action.RENEW
@@ -199,11 +199,11 @@ def test_regions_can_be_removed_but_not_added():
         step_for(values={"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}})
 
 
-def test_member_without_a_node_file_is_replaced():
+def test_controller_replaces_a_member_that_has_no_node_file():
     assert step_for(files=frozenset({0, 1})) == Step(Action.REPLACE, (2,))
 
 
-def test_a_restart_or_an_uninstall_is_not_delayed():
+def test_pre_stop_hook_does_not_delay_a_restart_or_an_uninstall():
     layout = Model(3).layout()
     assert may_stop(1, 3, None, held=False, higher_serve=False)
     assert may_stop(1, 0, layout, held=True, higher_serve=False)

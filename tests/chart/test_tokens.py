@@ -42,7 +42,7 @@ def test_token_with_extra_scopes_is_revoked_even_if_config_is_unchanged():
     assert changes_for(READ, READ, token, revoked_s=NOW_S, now_s=NOW_S) == [Change.ISSUE]
 
 
-def test_read_token_ignores_foreign_and_malformed_tokens():
+def test_token_in_a_secret_is_ignored_if_malformed_or_from_another_cluster():
     cluster_id = "ab" * 16
     grant = Grant("shop", "other", frozenset({Scope.READ}), NOW_S, NOW_S + 60)
     secret = {"token": Signer(bytes(32), cluster_id).sign(grant), "ca.crt": "authority"}

@@ -81,7 +81,7 @@ def test_malformed_and_oversized_responses_are_rejected():
     assert parse(OK + b"Content-Length: 1\r\n\r\nab")[1] is False
 
 
-def test_a_connection_that_the_server_has_closed_is_not_used_for_a_take(proxy):
+def test_take_does_not_reuse_a_connection_that_the_server_closed(proxy):
     closed = threading.Event()
 
     def respond_and_close(request):
@@ -127,7 +127,7 @@ def test_threads_share_a_limited_number_of_connections(proxy):
     assert len({request.connection for request in proxy.requests}) <= 2
 
 
-def test_bulk_requests_run_in_parallel_and_callbacks_in_the_callers_thread(proxy):
+def test_bulk_requests_run_in_parallel_but_callbacks_run_in_the_calling_thread(proxy):
     together, threads = threading.Barrier(3), set()
 
     def forward_together(request):
@@ -150,7 +150,7 @@ def test_bulk_requests_run_in_parallel_and_callbacks_in_the_callers_thread(proxy
     assert threads == {threading.current_thread()}
 
 
-def test_close_aborts_take_in_another_thread_and_client_can_be_reopened(proxy):
+def test_closing_the_client_aborts_a_take_in_another_thread_and_allows_reopening(proxy):
     client = connect(proxy.url)
     proxy.script.append(lambda request: client.close() or faults.stall(request))
     with pytest.raises(stele.TakeOutcomeUnknown, match="client was closed"):
@@ -162,7 +162,7 @@ def test_close_aborts_take_in_another_thread_and_client_can_be_reopened(proxy):
         assert client.create("text").id
 
 
-def test_a_host_name_a_path_prefix_and_an_infinite_deadline_work(proxy):
+def test_client_accepts_a_host_name_with_a_path_prefix_and_an_infinite_deadline(proxy):
     proxy.otherwise = faults.problem("not-found")
     url = proxy.url.replace("127.0.0.1", "localhost")
     forever = stele.Retrying(try_timeout_s=float("inf"))

@@ -98,7 +98,7 @@ def failure(result):
 # Arguments
 
 
-def test_creates_reads_and_deletes(client, key):
+def test_client_creates_reads_and_deletes_a_document(client, key):
     key += ' corp/ann#2 "a+b" %41\\&w=all'
     content = "é\n\0\N{GRINNING FACE}"
     created = client.create(content, key=key, ttl_seconds=60)
@@ -227,7 +227,7 @@ def test_consistency_options_are_sent_in_the_query(client, proxy, key):
     assert proxy.requests[1].target.endswith("&consistency=quorum")
 
 
-def test_a_conditional_delete_does_not_block_an_unused_key(client, key):
+def test_conditional_delete_of_an_unused_key_does_not_block_a_later_create(client, key):
     assert client.delete({"key": key}, if_match="*").code == "precondition-failed"
     created = client.create("text", key=key)
     assert client.delete({"key": key}, if_match="0" * 64).code == "precondition-failed"
@@ -239,7 +239,7 @@ def test_a_conditional_delete_does_not_block_an_unused_key(client, key):
 
 
 @pytest.mark.parametrize("fault", [faults.stall, faults.stall_in_body])
-def test_deadline_aborts_attempt_and_is_sent_to_the_server(driver, proxy, fault):
+def test_deadline_is_sent_to_the_server_and_aborts_a_running_attempt(driver, proxy, fault):
     driver.connect(proxy.url, deadline_s=0.2, try_timeout_s=10 * PATIENCE_S)
     proxy.otherwise, began_s = fault, time.monotonic()
     assert driver.create("text").code == "no-response"
@@ -255,7 +255,7 @@ def test_stalled_attempt_is_retried_after_the_per_attempt_timeout(driver, proxy)
     assert set(proxy.header_values("stele-timeout-ms")) == {"270"}
 
 
-def test_a_retry_gets_only_the_remaining_time_and_waits_for_retry_after(client, proxy):
+def test_retry_waits_for_the_retry_after_header_and_gets_only_the_remaining_time(client, proxy):
     proxy.script.append(problem("overloaded", {"Retry-After": "1"}))
     assert client.create("text")["id"]
     first, second = proxy.requests
@@ -263,7 +263,7 @@ def test_a_retry_gets_only_the_remaining_time_and_waits_for_retry_after(client, 
     assert int(second.headers["stele-timeout-ms"]) <= 0.9 * 1000 * (PATIENCE_S - 0.99)
 
 
-def test_a_retry_after_beyond_the_deadline_ends_the_call(client, proxy):
+def test_call_fails_at_once_if_the_retry_after_delay_exceeds_the_deadline(client, proxy):
     proxy.script.append(problem("quota-exceeded", {"Retry-After": "3600"}))
     assert failure(client.create("text")) == ("quota-exceeded", "not_applied")
     assert len(proxy.requests) == 1
@@ -281,7 +281,7 @@ def test_invalid_retry_after_causes_no_hang_or_retry_storm(driver, proxy, value)
     assert len(proxy.requests) <= 2 + 21
 
 
-def test_the_deadline_covers_the_token_function(driver, proxy):
+def test_call_times_out_if_the_token_callback_hangs(driver, proxy):
     driver.connect(proxy.url, token=TokenFunction([]), deadline_s=0.05)
     assert failure(driver.create("text")) == ("no-response", "not_applied")
     assert proxy.requests == []
@@ -341,12 +341,14 @@ def test_a_transient_error_of_a_proxy_is_retried(client, proxy, reply):
     ],
     ids=["429", "401", "404 page", "200 page", "422"],
 )
-def test_outcome_stays_unknown_when_a_later_attempt_fails(client, proxy, first, last, expected):
+def test_write_outcome_stays_unknown_when_a_later_attempt_fails(
+    client, proxy, first, last, expected
+):
     proxy.script += [first, last]
     assert failure(client.create("text")) == expected
 
 
-def test_connection_refused_has_outcome_not_applied(driver, closed_port):
+def test_refused_connection_reports_the_write_as_not_applied(driver, closed_port):
     driver.connect(closed_port)
     # Concurrent calls use up the retry budget, so the test need not wait for the deadline.
     results = driver.concurrently(*[("create", "text", {})] * 40)
@@ -360,7 +362,7 @@ def test_retries_are_limited_by_a_budget(client, proxy):
     assert 40 + 20 <= len(proxy.requests) <= 40 + 20 + 4
 
 
-def test_fails_over_to_another_server(driver, new_proxy, closed_port):
+def test_client_fails_over_to_another_server(driver, new_proxy, closed_port):
     resting, healthy = new_proxy(), new_proxy()
     resting.otherwise = problem("overloaded", {"Retry-After": "3600"})
     driver.connect([closed_port, resting.url, healthy.url])
@@ -415,7 +417,7 @@ def test_redirects_are_not_followed(client, proxy, new_proxy, call, status):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_non_stele_response_is_an_error(client, proxy, call):
+def test_response_that_is_not_from_a_stele_server_is_an_error(client, proxy, call):
     """Regression: both clients took a login page with status 200 for a successful delete."""
     not_problem = response(404, b"[]", {"Content-Type": "application/problem+json"})
     empty = [response(200, body) for body in (b"", b"{}", b"null", b"\xff")]
@@ -425,7 +427,7 @@ def test_non_stele_response_is_an_error(client, proxy, call):
 
 
 @pytest.mark.parametrize("body", [b"{}", b'{"results":[]}', b'{"results":[null]}'])
-def test_a_bulk_response_needs_a_result_for_each_operation(client, proxy, body):
+def test_bulk_response_without_a_result_for_each_operation_is_an_error(client, proxy, body):
     proxy.script.append(response(200, body))
     result = client.create_many([{"content": "a"}])
     # Python reports the error for each document, and JavaScript for the request.
@@ -553,7 +555,7 @@ def test_attributes_are_passed_on_unchanged(client, proxy):
 
 
 @pytest.mark.parametrize("size", [2049, 20_000, 1_000_001])
-def test_content_over_the_clusters_limit_is_content_too_large(client, size):
+def test_oversized_content_fails_with_the_content_too_large_error(client, size):
     assert failure(client.create("x" * size)) == ("content-too-large", "not_applied")
     too_large, created = client.create_many([{"content": "x" * size}, {"content": "x"}])
     assert (failure(too_large), created["replayed"]) == (
@@ -575,7 +577,7 @@ def test_bulk_requests_are_split_by_bytes(client, proxy):
     assert sizes == [4, 8, 13]
 
 
-def test_resending_gets_after_response_full_does_not_count_as_a_retry(client, proxy):
+def test_gets_left_over_from_a_full_bulk_response_are_resent_without_using_retries(client, proxy):
     """30 rounds are more than the retry budget allows."""
     texts = [f"text {number}" for number in range(30)]
     ids = [item["id"] for item in client.create_many([{"content": text} for text in texts])]
@@ -584,7 +586,7 @@ def test_resending_gets_after_response_full_does_not_count_as_a_retry(client, pr
     assert len(proxy.requests) == 1 + 30
 
 
-def test_response_full_without_any_result_counts_as_a_retry(driver, proxy):
+def test_full_bulk_response_without_any_result_counts_as_a_retry(driver, proxy):
     driver.connect(proxy.url, deadline_s=0.2)
     proxy.otherwise = fail_operations("response-full")
     result = driver.get_many([ID])
@@ -659,7 +661,7 @@ def test_a_take_fails_over_when_it_cannot_connect(driver, proxy, closed_port):
     assert [driver.take({"id": item["id"]})["content"] for item in created] == ["secret"] * 4
 
 
-def test_a_take_waits_for_its_response_until_the_deadline(driver, proxy):
+def test_take_uses_the_whole_deadline_instead_of_the_per_attempt_timeout(driver, proxy):
     driver.connect(proxy.url, try_timeout_s=5)
     assert driver.take({"id": ID}).code == "not-found"
     assert int(proxy.requests[-1].headers["stele-timeout-ms"]) > 5000
@@ -692,7 +694,7 @@ def node_that_owns(half, tenant, misses, partitions=8):
 
 
 @pytest.mark.parametrize(("tenant", "partitions"), [("", 2), ("shop", 256)])
-def test_client_learns_partition_routing_after_one_wrong_request_per_node(
+def test_client_learns_partition_routing_after_at_most_one_misrouted_request_per_node(
     driver, new_proxy, tenant, partitions
 ):
     nodes, misses = [new_proxy(), new_proxy()], []
@@ -718,7 +720,7 @@ def test_routing_skips_failed_replica_and_ignores_malformed_header(driver, new_p
 
 
 @needs_node
-def test_javascript_options_must_be_an_object_and_a_signal_aborts(proxy):
+def test_javascript_client_rejects_non_object_options_and_honours_an_abort_signal(proxy):
     """Python has neither: ``create(text, 60)`` is its own TypeError, and tasks are cancelled."""
     with closing(JavaScriptDriver()) as node:
         node.connect(proxy.url)

@@ -25,7 +25,7 @@ def test_every_released_name_and_parameter_still_exists():
         (["t" * (HEADER_CHARS_MAX - len("inherited,"))], False),
     ],
 )
-def test_session_has_room_for_method_works_and_warns_of_deprecation(tokens, fits):
+def test_deprecated_session_method_still_works_and_warns(tokens, fits):
     session = stele.Session("inherited")
     for number, token in enumerate(tokens):
         session.note([f"id {number}"], token, "")
@@ -33,7 +33,7 @@ def test_session_has_room_for_method_works_and_warns_of_deprecation(tokens, fits
         assert session.has_room_for(f"id {number}" for number in range(len(tokens))) is fits
 
 
-def test_session_header_accepts_any_iterable():
+def test_session_header_method_accepts_any_iterable_of_ids():
     session = stele.Session()
     session.note(["id"], "token", "")
     assert session.header(iter(["id"])) == session.header({"id"}) == "token"

@@ -52,7 +52,7 @@ def test_stopping_a_worker_fails_the_call_in_flight():
     assert caught.value.outcome == "unknown"
 
 
-def test_worker_constructor_raises_the_error_of_its_context():
+def test_worker_constructor_raises_if_its_context_manager_fails_to_start():
     @asynccontextmanager
     async def failing():
         yield 1 / 0

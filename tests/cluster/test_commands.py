@@ -67,7 +67,7 @@ def test_status_and_metrics_report_whether_native_core_is_used(cluster):
     assert status["compiled"] is (core is not None)
 
 
-def test_put_get_rm_and_owners_commands(cluster):
+def test_put_get_owners_and_rm_commands_work_on_one_document(cluster):
     """The content as it is on standard output, everything else beside it."""
     text = "Grüße,\n\tnaïve\n"
     document = put(cluster, text, "--consistency", "all", "--ttl", "60")
@@ -89,7 +89,7 @@ def test_put_get_rm_and_owners_commands(cluster):
     assert table.count("owner  deleted, ") == 3
 
 
-def test_trace_of_untraced_document_shows_its_events_and_replicas(cluster):
+def test_trace_command_shows_events_and_replicas_of_an_untraced_document(cluster):
     """Few requests are traced: `stele trace ID` of a new document had nothing to say.
 
     What it says to paste leaves a trace.
@@ -126,7 +126,7 @@ def test_repair_reports_its_result_as_json(cluster):
 
 
 @pytest.mark.parametrize("key", ["a b", "corp/ann#2", '%41+"\\'])
-def test_a_document_is_read_and_removed_by_its_key(cluster, key):
+def test_get_and_rm_commands_accept_a_key_instead_of_an_id(cluster, key):
     """Which is a name of any printable characters."""
     document = put(cluster, "named", "--key", key)
     again = json.loads(stele(cluster, "put", "--key", key, "-o", "json", content=b"named")[0])

@@ -80,7 +80,7 @@ def test_key_identifies_one_document_until_deleted(client, key, level):
         client.create("text \N{SNOWMAN}", ttl_seconds=HOUR_S, key=key, how=how)
 
 
-def test_only_an_unconditional_delete_blocks_an_unused_key(client, key):
+def test_unused_key_is_blocked_by_an_unconditional_delete_but_not_by_a_conditional_one(client, key):
     with pytest.raises(stele.PreconditionFailed):
         client.delete(key=key, if_match="*")
     with pytest.raises(stele.NotFound):
@@ -114,7 +114,7 @@ def test_bulk_operations_succeed_or_fail_independently(url, key):
     assert statuses(get, create | {"content": "a"}) == [410, 410]
 
 
-def test_a_session_continues_from_its_token(client):
+def test_session_can_be_resumed_from_its_token(client):
     with client.session() as session:
         kept, deleted = client.create_many(["kept", "deleted"])
         client.delete(deleted.id)
@@ -139,7 +139,7 @@ def test_responses_have_the_documented_headers(url):
 # Bytes, erasure and read-once
 
 
-def test_bytes_and_media_type_are_stored(client, key):
+def test_binary_content_and_media_type_round_trip(client, key):
     data = bytes(range(256)) * 8
     created = client.create(data, key=key, media_type="image/png")
     assert client.create(data, key=key, attributes={"media_type": "image/png"}).replayed
@@ -159,7 +159,7 @@ def test_content_over_the_default_limit_is_rejected(client, content):
     assert [type(result) for result in client.create_many([content])] == [stele.ContentTooLarge]
 
 
-def test_an_erasing_delete_works_on_live_and_on_deleted_documents(client, key):
+def test_delete_with_erase_works_on_live_and_already_deleted_documents(client, key):
     live, deleted, in_bulk = client.create_many([stele.NewDocument("a", key=key), "b", "c"])
     client.delete(deleted.id)
     client.delete(key=key, erase=True)
@@ -187,7 +187,7 @@ def test_exactly_one_racing_take_gets_the_document(client, key):
 # Keys
 
 
-def test_any_utf_8_key_is_accepted(client, key):
+def test_any_utf8_key_is_accepted(client, key):
     @settings(max_examples=15, suppress_health_check=list(HealthCheck))
     @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=20))
     @example("café 世界 \N{GRINNING FACE}")
@@ -220,7 +220,7 @@ def test_a_key_has_at_most_255_bytes(url):
         assert call("GET", by_key(url, key)).status == read
 
 
-def test_invalid_utf_8_key_is_rejected_instead_of_replaced(url, key):
+def test_invalid_utf8_key_is_rejected_instead_of_replaced(url, key):
     call("POST", f"{url}/documents", {"content": "text", "idempotency_key": f"{key}\ufffd"})
     for encoded in ("%FF", "%C3", "%ED%A0%80"):
         assert call("DELETE", by_key(url, key) + encoded).json["code"] == "invalid-query"
@@ -324,7 +324,7 @@ def test_key_is_reusable_after_expiry_or_tombstone_purge(timed):
 
 
 @pytest.mark.cluster
-def test_commands_accept_utf_8_keys_and_print_no_control_characters(cluster):
+def test_commands_accept_utf8_keys_and_print_no_control_characters(cluster):
     key = "世界\x1b[2J"
     cluster.stele("put", "--key", key, content=b"text")
     assert cluster.stele("get", "--key", key).stdout == "text"

@@ -150,7 +150,7 @@ def _is_low(cluster, node):
     return low
 
 
-def test_full_disk_rejects_creates_accepts_deletes_and_recovers(small):
+def test_node_with_a_full_disk_rejects_creates_but_accepts_deletes_until_space_is_freed(small):
     """The whole life of it, on one process: low, full to the last byte, freed."""
     documents = create(small, "a1", 30, "?w=all")
     pid = small.running()["a3"]
@@ -180,7 +180,7 @@ def test_full_disk_rejects_creates_accepts_deletes_and_recovers(small):
 
 
 @needs_core
-def test_full_node_without_ballast_serves_reads_across_restarts(small):
+def test_node_with_a_full_disk_and_no_ballast_file_serves_reads_across_restarts(small):
     documents = create(small, "a1", 30, "?w=all")
     directory, url = small.var.node_directory("a3"), f"{small.http_url('a3')}/documents"
     small.stele("stop", "a3")

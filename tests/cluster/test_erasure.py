@@ -21,7 +21,7 @@ def test_erasure_removes_content_from_both_regions_and_the_backup(make_cluster, 
     scenario.by_deadline(deadline_s) if deadline_s else scenario.by_command()
 
 
-def test_erase_receipt_is_partial_while_a_damaged_database_copy_exists(single):
+def test_erase_is_reported_as_partial_while_a_copy_of_a_corrupt_database_exists(single):
     content = "a secret that is erased at once"
     created = call("POST", f"{single.http_url('a1')}/documents", {"content": content}).json
     directory = single.var.root / "nodes" / "a1"

@@ -11,7 +11,7 @@ from tests.cluster.test_hosts import PLACES, Hosts
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
-def test_erases_the_document_of_one_tenant_only(tmp_path):
+def test_erase_command_removes_only_the_given_tenants_document(tmp_path):
     with closing(Hosts(tmp_path)) as hosts:
         for name in PLACES:
             hosts.start(name)

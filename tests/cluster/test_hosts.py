@@ -200,7 +200,7 @@ def test_document_is_readable_via_every_node_and_a_document_service(hosts):
             assert ask(connection, "DELETE", path, bearer=bearer)[0] == 403
 
 
-def test_files_are_loaded_for_one_tenant(hosts, tmp_path):
+def test_load_and_put_commands_store_documents_for_the_given_tenant(hosts, tmp_path):
     """Others don't see what a tenant has; an operator names it."""
     (tmp_path / "docs.jsonl").write_text('{"content": "one"}\n{"content": "two"}\n')
     load = ("load", str(tmp_path / "docs.jsonl"), "--tenant", "shop", "-o", "json")
@@ -241,7 +241,7 @@ def test_certificate_renewal_keeps_connections_open(hosts):
 
 
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium here")
-def test_an_operator_signs_in_to_the_console_and_out(hosts):
+def test_operator_can_sign_in_to_and_out_of_the_console(hosts):
     """On a phone. The console shows all nodes, though their certificates are strange to it."""
     console = f"https://{hosts.nodes[0].host}:{hosts.nodes[0].ops_port}/ui"
     size: Any = {"width": 390, "height": 780}
@@ -273,7 +273,7 @@ def test_an_operator_signs_in_to_the_console_and_out(hosts):
     assert said == []
 
 
-def test_remote_backup_to_directory_and_stream(hosts, tmp_path):
+def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_path):
     """To a directory, where the second run adds only what is new, and to a stream."""
     first, target = hosts.stele("put", "-c", "all", content=b"first").strip(), tmp_path / "backup"
     hosts.stele("backup", str(target))
@@ -298,7 +298,7 @@ def test_remote_backup_to_directory_and_stream(hosts, tmp_path):
     assert (restored["known"], restored["restored"]) == (taken["documents"], 0)
 
 
-def test_add_stages_a_new_host_and_forget_unstages_it(hosts):
+def test_add_command_stages_a_new_host_and_forget_command_unstages_it(hosts):
     """``add`` makes its file; until it runs and is let in, nothing has changed."""
     add = ("add", "a4=127.0.1.4", "--no-wait", "-o", "json")
     made = json.loads(hosts.stele(*add))
@@ -310,7 +310,7 @@ def test_add_stages_a_new_host_and_forget_unstages_it(hosts):
     assert "staged" not in hosts.stele("layout")
 
 
-def test_a_lost_host_is_replaced_under_another_address(hosts):
+def test_lost_host_can_be_replaced_by_one_at_another_address(hosts):
     """Its empty disk is recognised, and the others find it where it is now."""
     document = hosts.stele("put", "-c", "all", content=b"kept").strip()
     hosts.lose("a2")

@@ -38,7 +38,7 @@ def _curl(line):
     return done.stdout
 
 
-def test_up_returns_when_every_node_serves_and_prints_commands_that_work(new):
+def test_stele_up_waits_until_nodes_are_ready_and_prints_working_examples(new):
     """The first minute of everyone who tries this; and `clean` is the last."""
     printed = new.up().stdout
     assert new.http_url("a1") in printed
@@ -71,7 +71,7 @@ def test_new_cluster_defaults_to_two_regions(make_cluster):
     assert "cannot replace a1 b1, because no peer" in _refusal(refused)
 
 
-def test_second_up_reports_running_cluster_and_changes_nothing(single):
+def test_second_stele_up_reports_the_running_cluster_and_changes_nothing(single):
     """Closing a terminal, or Ctrl-C in it, stops commands and not the cluster."""
     before = single.running()
     assert "already running in var: a1" in _refusal(single.up(exit_code=1))
@@ -82,7 +82,7 @@ def test_second_up_reports_running_cluster_and_changes_nothing(single):
     assert (node["pid"], node["status"]["ring"]["owned"]) == (before["a1"], 256)
 
 
-def test_down_keeps_the_documents_and_up_serves_them_again(single):
+def test_documents_survive_stele_down_and_stele_up(single):
     """After a reboot the pid in a file may be anyone's, who is left alone: here this test's own."""
     created = call("POST", f"{single.http_url('a1')}/documents?w=all", {"content": "kept"})
     single.stele("down")
@@ -112,7 +112,7 @@ def test_status_prints_a_working_command_to_start_a_down_node(cluster):
     cluster.stele("status", exit_code=3)
 
 
-def test_up_reports_busy_port_before_creating_any_file(make_cluster):
+def test_stele_up_reports_a_busy_port_before_creating_any_file(make_cluster):
     """So the same command with another PORT_BASE just works."""
     cluster = make_cluster(nodes=2)
     for listener in (100, 1100, 2100):
@@ -124,7 +124,7 @@ def test_up_reports_busy_port_before_creating_any_file(make_cluster):
     assert not any(cluster.var.root.iterdir())
 
 
-def test_up_shows_startup_error_of_a_node_and_stops_the_others(make_cluster):
+def test_stele_up_shows_a_nodes_startup_error_and_stops_the_other_nodes(make_cluster):
     """Here its disk is missing, then another node's is in its place: no node starts on that."""
     cluster = make_cluster(nodes=2, config=QUICK)
     cluster.up()
@@ -160,7 +160,7 @@ def test_invalid_cluster_file_starts_no_node(single):
     single.var.cluster_file.write_text(text)
 
 
-def test_up_rejects_different_topology_for_existing_cluster(single):
+def test_stele_up_rejects_a_different_topology_for_an_existing_cluster(single):
     """NODES=5 must not be taken silently as 1; what a cluster is made of is fixed."""
     single.stele("down")
     (single.directory / "other.toml").write_text("[gossip]\ninterval_s = 9\n")
@@ -188,7 +188,7 @@ def test_nodes_started_from_another_directory_are_not_stopped(single):
     assert len(list(other.iterdir())) == 2
 
 
-def test_no_command_reaches_another_cluster_on_the_same_ports(make_cluster, new):
+def test_commands_reject_another_cluster_that_listens_on_the_same_ports(make_cluster, new):
     """Only one of the two runs, and answers for itself alone: both are named."""
     other = make_cluster(nodes=1, config=QUICK)
     other.port_base = new.port_base
@@ -211,7 +211,7 @@ def test_no_command_reaches_another_cluster_on_the_same_ports(make_cluster, new)
     assert (status["documents_estimate"], status["stage"]) == (0, "serving")
 
 
-def test_interrupted_first_up_stops_all_nodes_and_can_be_repeated(
+def test_interrupted_first_stele_up_stops_all_nodes_and_can_be_repeated(
     make_cluster,
 ):
     """At any moment: while databases are made, and while nodes start."""

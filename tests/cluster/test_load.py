@@ -57,7 +57,7 @@ def _documents(path):
     ]
 
 
-def test_interrupted_load_can_be_resumed_as_advised(single, fortunes):
+def test_interrupted_load_continues_when_the_command_is_run_again(single, fortunes):
     """What was stored before is met again by its key."""
     texts = _documents(fortunes)
 

@@ -56,7 +56,7 @@ async def each_step_on_another_node(ports):
             assert await wire.call(*line.split()) == reply
 
 
-def test_up_prints_the_urls_and_every_node_shows_the_last_write(make_cluster):
+def test_stele_up_prints_redis_urls_and_every_node_sees_the_latest_write(make_cluster):
     cluster = make_cluster(config=CONFIG)
     shown = cluster.up().stdout
     ports = [redis_port_of(cluster, node) for node in cluster.nodes]

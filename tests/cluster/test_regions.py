@@ -26,7 +26,7 @@ def read(cluster, node, document_id):
     return call("GET", f"{cluster.http_url(node)}/documents/{document_id}")
 
 
-def test_region_outage_does_not_affect_other_region_and_it_catches_up(two):
+def test_surviving_region_keeps_serving_and_the_failed_region_catches_up_later(two):
     """Its nodes are killed with what they had acknowledged and not yet told the other region."""
     known = create(two, "a2", "before")
     two.wait_replicated()

@@ -25,7 +25,7 @@ ALL = b"", b"\xff"
 
 
 @pytest.mark.parametrize("value", [b"", b"\x00", bytes(range(256)), b"x" * 300_000])
-def test_values_and_keys_are_any_bytes(bench, value):
+def test_keys_and_values_may_contain_any_bytes(bench, value):
     """Zero, the empty value, and one that is larger than any block."""
     bench.engine.put(b"\x00\xff\x00", value)
     bench.settle()
@@ -34,7 +34,7 @@ def test_values_and_keys_are_any_bytes(bench, value):
     assert bench.engine.scan(b"\x00", b"\x01", 9) == [(b"\x00\xff\x00", value)]
 
 
-def test_barriers_fire_in_order_after_earlier_writes_are_durable(bench):
+def test_barrier_callbacks_run_in_order_once_earlier_writes_are_durable(bench):
     """An acknowledgement is a barrier: never within the call, never early, never overtaking."""
     fired: list[tuple[int, bytes | None]] = []
 
@@ -253,7 +253,7 @@ class Committed:
         self.commit.barrier(lambda: self.fired.append(key.decode()))
 
 
-def test_writes_during_a_commit_are_batched_into_the_next():
+def test_writes_made_during_a_commit_are_batched_into_the_next_commit():
     """Under load the batches grow by themselves."""
     disk = Committed()
     for key in (b"a", b"b"):
@@ -294,7 +294,7 @@ def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
     assert disk.commit.commit_s() == 0.0
 
 
-def test_single_writer_is_not_delayed_for_batching():
+def test_single_writer_is_committed_without_a_batching_delay():
     """A pause would be all of its latency. The record of a deletion comes with several keys."""
     disk = Committed()
     for key in (b"a", b"b", b"c"):
@@ -307,7 +307,7 @@ def test_single_writer_is_not_delayed_for_batching():
     assert disk.loop.now_s == 0.0
 
 
-def test_concurrent_writers_are_delayed_for_batching():
+def test_commit_is_delayed_to_batch_concurrent_writers():
     """A commit costs much more than a record in it; but enough bytes are worth one at once."""
     disk = Committed()
     for key in (b"a", b"b", b"c", b"d"):
@@ -326,7 +326,7 @@ def test_concurrent_writers_are_delayed_for_batching():
     assert len(disk.begun) == 3
 
 
-def test_no_batching_delay_after_a_slow_commit():
+def test_batching_delay_is_skipped_after_a_slow_commit():
     disk = Committed()
     for key in (b"a", b"b"):
         disk.put(key)
@@ -337,7 +337,7 @@ def test_no_batching_delay_after_a_slow_commit():
     assert disk.begun[1:] == [{b"c": b"v"}]
 
 
-def test_deferrable_writes_wait_until_an_urgent_write_arrives():
+def test_deferrable_writes_wait_for_an_urgent_write_or_a_timeout():
     """A replica whose copy is not needed for W need not have an fsync of its own."""
     disk = Committed()
     for key in (b"a", b"b", b"c", b"d"):

@@ -32,7 +32,7 @@ def replace_secret(bench):
         bench.settle()
 
 
-def test_search_finds_content_in_compressed_tables_and_across_log_blocks(tmp_path):
+def test_file_search_finds_content_in_compressed_tables_and_across_log_blocks(tmp_path):
     long_secret = Random(0).randbytes(40_000)
     with closing(PLYVEL.DB(str(tmp_path), create_if_missing=True, compression="snappy")) as db:
         db.put(b"k", b"x" * 1000 + SECRET)
@@ -75,7 +75,7 @@ def test_expunge_removes_an_old_table_once_its_reader_closes(bench):
     assert holders(bench) == []
 
 
-def test_does_not_report_success_while_a_reader_keeps_an_old_table(bench):
+def test_expunge_fails_while_a_reader_keeps_an_old_table_open(bench):
     replace_secret(bench)
     bench.reopen()
     with (
@@ -118,7 +118,7 @@ def test_expunge_does_not_rewrite_tables_outside_its_range(bench):
     assert before in live_tables(bench.engine._database)
 
 
-def test_lists_tables_with_any_bytes_in_their_keys(bench):
+def test_table_listing_parses_keys_that_contain_any_bytes(bench):
     keys = (b"\x00' @ 1 : 1\\\n", b"\xfe\\x41\x7f]")
     bench.run(bench.engine.expunge(b"", b"\xff"))
     for key in keys:
@@ -127,7 +127,7 @@ def test_lists_tables_with_any_bytes_in_their_keys(bench):
     assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
 
 
-def test_engine_lists_the_directories_of_damaged_database_copies(bench):
+def test_engine_lists_the_directories_of_corrupt_database_copies(bench):
     assert bench.engine.set_aside() == []
     aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
     assert bench.engine.set_aside() == [str(aside)]

@@ -82,7 +82,7 @@ def disk(tmp_path):
 
 
 @pytest.mark.usefixtures("library")
-async def test_ballast_lets_writes_continue_on_a_full_disk(disk):
+async def test_freeing_the_ballast_file_lets_writes_continue_on_a_full_disk(disk):
     """Deletes are written from the ballast, and all that was confirmed before is still there."""
     directory, ballast = disk / "a1", disk / "ballast"
     create_database(directory, {})
@@ -103,7 +103,7 @@ async def test_ballast_lets_writes_continue_on_a_full_disk(disk):
 
 
 @pytest.mark.usefixtures("library")
-async def test_engine_that_does_not_wait_for_space_fails_without_losing_data(disk):
+async def test_engine_in_fail_fast_mode_stops_on_a_full_disk_without_losing_data(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast")
@@ -159,7 +159,7 @@ async def test_commit_that_fails_midway_in_a_preallocated_log_is_retried(tmp_pat
 
 
 @pytest.mark.usefixtures("library")
-async def test_full_disk_without_ballast_serves_reads_and_resumes_writes_when_freed(disk):
+async def test_engine_without_ballast_serves_reads_on_a_full_disk_and_resumes_writes_later(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast", waits=True)
@@ -192,7 +192,7 @@ async def crashed(tmp_path):
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("is_damaged", [False, True])
-async def test_startup_releases_the_ballast(disk, monkeypatch, is_damaged):
+async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, is_damaged):
     """For turning the log into a table, and for replacing a damaged database."""
     monkeypatch.setattr("kvnode.__main__.watch_for_faults", lambda _: None)
     directory = disk / "a1"
@@ -263,7 +263,7 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
 
 
 @needs_core
-async def test_a_read_only_engine_writes_once_there_is_space(tmp_path, crashed):
+async def test_read_only_engine_resumes_writes_once_there_is_free_space(tmp_path, crashed):
     with file_size_limit(0):
         writer, _ = await started(tmp_path, b"first id")
     writer.confirmed = crashed

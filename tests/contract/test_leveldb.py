@@ -167,7 +167,7 @@ def test_more_than_500_table_files_stay_open_at_once():
             assert len({line.split()[-1] for line in maps if name in line}) == tables
 
 
-async def test_shutdown_unthrottles_compactions(database):
+async def test_shutdown_removes_the_compaction_rate_limit(database):
     """A node waits for its services before it closes the engine, and one of them may compact."""
     engine = open_engine(database)
     engine._database = spy = Mock(wraps=engine._database, closed=False)

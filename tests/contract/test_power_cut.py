@@ -130,7 +130,7 @@ def newest_log(directory):
     return max(directory.glob("*.log"))
 
 
-def test_torn_manifest_write_is_truncated(tmp_path):
+def test_partially_written_manifest_record_is_truncated(tmp_path):
     """The files that it makes superfluous are still there, and are read once more."""
     written = Written(tmp_path / "a1")
     (manifest,) = written.directory.glob("MANIFEST-*")
@@ -239,7 +239,7 @@ def test_zeros_between_batches_are_detected_as_corruption(tmp_path):
     assert log.name in replaced.reason
 
 
-def test_database_marked_corrupt_is_not_truncated(tmp_path):
+def test_log_of_a_database_marked_corrupt_is_not_truncated(tmp_path):
     create_database(tmp_path, {IDENTITY_KEY: Identity("00" * 16, "a1", 256).encode()})
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(b"torn")

@@ -126,7 +126,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("name", DAMAGES)
-def test_database_with_missing_or_truncated_file_is_set_aside(tmp_path, name):
+def test_database_with_a_missing_or_truncated_file_is_replaced(tmp_path, name):
     """The node is then rebuilt without anybody's help, and nothing is lost to whoever looks why."""
     build(tmp_path, [200, 200], 1)
     DAMAGES[name](tmp_path)
@@ -141,7 +141,7 @@ def test_database_with_missing_or_truncated_file_is_set_aside(tmp_path, name):
     assert (tmp_path / "lost+found").is_dir()
 
 
-def test_database_with_corrupt_identity_is_set_aside(tmp_path):
+def test_database_with_a_corrupt_identity_record_is_replaced(tmp_path):
     """Whose it is can't be told any more; a stack trace would tell nobody."""
     build(tmp_path, [50], 1)
     for table in tmp_path.glob("*.ldb"):
@@ -174,7 +174,7 @@ def test_new_database_keeps_its_identity_if_the_log_is_lost(tmp_path):
         assert decode_identity(opened.get(IDENTITY_KEY)) == OWN
 
 
-def test_two_corruptions_in_one_second_get_separate_directories(tmp_path):
+def test_databases_replaced_in_the_same_second_are_kept_in_separate_directories(tmp_path):
     """Nothing is ever written over."""
     build(tmp_path, [50], 1)
     for name in ("damaged-20260101T000000Z", "damaged-20260101T000000Z-2"):
@@ -185,7 +185,7 @@ def test_two_corruptions_in_one_second_get_separate_directories(tmp_path):
 
 
 @pytest.mark.parametrize("step", range(9))
-def test_interrupted_replacement_resumes_at_next_start(tmp_path, monkeypatch, step):
+def test_interrupted_database_replacement_resumes_at_the_next_start(tmp_path, monkeypatch, step):
     """The power goes after any step: the files are in one of two places, and the mark says so."""
     build(tmp_path, [200, 200], 1)
     _largest(tmp_path, "*.ldb").unlink()
@@ -305,7 +305,9 @@ def _damage_tables(directory):
         table.write_bytes(content)
 
 
-async def test_corruption_in_compaction_stops_node_and_restart_replaces_database(tmp_path):
+async def test_corruption_found_by_compaction_stops_the_node_and_restart_replaces_the_database(
+    tmp_path,
+):
     """LevelDB takes no write any more then; opened again, it would run into it again."""
     build(tmp_path, [200, 200, 200], 1)
     _damage_tables(tmp_path)
@@ -370,7 +372,7 @@ def test_sigbus_is_recorded_and_the_unreadable_table_is_found(tmp_path):
     assert damage.endswith("is truncated")
 
 
-def test_only_fault_signals_are_recorded_and_restart_clears_them(tmp_path):
+def test_sigsegv_is_recorded_as_a_crash_cause_but_sigkill_is_not(tmp_path):
     """Whoever kills a node with 100 GB must not wait for them to be read."""
     program = (
         "import os, sys, pathlib; from kvnode.storage.recovery.mapped import watch_for_faults;"
@@ -382,7 +384,7 @@ def test_only_fault_signals_are_recorded_and_restart_clears_them(tmp_path):
         assert last_fault(tmp_path) == noted
 
 
-def test_table_is_corrupt_only_while_it_is_unreadable(tmp_path):
+def test_io_error_counts_as_corruption_only_if_the_table_is_still_unreadable(tmp_path):
     """A cable may have been loose, on all nodes of a shelf at once."""
     build(tmp_path, [300, 1], 1)
     table = next(tmp_path.glob("*.ldb"))

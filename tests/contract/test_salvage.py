@@ -31,7 +31,7 @@ def bench(bench):
     return bench
 
 
-def test_salvage_equals_scan_on_an_intact_database(bench):
+def test_salvage_returns_the_same_rows_as_scan_on_an_intact_database(bench):
     """Callers need not know beforehand which of the two they need."""
     for limit in range(8):
         found = bench.engine.scan(b"k1", b"k5", limit)
@@ -56,7 +56,7 @@ def test_salvage_reports_corrupt_range_and_reads_past_it(bench):
     assert gaps[0][1] <= b"k3"
 
 
-def test_corrupt_key_can_be_overwritten(bench):
+def test_key_in_a_corrupt_block_can_be_overwritten(bench):
     """The copy of a peer heals it."""
     bench.damage(b"k2")
     bench.engine.put(b"k2", b"healed")

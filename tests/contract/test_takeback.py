@@ -56,7 +56,7 @@ def check_taken_back(aside, before):
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_recovering_a_set_aside_database_keeps_newer_writes(aside, monkeypatch, *, links):
+def test_recovering_a_replaced_database_keeps_newer_writes(aside, monkeypatch, *, links):
     """Also where the file system has no hard links."""
     before = files_of(aside)
     if not links:

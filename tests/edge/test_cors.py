@@ -68,7 +68,7 @@ def lose_all_nodes(balancer, node):
     wait_until(lambda: call("GET", balancer.url + READY_PATH).status == 503)
 
 
-def test_only_allowed_origins_can_read_a_503(balancer, node):
+def test_only_allowed_origins_get_cors_headers_on_a_503(balancer, node):
     lose_all_nodes(balancer, node)
     for origin in (*ORIGINS, *STRANGERS, ""):
         for method in ("GET", "POST", "DELETE"):
@@ -82,7 +82,9 @@ def test_only_allowed_origins_can_read_a_503(balancer, node):
     ("behaviour", "headers", "expected"),
     [("breaks", {}, 502), ("hangs", {}, 504), ("serves", {"Content-Length": "5"}, 408)],
 )
-def test_allowed_origins_can_read_other_errors(balancer, node, behaviour, headers, expected):
+def test_allowed_origins_get_cors_headers_on_errors_other_than_503(
+    balancer, node, behaviour, headers, expected
+):
     node.behaviour = behaviour
     status, received = send(balancer, "POST", ORIGINS[1], headers)
     assert (status, received.get_all(ALLOW_ORIGIN)) == (expected, allowed(balancer, ORIGINS[1]))

@@ -47,7 +47,7 @@ def test_stopping_node_reports_not_ready_and_serves_while_draining(single):
     single.start("a1")
 
 
-def test_drained_node_leaves_and_rejoins_the_load_balancer(single):
+def test_drained_node_is_removed_from_the_load_balancer_until_it_is_undrained(single):
     """The edge leaves it and comes back; whoever asks the node itself is served all the while."""
     created = call("POST", f"{single.http_url('a1')}/documents", {"content": "x"})
     path = f"/documents/{created.json['id']}"
@@ -61,7 +61,7 @@ def test_drained_node_leaves_and_rejoins_the_load_balancer(single):
     wait_until(lambda: call("GET", f"{single.edge_url}{path}").status == 200)
 
 
-def test_envoy_is_found_where_pip_puts_it_or_on_the_path(monkeypatch):
+def test_envoy_binary_is_found_if_installed_and_reported_missing_otherwise(monkeypatch):
     """Any Envoy will do; without one there is none."""
     assert find_envoy()
     monkeypatch.setitem(sys.modules, "envoy", None)

@@ -128,7 +128,7 @@ def problem(answer):
     return msgspec.convert(raw | {"instance": "", "trace_id": ""}, Problem)
 
 
-def test_region_is_selected_by_header_then_by_port(balancer, nodes):
+def test_region_header_takes_precedence_over_the_listener_port(balancer, nodes):
     """The header counts before the port; a region that does not exist is no wish."""
     everyone, in_a, in_b = (listener.port for listener in listeners(balancer.settings))
     a, b = {"a1", "a2"}, {"b1", "b2"}
@@ -236,7 +236,7 @@ def test_create_is_not_retried_if_its_key_header_is_stripped(balancer, nodes):
     )
 
 
-def test_http_1_0_and_upgrade_requests_are_served(balancer, nodes):
+def test_http10_requests_and_requests_with_an_upgrade_header_are_served(balancer, nodes):
     """HTTP/1.0 is what `ab` speaks, and nginx; Apache's client for Java offers TLS each time."""
     edge = balancer.settings.edge
     with socket.create_connection((edge.host, edge.port), timeout=10) as client:

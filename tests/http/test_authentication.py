@@ -143,7 +143,7 @@ async def test_valid_token_allows_create_read_and_delete(secure):
     assert (await secure.call("GET", target, **header)).status == 410
 
 
-async def test_each_call_needs_its_scope(secure):
+async def test_each_http_method_requires_its_token_scope(secure):
     """The refusal names the one that is missing."""
     for method, target, scope in [
         ("POST", "/documents", Scope.CREATE),
@@ -302,7 +302,7 @@ async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
             assert served.logged[-1]["client"] == ("192.0.2.7" if proxies else "127.0.0.1")
 
 
-async def test_tokens_get_503_until_revocations_are_synced(secure, book):
+async def test_requests_with_a_token_get_503_until_revocations_are_synced(secure, book):
     book.is_synced = False
     answer = await secure.call("GET", TARGET, **bearer())
     assert (answer.status, answer.problem.code) == (503, "unavailable")
@@ -332,7 +332,7 @@ async def test_quota_limits_request_rate(secure, book):
     assert (usage.request_count, usage.refused_count) == (11, 2)
 
 
-async def test_new_quota_applies_while_a_request_is_in_flight(secure, book):
+async def test_quota_change_applies_even_while_an_earlier_request_is_in_flight(secure, book):
     header = bearer()
     secure.store.gate = asyncio.Event()
     async with await secure.connect() as wire:

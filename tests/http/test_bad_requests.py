@@ -180,7 +180,7 @@ async def send_in_pieces(wire, raw):
 
 
 @pytest.mark.parametrize("code", REFUSED)
-async def test_rejected_request_returns_a_problem_and_has_no_effect(served, code):
+async def test_rejected_request_returns_problem_json_and_has_no_effect(served, code):
     async with await served.connect() as wire:
         for raw in REFUSED[code]:
             response = await wire.ask(raw)
@@ -228,7 +228,7 @@ async def test_truncated_body_has_no_effect(served):
     assert served.store.writes == []
 
 
-async def test_malformed_chunk_rejects_the_request(served):
+async def test_request_with_a_malformed_chunk_is_rejected(served):
     async with await served.connect() as wire:
         wire.send(chunked(b'5\r\n{"con\r\n'))
         await wire.drain()

@@ -229,7 +229,7 @@ def bulk(*operations):
 READ = b'{"op":"get","id":"x"}'
 
 
-def test_bulk_operations_parse_in_order_regardless_of_field_order():
+def test_bulk_operations_are_parsed_whatever_the_order_of_their_fields():
     """The kind of an operation may come last. The published type is what is read."""
     body = bulk(
         rb'{"content":"\"a\\","op":"create","idempotency_key":"k\"","ttl_seconds":7}',

@@ -75,7 +75,7 @@ async def test_results_are_in_the_order_of_the_operations(served, kinds):
         assert result.status in statuses[kind]
 
 
-async def test_bulk_creates_replay_repeated_keys_and_reject_conflicting_ones(served):
+async def test_bulk_create_is_idempotent_for_a_repeated_key_and_rejects_different_content(served):
     operations = [create(text, idempotency_key=f"key {text}") for text in "abc"]
     again = [create("a", idempotency_key="key a"), create("other", idempotency_key="key b")]
     twice = [create(text, idempotency_key="key d") for text in "dde"]

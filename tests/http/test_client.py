@@ -141,7 +141,7 @@ async def test_truncated_response_is_a_transient_error_with_unknown_outcome():
     assert (caught.value.outcome, caught.value.is_transient) == ("unknown", True)
 
 
-async def test_timeout_before_connecting_has_outcome_not_applied(served):
+async def test_timeout_before_connecting_reports_the_write_as_not_applied(served):
     """However long it was tried; what went out on a connection may have been done."""
     took = asyncio.Event()
 
@@ -199,7 +199,7 @@ async def test_client_keeps_working_after_cluster_is_recreated(served):
             assert (await client.get(created.id)).content == "text"
 
 
-async def test_a_document_is_found_by_its_key(client):
+async def test_document_can_be_read_and_deleted_by_its_key(client):
     for key in (*KEYS, "k" * 255):
         with pytest.raises(NotFound):
             await client.get(key=key)

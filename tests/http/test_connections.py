@@ -115,7 +115,7 @@ async def test_connection_resumes_reading_after_a_large_body(served):
                 await wire.ask(request(method, target, bulk))
 
 
-async def test_responds_and_closes_without_waiting_for_an_unused_body(served):
+async def test_server_responds_and_closes_without_waiting_for_an_unneeded_body(served):
     """The answer is there at once and the connection ends: reading on would help nobody."""
     async with await served.connect() as wire:
         response = await wire.ask(request("GET", TARGET, None, Content_Length="100"))
@@ -179,7 +179,7 @@ async def test_requests_pipelined_after_an_upgrade_header_are_served(served):
         assert await wire.ends()
 
 
-async def test_a_target_in_absolute_form_is_served(served):
+async def test_request_target_may_be_an_absolute_url(served):
     assert (await served.call("DELETE", f"http://stele.test:1/{TARGET[1:]}")).status == 204
     assert (await served.call("GET", f"http://stele.test{TARGET}?r=1")).status == 410
     assert (await served.call("GET", "http://stele.test")).problem.code == "no-such-page"

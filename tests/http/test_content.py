@@ -51,7 +51,7 @@ async def bulk(served, operations):
     ],
     ids=range(9),
 )
-async def test_binary_content_round_trips_in_the_oldest_possible_record_version(
+async def test_binary_content_round_trips_and_is_stored_in_the_oldest_format_that_fits(
     content, attributes, version, is_text
 ):
     async with serving(documents=LARGE) as served:
@@ -64,7 +64,7 @@ async def test_binary_content_round_trips_in_the_oldest_possible_record_version(
         assert [version_of(encode(*held)) for held in served.store.records.items()] == [version]
 
 
-async def test_largest_fully_escaped_text_fits_the_body_limit():
+async def test_maximum_size_text_fits_the_body_limit_even_if_every_character_is_escaped():
     async with serving(documents=DocumentSettings(content_bytes_max=50_000)) as served:
         assert (await create(served, {"content": "\0" * 50_000})).status == 201
         problem = (await create(served, {"content": "é" * 25_001})).problem
@@ -84,7 +84,7 @@ async def test_large_creates_count_towards_the_memory_limit():
         served.capacity.release(30 * 1024 * 1024)
 
 
-async def test_repeated_create_may_differ_in_encoding_but_not_in_attributes(served):
+async def test_retried_create_may_change_its_encoding_but_not_its_attributes(served):
     key = {"Idempotency_Key": "k"}
     await create(served, {"content": "é"}, **key)
     served.clock.now_ms += 1
@@ -105,7 +105,7 @@ async def test_repeated_create_may_differ_in_encoding_but_not_in_attributes(serv
         ('"attributes": {"media_type": null, "media_type": "a/b"}', "malformed-json", "twice"),
     ],
 )
-async def test_rejects_invalid_fields_alone_and_in_bulk(served, fields, code, said):
+async def test_invalid_fields_are_rejected_in_single_and_bulk_creates(served, fields, code, said):
     problem = (
         await served.call("POST", "/documents", b'{"content": "?", %b}' % fields.encode())
     ).problem
@@ -120,7 +120,7 @@ async def test_rejects_invalid_fields_alone_and_in_bulk(served, fields, code, sa
         assert [result["status"] for result in results] == [201, 422, 201]
 
 
-async def test_create_batches_have_a_byte_limit_and_one_record_version_each():
+async def test_create_batches_are_limited_in_bytes_and_never_mix_record_versions():
     random, batches = Random(2), []
     sizes = [random.choice([1, 2048, 2049, 65_536, 200_000]) for _ in range(30)]
     contents = [random.choice([b"x", b"\xff"]) * size for size in sizes]

@@ -37,7 +37,7 @@ async def test_delete_with_erase_drops_the_content_of_an_already_deleted_documen
     assert [line.get("erased") for line in served.logged[1:]] == [None, True]
 
 
-async def test_a_conditional_erasure_can_be_repeated(served):
+async def test_conditional_delete_with_erase_can_be_repeated(served):
     created = await create(served)
     target = f"{created.headers['location']}?erase=true"
     assert (await served.call("DELETE", target, If_Match='"other"')).status == 412
@@ -51,14 +51,14 @@ async def test_a_conditional_erasure_can_be_repeated(served):
     [("DELETE", one) for one in ("erase", "erase=1", "erase=true&erase=true", "erased=true")]
     + [("GET", "erase=true")],
 )
-async def test_rejects_a_misspelled_erase_rather_than_deleting_without_it(served, method, query):
+async def test_misspelled_erase_parameter_is_rejected_instead_of_ignored(served, method, query):
     path = (await create(served)).headers["location"]
     assert (await served.call(method, f"{path}?{query}")).problem.code == "invalid-query"
     assert (await served.call("GET", path)).status == 200
 
 
 @pytest.mark.parametrize("by_key", [False, True])
-async def test_only_the_first_take_gets_the_document(served, by_key):
+async def test_only_the_first_take_request_returns_the_document(served, by_key):
     path = (await create(served)).headers["location"]
     target = "/documents/take?key=a%20b" if by_key else f"{path}/take"
     read, taken = await served.call("GET", path), await served.call("POST", target)
@@ -73,7 +73,7 @@ async def test_only_the_first_take_gets_the_document(served, by_key):
     assert served.calls.each_region["take"].outcomes == {"ok": 2}
 
 
-async def test_take_does_not_block_an_absent_key_or_return_an_expired_document(served):
+async def test_take_leaves_an_absent_key_usable_and_never_returns_an_expired_document(served):
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "not-found"
     assert (await create(served)).status == 201
     served.clock.now_ms += 60_000
@@ -105,13 +105,13 @@ async def test_a_take_that_times_out_has_an_unknown_outcome(served):
         ("POST", "", {"Origin": "https://other.example"}, 415),
     ],
 )
-async def test_a_rejected_take_leaves_the_document(served, method, query, headers, status):
+async def test_rejected_take_does_not_delete_the_document(served, method, query, headers, status):
     path = (await create(served)).headers["location"]
     assert (await served.call(method, f"{path}/take{query}", **headers)).status == status
     assert has_content(served)
 
 
-async def test_a_take_needs_both_scopes_and_stays_within_its_tenant():
+async def test_take_requires_read_and_delete_scopes_and_is_limited_to_its_tenant():
     async with serving(book=AccessRegistry()) as served:
         await create(served, **bearer(tenant="shop"))
         statuses = [

@@ -72,7 +72,7 @@ def test_idempotency_key_is_printable_ascii_or_rejected(value):
      "application/json;q=0.001", "text/html;q=0, application/json ; charset=utf-8", " ", "",
      "application/xml;q=0.9,application/json;Q=1.000", "text/html, application/*;q=0.5, */*;q=0"],
 )  # fmt: skip
-def test_an_accept_that_includes_json_is_served(accept):
+def test_accept_header_that_allows_json_is_accepted(accept):
     """The most specific range decides, and an empty header says nothing."""
     parse.require_json_accepted(having((hdrs.ACCEPT, accept)))
 
@@ -114,7 +114,7 @@ def test_arbitrary_header_values_are_parsed_or_rejected(one, other):
         ([], False),
     ],
 )
-def test_first_return_value_in_the_prefer_header_wins(prefer, wanted):
+def test_first_return_preference_in_the_prefer_header_wins(prefer, wanted):
     """RFC 7240, section 2."""
     headers = having(*[("Prefer", value) for value in prefer])
     assert parse.wants_representation(headers) == wanted
@@ -159,7 +159,7 @@ PARAMETERS = {
         st.sampled_from([f"{name}={value}" for name in PARAMETERS for value in PARAMETERS[name]])
     ).map("&".join)
 )
-def test_query_is_parsed_losslessly_or_rejected(query):
+def test_consistency_query_is_parsed_without_loss_or_rejected(query):
     """Whatever is accepted can be written back, parameter for parameter."""
     meaning = attempt(parse.parse_consistency, query)
     if isinstance(meaning, RequestRefused):
@@ -274,7 +274,7 @@ class Differing(MemoryStore):
         return Fetched(self.first, required, required, 3)
 
 
-async def test_precondition_matching_only_one_replica_deletes_nothing(served):
+async def test_conditional_delete_fails_if_only_a_stale_replica_matches_the_etag(served):
     """It holds the later of two bodies under a key, which the others know to have lost."""
     target = await create(served)
     document_id = parse_document_id(target.rpartition("/")[2])
@@ -347,7 +347,7 @@ def test_etag_list_matches_if_it_contains_the_documents_etag(listed, tag):
 @given(header_values)
 @example('"')
 @example('W/"a" "b"')
-def test_arbitrary_precondition_is_parsed_ignored_or_rejected(value):
+def test_arbitrary_precondition_header_never_crashes_the_parser(value):
     assert not conditions.is_not_modified(having((hdrs.IF_NONE_MATCH, value)), HELLO) or (
         value == "*"
     )

@@ -36,7 +36,7 @@ def by_key(key, more=""):
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(key=keys, encode=st.sampled_from([lambda key: quote(key, safe=""), quote_plus]))
-async def test_any_key_can_be_read_back_by_query(served, key, encode):
+async def test_document_can_be_read_with_any_key_in_the_query_string(served, key, encode):
     """Whether a space is sent as %20 or, as forms do, as a plus sign; the longest ones too."""
     document_id = await create(served, key)
     read = await served.call("GET", f"/documents?key={encode(key)}&consistency=local_quorum")
@@ -74,7 +74,7 @@ async def test_requests_by_key_and_by_id_get_the_same_responses(served):
 
 
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-async def test_rejects_missing_or_invalid_key_query(served, method):
+async def test_missing_or_invalid_key_parameter_is_rejected(served, method):
     """A delete above all: it must not guess."""
     async with await served.connect() as wire:
         for target in (
@@ -176,7 +176,7 @@ async def test_null_optional_fields_are_treated_as_unset(served):
     assert results[0].id != results[1].id
 
 
-async def test_the_trace_of_a_request_by_key_names_the_document(served):
+async def test_trace_of_a_request_by_key_is_found_by_document_id(served):
     """So `stele trace` finds it."""
     document_id = await create(served, "k")
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

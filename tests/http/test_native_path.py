@@ -62,7 +62,7 @@ async def test_native_core_serves_requests_with_headers_of_real_clients(client, 
 
 
 @pytest.mark.parametrize("ttl", ["60", "null"])
-async def test_native_core_serves_a_ttl_create_whose_body_arrives_separately(served, ttl):
+async def test_native_core_serves_a_create_with_a_ttl_whose_body_arrives_late(served, ttl):
     body = b'{"content": "a", "ttl_seconds": %b}' % ttl.encode()
     async with await served.connect() as wire:
         wire.send(request("POST", "/documents", body)[: -len(body)])
@@ -99,7 +99,7 @@ async def test_quorum_read_uses_the_native_core_only_if_a_peer_has_the_same_reco
     assert served.calls.own_region["read"][2].outcomes == {"ok": 4}
 
 
-async def test_quorum_read_falling_back_to_python_keeps_deadline_and_sees_a_delete(served):
+async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees_a_delete(served):
     path, calls, store_read = await create(served), [], served.store.read
 
     async def read(document_id, options, deadline_s):
@@ -152,7 +152,7 @@ async def test_slow_read_on_the_native_path_records_a_trace_span(served, monkeyp
     assert (span.name, span.document) == (f"GET {DOCUMENT}", path.rpartition("/")[2])
 
 
-async def test_bulk_reads_use_the_native_path_unless_quorum_or_traced(served):
+async def test_bulk_reads_use_the_native_path_unless_they_need_a_quorum_or_are_traced(served):
     name = (await create(served)).rpartition("/")[2]
     body = json.dumps({"operations": [{"op": "get", "id": name}]}).encode()
     responses = []

@@ -29,7 +29,9 @@ async def put(served, target, content, **headers):
     ],
     ids=["empty", "large", "html"],
 )
-async def test_content_and_media_type_round_trip_with_sandbox_headers(content, sent, returned):
+async def test_object_round_trips_with_its_media_type_and_is_served_with_a_sandbox_csp(
+    content, sent, returned
+):
     async with serving(documents=DocumentSettings(content_bytes_max=1_000_000)) as served:
         created = await put(served, "/objects/k", content, **{"Content_Type": sent} if sent else {})
         read, head = [await served.call(method, "/objects/k") for method in ("GET", "HEAD")]
@@ -86,7 +88,7 @@ async def test_the_ttl_comes_from_the_header_or_the_setting(header, life_s):
         assert record.create.expires_at_ms == (life_s and NOW_MS + 1000 * life_s)
 
 
-async def test_missing_objects_return_404_and_deleting_one_does_not_block_its_key(served):
+async def test_missing_object_returns_404_and_deleting_it_leaves_its_key_usable(served):
     assert (await served.call("DELETE", "/objects/deleted")).status == 404
     await put(served, "/objects/expired", b"x", Stele_TTL=1)
     assert (await put(served, "/objects/deleted", b"x")).status == 201
@@ -137,7 +139,7 @@ async def test_too_large_content_is_rejected_before_it_is_sent(served):
     assert (await served.ask(chunked)).problem.code == "content-too-large"
 
 
-async def test_objects_need_scopes_and_stay_within_their_tenant():
+async def test_object_requests_require_scopes_and_are_limited_to_their_tenant():
     async with serving(book=AccessRegistry()) as served:
         shop = bearer(tenant="shop")
         assert (await put(served, "/objects/k", b"x")).status == 401

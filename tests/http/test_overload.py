@@ -127,7 +127,7 @@ async def test_bulk_requests_over_the_memory_limit_are_rejected():
             assert served.capacity.held_bytes == 0
 
 
-async def test_pipelined_requests_use_limited_memory_and_spare_other_clients():
+async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clients():
     """2,000 at once; with room for few clients of the kind the next one is refused alone."""
     count, size = 2_000, PIPELINED_MAX * 16 * 1024 + 384 * 1024
     async with serving(http=HttpSettings(memory_bytes_max=size)) as served:
@@ -227,7 +227,7 @@ async def test_client_disconnect_cancels_unstarted_bulk_operations(monkeypatch):
 
 
 @pytest.mark.parametrize("expectation", ["100-continue", "anything"])
-async def test_expect_header_is_ignored_in_http_1_0(served, expectation):
+async def test_expect_header_is_ignored_in_http10_requests(served, expectation):
     """RFC 9110, section 10.1.1: the header is ignored, and no 100 is ever sent."""
     raw = request("POST", "/documents", BODY, Expect=expectation).replace(b"HTTP/1.1", b"HTTP/1.0")
     async with await served.connect() as wire:

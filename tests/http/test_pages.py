@@ -179,7 +179,7 @@ async def test_docs_page_lists_every_error_code(served):
     assert json.loads(described) == OPENAPI
 
 
-async def test_problem_type_url_serves_an_explanation(served):
+async def test_url_of_each_error_type_serves_an_explanation(served):
     """For a person as a page, for a terminal as text."""
     for code, kind in CATALOGUE.items():
         page = await served.call("GET", f"/problems/{code}", Accept="text/html,*/*;q=0.8")

@@ -66,7 +66,7 @@ async def test_error_responses_return_the_session_token_unchanged(served):
     assert {answer.headers["stele-session"] for answer in (absent, bad, failed)} == {token}
 
 
-async def test_document_seen_in_session_never_gets_404(served):
+async def test_session_gets_503_instead_of_404_for_a_document_it_has_seen(served):
     """Its owners have nothing, though no purge can have taken it: retry, for 404 would be a lie."""
     document_id, created = await create(served)
     path, token = f"/documents/{document_id}", created.headers["stele-session"]
@@ -166,7 +166,7 @@ async def test_rejects_forged_truncated_or_foreign_session_token(served):
 
 
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-async def test_an_empty_session_header_never_gets_another_clients_session(served, method):
+async def test_empty_session_header_is_rejected_and_leaks_no_other_clients_session(served, method):
     """The other client sends the same headers first, with a token that lists its document."""
     document_id, created = await create(served)
     await served.call(

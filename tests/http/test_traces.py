@@ -153,7 +153,7 @@ async def test_bulk_operations_are_child_spans_of_the_request(served):
     assert {part.document for part in parts} >= set(created)
 
 
-async def test_client_disconnect_during_body_finishes_the_span(served):
+async def test_span_ends_with_an_error_if_the_client_disconnects_mid_body(served):
     """A trace without its first part would tell nothing."""
     async with await served.connect() as wire:
         wire.send(
@@ -172,7 +172,7 @@ def lines(served, event):
     return [line for line in served.logged if line["event"] == event]
 
 
-async def test_create_and_delete_are_logged_with_client_visible_ids(served):
+async def test_create_and_delete_are_logged_with_document_and_request_ids(served):
     """So what a client reports can be found in the log, and the other way round."""
     served.store.more, served.store.hints = 2, 1
     body = b'{"content":"caf\\u00e9","ttl_seconds":60}'

@@ -89,7 +89,7 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
     assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 
 
-async def test_connecting_to_a_node_under_a_wrong_name_keeps_its_existing_link(link):
+async def test_dialling_a_node_under_the_wrong_name_does_not_close_its_existing_connection(link):
     """It took the call for a newer link to the caller, and closed the good one."""
     dialler, acceptor = await link(contexts("a1"), contexts("a2"))
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))

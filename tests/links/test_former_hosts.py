@@ -35,7 +35,9 @@ def replaced(peer, name):
 
 
 @pytest.mark.parametrize("name", ["a1", "a3"])
-async def test_replaced_host_is_rejected_and_sent_the_new_address(new_peer, monkeypatch, name):
+async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement(
+    new_peer, monkeypatch, name
+):
     """Node a1 dials a2. Node a3 waits to be dialled, and nobody does so at its old address."""
     monkeypatch.setattr(links, "DIAL_BACK_WAIT_S", 0.01)
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")

@@ -33,7 +33,7 @@ def strings(value):
     ),
     ascii_only=st.booleans(),
 )
-def test_core_and_python_count_json_strings_equally(value, ascii_only):
+def test_core_and_python_count_the_same_number_of_strings_in_a_json_body(value, ascii_only):
     """An object that has the same key twice has more of them than its value."""
     body = json.dumps(value, ensure_ascii=ascii_only).encode()
     assert core.strings_in(body) == strings_in(body) == strings(value)

@@ -52,7 +52,7 @@ def test_core_does_not_merge_a_delete_into_a_corrupt_record():
     assert not is_merged(deleted(), flipped(created()))
 
 
-def test_core_skips_deletes_of_absent_deleted_or_expiring_documents():
+def test_core_leaves_deletes_of_absent_deleted_or_expiring_documents_to_python():
     for stored in (None, deleted(), created(expires_at_ms=9000)):
         assert not is_merged(deleted(), stored)
 

@@ -64,7 +64,7 @@ def entry_of(create, now_ms, region=REGION):
     in_token=st.booleans(),
     mask=st.integers(0, 2**128 - 1),
 )
-def test_a_read_returns_the_document_and_updates_the_session_like_python(
+def test_core_read_returns_the_same_document_and_session_as_python(
     database,
     created_ms,
     ttl_ms,

@@ -67,7 +67,7 @@ def test_only_changed_files_are_compiled_again(compiler, options, source, tmp_pa
 
 
 @needs_core
-def test_objects_unused_for_a_month_are_deleted(compiler, source):
+def test_object_files_unused_for_a_month_are_deleted(compiler, source):
     files = compiler.compile([source / "a.cc", source / "b.cc"])
     for file in files:
         os.utime(file, (0, 0))
@@ -97,13 +97,13 @@ def test_a_build_replaces_the_outputs_of_the_previous_one(compiler, options, sou
 
 
 @needs_core
-def test_a_library_that_cannot_be_loaded_is_a_failed_build(compiler, source, tmp_path):
+def test_build_fails_if_the_library_cannot_be_loaded(compiler, source, tmp_path):
     (source / "c.cc").write_text(f"int absent();\n{EXPORTED} int c() {{ return absent(); }}\n")
     with pytest.raises(BuildError, match="undefined symbol"):
         compiler.link(compiler.compile([source / "c.cc"]), tmp_path / MODULE)
 
 
-def test_notices_have_each_licence_once_and_name_missing_ones(tmp_path):
+def test_licence_notices_list_each_licence_once_and_flag_missing_texts(tmp_path):
     (tmp_path / "gcc").write_text("GCC's terms")
     text = notices({"libstdc++": [tmp_path / "gcc"], "libgcc": [tmp_path / "gcc"], "Snappy": []})
     assert text.count("GCC's terms") == 1

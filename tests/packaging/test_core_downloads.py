@@ -39,7 +39,9 @@ def system_certificates(monkeypatch):
         pytest.param(conda, {"with_compiler": True}, id="conda-compiler", marks=needs_pins),
     ],
 )
-def test_core_built_with_downloaded_toolchain_works_without_the_cache(source, choice, tmp_path):
+def test_core_built_with_a_downloaded_toolchain_runs_after_the_cache_is_deleted(
+    source, choice, tmp_path
+):
     options = Options(tmp_path / "cache")
     toolchain = source.toolchain(options, Cache(options.cache, True, print), **choice)
     assert [name for name, files in toolchain.licences.items() if not files] == []

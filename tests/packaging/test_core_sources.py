@@ -54,13 +54,13 @@ ORDER = ["system", "apt", "conda", "conda-g++"]
 
 
 @pytest.mark.parametrize("first", range(len(ORDER)), ids=ORDER)
-def test_the_first_working_source_is_used_and_downloaded_once(machine, first):
+def test_first_working_toolchain_source_is_used_and_downloaded_only_once(machine, first):
     machine.working = set(ORDER[first:])
     assert [machine.chosen(), machine.chosen(), machine.chosen(offline=True)] == [ORDER[first]] * 3
     assert machine.downloads == ORDER[1 : first + 1]
 
 
-def test_a_cached_source_is_preferred_to_a_download(machine):
+def test_cached_toolchain_is_preferred_to_a_download(machine):
     machine.working = {"apt", "conda"}
     assert machine.chosen(sources=("conda",)) == machine.chosen() == "conda"
     assert machine.downloads == ["conda"]
@@ -162,11 +162,11 @@ def test_conda_packages_are_pinned_by_version_and_hash():
         ("", ""),
     ],
 )
-def test_a_failure_is_summarised_by_its_cause(output, cause):
+def test_build_failure_summary_shows_the_cause(output, cause):
     assert summary(output) == cause
 
 
-def test_options_come_from_the_environment(tmp_path):
+def test_build_options_are_read_from_environment_variables(tmp_path):
     assert Options.read({"HOME": str(tmp_path)}) == Options(tmp_path / ".cache" / "stele")
     variables = {"STELE_OFFLINE": "1", "STELE_CORE_SOURCES": "conda, apt", "CXX": "ccache g++"}
     assert Options.read({"XDG_CACHE_HOME": str(tmp_path), **variables}) == Options(
@@ -179,7 +179,7 @@ def test_options_come_from_the_environment(tmp_path):
 
 
 @pytest.mark.parametrize("variables", [{}, {"HOME": "/dev/null"}])
-def test_without_a_usable_home_the_cache_is_in_the_source_tree(variables):
+def test_cache_is_in_the_source_tree_if_there_is_no_usable_home_directory(variables):
     assert Options.read(variables).cache == ROOT / "build" / "cache"
 
 

@@ -99,7 +99,7 @@ def test_controller_parses_the_rendered_values():
     assert release.finalize_format == 5
 
 
-def test_scaling_declares_replicas_and_restarts_no_node():
+def test_scaling_changes_the_replica_count_but_not_the_pod_template():
     before, after = (
         rendered(*RELEASED, *more)["StatefulSet", "docs"]["spec"] for more in ([], ["nodes=7"])
     )
@@ -116,7 +116,7 @@ def test_upgrade_changes_no_immutable_field_or_mounted_config_map():
     assert [v["configMap"]["name"] for v in volumes if "configMap" in v] == ["docs-scripts"]
 
 
-def test_immutable_fields_are_those_of_the_first_chart_version():
+def test_immutable_statefulset_fields_are_unchanged_since_the_first_chart_version():
     spec = rendered(*ADDED)["StatefulSet", "docs"]["spec"]
     labels = {"app.kubernetes.io/name": "stele", "app.kubernetes.io/instance": "docs"}
     assert spec["selector"] == {"matchLabels": {**labels, "app.kubernetes.io/component": "node"}}
@@ -132,7 +132,7 @@ def test_pods_set_the_deprecated_service_account_field_for_rollbacks():
         assert spec.get("serviceAccount") == spec["serviceAccountName"]
 
 
-def test_upgrade_with_reuse_values_from_the_first_chart_gets_new_defaults(tmp_path):
+def test_upgrade_that_reuses_values_of_the_first_chart_version_gets_the_new_defaults(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")
     values = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -144,7 +144,7 @@ def test_upgrade_with_reuse_values_from_the_first_chart_gets_new_defaults(tmp_pa
     assert rendered(*RELEASED, chart=chart) == rendered(*RELEASED)
 
 
-def test_containers_have_resources_and_a_job_mounts_the_backup_claim():
+def test_all_containers_have_resource_limits_and_a_job_mounts_the_backup_volume():
     specs = list(pod_specs(rendered(*RELEASED)))
     for spec in specs:
         for container in (*spec["containers"], *spec.get("initContainers", ())):

@@ -48,7 +48,7 @@ def test_broken_virtual_environment_is_recreated(checkout):
     assert makes_anew(checkout)
 
 
-def test_different_python_variable_recreates_the_virtual_environment(checkout, tmp_path):
+def test_virtual_environment_is_recreated_when_the_python_variable_changes(checkout, tmp_path):
     """And the same one changes nothing."""
     assert not makes_anew(checkout, f"PYTHON={sys.executable}")
     other = tmp_path / "python"

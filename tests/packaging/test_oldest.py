@@ -23,7 +23,7 @@ def oldest(project):
         yield f"{needed.name}=={least}"
 
 
-def test_documents_are_served_with_the_oldest_libraries(tmp_path):
+def test_cluster_works_with_the_oldest_supported_library_versions(tmp_path):
     """Somebody's other programs may hold them back, or an index that is rarely renewed."""
     (tmp_path / "tree").mkdir()
     wheels = build_wheels(copy_tree(tmp_path / "tree"), tmp_path)

@@ -37,7 +37,7 @@ def _succeeds(*command):
 
 
 @pytest.mark.parametrize("version", pythons())
-def test_a_fresh_clone_serves_on_each_python(version, tmp_path):
+def test_fresh_clone_serves_documents_on_each_supported_python_version(version, tmp_path):
     """With ``make up``, and as the README shows.
 
     The documents go to this Python and back: an upgrade of the system changes it, and may be

@@ -88,7 +88,7 @@ def test_server_wheel_contains_exactly_the_source_modules_and_pages(wheels):
     assert files(wheels[SERVER]) == expected - {"docservice/client/README.md"}
 
 
-def test_a_source_distribution_has_all_of_the_native_core(tree, tmp_path):
+def test_source_distribution_contains_all_sources_of_the_native_core(tree, tmp_path):
     """Without the headers it would be installed without the core, and nobody would notice."""
     build = f"from setuptools.build_meta import build_sdist; build_sdist({str(tmp_path)!r})"
     run([sys.executable, "-c", build], tree)

@@ -29,7 +29,7 @@ async def served(book):
         yield running
 
 
-async def test_nothing_works_without_a_valid_token(served, wire):
+async def test_commands_are_rejected_without_a_valid_token(served, wire):
     wrong = token()[:-4] + "AAAA"
     for words in (["AUTH", wrong], ["AUTH", "u", ""], ["HELLO", 3, "AUTH", "u", b"\xff\r\n"]):
         reply = await wire.call(*words)
@@ -41,7 +41,7 @@ async def test_nothing_works_without_a_valid_token(served, wire):
 
 
 @pytest.mark.parametrize("words", ["AUTH", "AUTH default", "AUTH anyone", "HELLO 2 AUTH default"])
-async def test_token_as_password_authenticates_commands_pipelined_after_it(wire, words):
+async def test_auth_with_a_token_applies_to_the_commands_pipelined_after_it(wire, words):
     value = b"v" * (2 * HANDSHAKE_BYTES_MAX)
     replies = await wire.pipeline([[*words.split(), token()], ["SET", "k", value], ["GET", "k"]])
     assert replies[1:] == [OK, bulk(value)]
@@ -84,7 +84,7 @@ async def test_revocation_and_expiry_apply_to_open_connections(served, wire, boo
         (Quota(bytes_per_s=50), ["GET", "large"]),
     ],
 )
-async def test_quotas_count_keys_and_bytes(wire, book, quota, spending):
+async def test_tenant_quotas_limit_the_rate_of_keys_and_bytes(wire, book, quota, spending):
     await wire.pipeline([["AUTH", token()], ["SET", "large", "v" * 5000]])
     book.set_quota("", quota, NOW_S)
     assert not (await wire.call(*spending)).startswith(b"-")

@@ -18,7 +18,7 @@ from kvnode.views.rates import Traffic
 from tests.redis.support import NIL, OK, PONG, bulk, command, serving, until
 
 
-async def test_an_overwrite_is_an_error_and_changes_nothing(wire):
+async def test_overwriting_a_key_is_an_error_and_changes_nothing(wire):
     assert await wire.call("SET", "k", "first") == OK
     for words in (["SET", "k", "2"], ["SETEX", "k", 9, "2"], ["PSETEX", "k", 9000, "2"]):
         assert b"different value, and Stele keys are write-once" in await wire.call(*words)
@@ -56,7 +56,7 @@ async def test_deleting_an_absent_key_writes_nothing(served, wire):
     assert served.http.store.records == {}
 
 
-async def test_a_delete_erases_the_value(served, wire):
+async def test_del_command_erases_the_stored_value(served, wire):
     await wire.pipeline([["SET", "k", "secret"], ["DEL", "k"]])
     (record,) = served.http.store.records.values()
     assert record.create is None
@@ -78,7 +78,7 @@ async def test_an_unsupported_command_is_an_error_and_writes_nothing(served, wir
 
 
 @pytest.mark.parametrize(("end", "reply"), [("EXEC", b"-EXECABORT"), ("DISCARD", OK)])
-async def test_no_command_of_a_transaction_runs(served, wire, end, reply):
+async def test_transaction_is_rejected_and_none_of_its_commands_run(served, wire, end, reply):
     multi, inner, last, after = await wire.pipeline([["MULTI"], ["SET", "k", 1], [end], ["PING"]])
     assert multi == inner
     assert multi.startswith(b"-ERR Stele does not support transactions")
@@ -102,14 +102,14 @@ def test_redis_keys_map_to_valid_and_distinct_stele_keys(key):
 
 
 @pytest.mark.parametrize("key", [b"a/b:c", b"k" * 255, b"k" * 256, b"\xff", b""])
-async def test_http_reads_the_same_document(served, wire, key):
+async def test_value_set_over_redis_can_be_read_over_http(served, wire, key):
     assert await wire.call("SET", key, b"\x00\xff") == OK
     is_valid = key in (b"a/b:c", b"k" * 255)
     name = key.decode() if is_valid else HASHED_KEY_PREFIX + hashlib.sha256(key).hexdigest()
     assert (await served.http.call("GET", f"/objects/{name}")).body == b"\x00\xff"
 
 
-async def test_a_value_beyond_the_limit_is_an_error_and_the_connection_stays(wire):
+async def test_oversized_value_is_rejected_and_the_connection_stays_open(wire):
     fits, over, huge = (["SET", size, bytes(size)] for size in (2048, 2049, 3_000_000))
     replies = await wire.pipeline([fits, over, huge, ["MGET", *range(1001)], ["PING"]])
     assert (replies[0], replies[-1]) == (OK, PONG)
@@ -117,7 +117,7 @@ async def test_a_value_beyond_the_limit_is_an_error_and_the_connection_stays(wir
     assert replies[3] == b"-ERR the command has 1,001 arguments; the limit is 1,000\r\n"
 
 
-async def test_mget_is_limited_in_bytes():
+async def test_mget_reply_size_is_limited():
     async with serving(content_bytes_max=1_000_000) as served, await served.connect() as wire:
         value = b"\xff" * 1_000_000
         assert await wire.call("SET", "k", value) == OK
@@ -137,7 +137,9 @@ async def test_mget_is_limited_in_bytes():
         (ZeroDivisionError("private"), b"-ERR internal error"),
     ],
 )
-async def test_a_failure_of_the_store_is_never_a_success_or_a_miss(served, wire, failure, start):
+async def test_store_failure_is_reported_as_an_error_instead_of_ok_or_nil(
+    served, wire, failure, start
+):
     served.http.store.failure = failure
     lines = ["SET a 1", "SET b 1 NX", "GET c", "MGET a b", "EXISTS a", "TTL a", "GETDEL a", "DEL a"]
     for reply in await wire.pipeline([line.split() for line in lines]):
@@ -172,7 +174,7 @@ async def test_a_del_that_fails_halfway_does_not_claim_that_nothing_changed(serv
         ("a", {"read_consistency": "one"}, ReadOptions(1, True), (False, False)),
     ],
 )
-async def test_consistency_follows_the_settings(regions, settings, reads, everywhere):
+async def test_commands_use_the_configured_consistency_levels(regions, settings, reads, everywhere):
     async with serving(regions=regions, redis=RedisSettings(**settings)) as served:
         store = served.http.store
         assert await served.call("GET", "a") == NIL

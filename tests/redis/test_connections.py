@@ -35,7 +35,7 @@ def connection_of(served):
     return connection
 
 
-async def test_a_pipeline_replies_as_if_its_commands_ran_one_by_one(served, wire):
+async def test_pipelined_commands_get_the_same_replies_as_sequential_ones(served, wire):
     random, store = Random(1), served.http.store
     reached = store._reached
 
@@ -98,7 +98,7 @@ async def test_a_client_may_send_a_whole_pipeline_before_it_reads(served, wire):
         assert await wire.reply() == bulk(bytes(100_000))
 
 
-async def test_a_client_that_never_reads_holds_limited_memory_for_a_limited_time(served, wire):
+async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(served, wire):
     capacity = served.http.capacity
     wire.pause()
     wire.send(command("ECHO", bytes(100_000)) * 300)
@@ -162,14 +162,14 @@ async def test_closing_connection_finishes_earlier_commands_and_drops_later_ones
     assert len(served.http.store.writes) == 1
 
 
-async def test_a_client_that_closes_its_side_gets_all_replies():
+async def test_half_closed_client_gets_all_replies():
     async with serving() as served, await served.connect() as wire:
         wire.send(b"SET k v\r\n\r\n" + b"GET k\n" * 300 + b"GET inco")
         wire.half_close()
         assert await wire.rest() == OK + bulk("v") * 300
 
 
-async def test_after_a_disconnect_a_started_command_finishes_and_no_other_starts(served, wire):
+async def test_disconnect_lets_the_running_command_finish_and_drops_queued_ones(served, wire):
     gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GETDEL", "k"])
     connection_of(served).transport.abort()
     await until(lambda: served.metrics.connection_count == 0)
@@ -178,7 +178,7 @@ async def test_after_a_disconnect_a_started_command_finishes_and_no_other_starts
     assert await served.call("GET", "k") == bulk("v")
 
 
-async def test_both_protocols_share_the_connection_limit(is_encrypted):
+async def test_redis_and_http_share_one_connection_limit(is_encrypted):
     async with (
         serving(http=HttpSettings(connections_max=1)) as served,
         await served.connect() as idle,
@@ -210,7 +210,7 @@ async def test_draining_node_disconnects_clients_between_commands(served, wire):
     assert await wire.rest() == OK + bulk("v")
 
 
-async def test_stopping_finishes_the_commands_that_were_received(served, wire):
+async def test_shutdown_finishes_the_commands_already_received(served, wire):
     gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GETDEL", "k"])
     stopping = asyncio.create_task(served.http.listener.stop(PATIENCE_S))
     await until(lambda: served.http.listener.draining)
@@ -221,7 +221,7 @@ async def test_stopping_finishes_the_commands_that_were_received(served, wire):
 
 
 @pytest.mark.parametrize("line", ["SET k v", "GET k", "DEL a b"])
-async def test_stopping_cuts_off_commands_after_the_grace_period(served, wire, line):
+async def test_shutdown_aborts_commands_after_the_grace_period(served, wire, line):
     await held_at_the_store(served, wire, line.split(), arriving=1 + line.startswith("DEL"))
     await served.http.listener.stop(0)
     assert not await wire.answers()

@@ -13,7 +13,7 @@ def planned(**redis):
     return override_settings(settings, {"redis": redis}, "file")
 
 
-def test_the_port_is_3000_above_the_http_port_if_enabled():
+def test_default_redis_port_is_the_http_port_plus_3000():
     on, off = planned(enabled=True), planned(port_offset=0)
     assert [port for _, port, _ in redis_ports(on, on.node)] == [11101, 11102, 11103]
     assert list(redis_ports(off, off.node)) == []
@@ -29,7 +29,7 @@ def test_the_port_is_3000_above_the_http_port_if_enabled():
         (-8101, "0, which is not from 1 to 65535"),
     ],
 )
-def test_a_collision_names_the_setting_and_both_listeners(offset, problem):
+def test_port_collision_error_names_the_setting_and_both_listeners(offset, problem):
     with pytest.raises(ConfigError, match=f"redis.port_offset = {offset} .* a1 {problem}"):
         planned(enabled=True, port_offset=offset)
 

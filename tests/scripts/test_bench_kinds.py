@@ -29,7 +29,7 @@ def sent(name):
 
 
 @pytest.mark.parametrize("name", BY_NAME)
-def test_requests_are_complete_and_carry_a_token(name):
+def test_benchmark_requests_have_the_right_content_length_and_a_token(name):
     for _, headers, body in sent(name):
         assert int(headers.get("Content-Length", 0)) == len(body)
         assert bool(body) == BY_NAME[name].is_create
@@ -44,7 +44,7 @@ def test_requests_are_complete_and_carry_a_token(name):
         ("create-request-id", "X-Request-Id"),
     ],
 )
-def test_changing_headers_differ_in_every_request(name, header):
+def test_headers_meant_to_vary_differ_in_every_request(name, header):
     assert len({headers[header] for _, headers, _ in sent(name)}) == 100
 
 
@@ -65,7 +65,7 @@ def test_create_bodies_have_the_expected_fields(name, fields):
     assert json.loads(next(sent(name))[2]) == {"content": "text", **fields}
 
 
-def test_a_late_body_is_sent_after_all_headers():
+def test_late_body_benchmark_sends_the_body_separately_from_the_headers():
     request = next(BY_NAME["create-late-body"].requests(MATERIAL, Random(1)))
     assert request.content.endswith(b"\r\n\r\n")
     assert request.late == b'{"content":"text"}'
@@ -76,7 +76,7 @@ def test_selecting_a_request_kind_also_selects_its_baseline():
     assert [kind.name for kind in chosen] == ["read-token", "read-tokens", "create", "create-ttl"]
 
 
-def test_requests_are_counted_by_path():
+def test_native_and_python_request_counts_are_parsed_from_metrics():
     metrics = (
         "# TYPE stele_document_requests_total counter\n"
         'stele_document_requests_total{path="native"} 1.5e+06\n'

@@ -103,7 +103,7 @@ async def test_broken_connection_aborts_the_load(rate_per_s):
         await load(gone).send(repeat(REQUEST, 5), rate_per_s)
 
 
-async def test_latency_of_a_stall_avoids_coordinated_omission():
+async def test_server_stall_counts_in_the_latency_of_every_delayed_request():
     """A load that waited for the answer would show one slow request, and hide the others."""
     rate_per_s, stall_s = 2000, 0.05
     server = Server(OK, first_after_s=stall_s)

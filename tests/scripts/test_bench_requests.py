@@ -28,7 +28,7 @@ def parts(content):
     return line, dict(header.split(": ") for header in headers), body
 
 
-def test_contents_are_1_kb_of_lines_and_the_same_for_the_same_seed():
+def test_generated_content_is_1_kb_and_deterministic_for_a_seed():
     """The table says 1 KB, and two runs are compared only if they store the same."""
     texts = list(contents(50, Random(7)))
     assert {len(text.encode()) for text in texts} == {CONTENT_BYTES}
@@ -38,7 +38,7 @@ def test_contents_are_1_kb_of_lines_and_the_same_for_the_same_seed():
 
 
 @pytest.mark.parametrize("row", [*BARE, *ROWS], ids=lambda row: row.name)
-def test_each_benchmark_row_sends_valid_requests(row):
+def test_each_benchmark_workload_sends_valid_requests(row):
     """Of the right length, or the rest would be read as a request; bodies as the API takes them."""
     sent = [parts(one.content) for one in islice(row.sent(MATERIAL), 300)]
     keys = [headers.get("Idempotency-Key") for _, headers, _ in sent]

@@ -89,7 +89,7 @@ def test_readme_has_markers_for_both_headline_sentences():
 @pytest.mark.parametrize(
     ("value", "low", "high"), [(252.7, "250", "260"), (0.998, "0.99", "1"), (1.5, "1.5", "1.5")]
 )
-def test_two_digits_rounds_in_the_requested_direction(value, low, high):
+def test_rounding_to_two_digits_follows_the_requested_direction(value, low, high):
     assert (two_digits(value, floor), two_digits(value, ceil)) == (low, high)
 
 

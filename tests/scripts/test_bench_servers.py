@@ -41,7 +41,7 @@ def repository(tmp_path, monkeypatch):
     return directory
 
 
-def test_a_version_has_the_files_of_its_commit(repository, tmp_path):
+def test_checkout_contains_the_files_of_the_requested_commit(repository, tmp_path):
     """Not those of the work tree, which stays as it is."""
     assert (check_out("v0", tmp_path / "old") / "code.py").read_text() == "first"
     assert (repository / "code.py").read_text() == "edited"
@@ -61,19 +61,19 @@ def tree_with_core(tree, build_script):
     return tree
 
 
-def test_a_version_has_its_own_native_core(tmp_path):
+def test_native_core_is_built_for_each_checked_out_version(tmp_path):
     """Regression: git keeps none, so another version ran without it, and looked slow."""
     versions.build_core(tree_with_core(tmp_path, "open('kvnode/native/core.abi3.so', 'w').close()"))
     assert (tmp_path / "kvnode" / "native" / "core.abi3.so").exists()
 
 
-def test_a_version_whose_core_does_not_build_is_an_error(tmp_path):
+def test_failed_core_build_of_a_checked_out_version_is_an_error(tmp_path):
     """Builds go on without the core, and the comparison would then flatter this tree."""
     with pytest.raises(ClusterError, match=r"(?s)could not be built.*no compiler"):
         versions.build_core(tree_with_core(tmp_path, "print('no compiler')"))
 
 
-def test_a_checked_out_version_is_reused(repository, tmp_path):
+def test_existing_checkout_of_a_commit_is_reused(repository, tmp_path):
     first = check_out("v0", tmp_path / "cache")
     (first / "built").touch()
     assert (check_out("HEAD~1", tmp_path / "cache") / "built").exists()

@@ -36,13 +36,13 @@ def drawn(seed, count=5, chosen=None):
 
 
 @given(seeds, counts)
-def test_a_seed_gives_the_same_plan_again(seed, count):
+def test_same_seed_gives_the_same_plan(seed, count):
     """It is half of what reproduces a run."""
     assert drawn(seed, count) == drawn(seed, count)
 
 
 @pytest.mark.parametrize("chosen", [[Kind.KILL, Kind.SLOW], list(DESTRUCTIVE)])
-def test_seeds_give_different_plans(chosen):
+def test_different_seeds_give_different_plans(chosen):
     """Or a hundred runs would be one."""
     assert len({as_text(drawn(seed, chosen=chosen)) for seed in range(20)}) == 20
 

@@ -154,7 +154,7 @@ async def test_a_slow_link_delays_each_chunk(loop, path):
 
 
 @proxied
-async def test_a_reset_breaks_both_ends_and_a_new_connection_works(loop, path):
+async def test_connection_reset_reaches_both_ends_and_reconnecting_works(loop, path):
     """As a firewall that forgets its connections does."""
     await path.network.reset("b", "a")
     await asyncio.sleep(ARRIVED_S)
@@ -167,7 +167,7 @@ async def test_a_reset_breaks_both_ends_and_a_new_connection_works(loop, path):
 
 
 @proxied
-async def test_a_corrupting_link_changes_one_bit_of_a_chunk_and_not_its_length(loop, path):
+async def test_corrupting_link_flips_one_bit_of_a_chunk_and_keeps_its_length(loop, path):
     """So a frame still ends where it ended, and only its checksum can tell."""
     link = path.network.links["a", "b"]
     link.impairments.append(Impairment(corrupt_share=1.0))

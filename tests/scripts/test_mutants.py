@@ -144,7 +144,7 @@ def test_each_job_runs_in_its_own_process():
     assert len({*ended.values()} - {b"%d" % os.getpid()}) == 3
 
 
-def test_a_job_that_raises_ends_the_run():
+def test_exception_in_a_job_aborts_the_run():
     """That is a mistake of the runner's, not one that it has made on purpose."""
     with pytest.raises(ChildProcessError, match="ZeroDivisionError"):
         [*run_in_forks(range(4), lambda number: 1 // 0, 2)]

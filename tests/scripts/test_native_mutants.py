@@ -44,7 +44,7 @@ def test_generates_each_kind_of_mutation(right, wrong, kind):
         "if (!Parse(a)) return nullptr;",
     ],
 )
-def test_comments_literals_declarations_and_error_propagation_are_left_alone(statement):
+def test_comments_literals_declarations_and_error_propagation_are_not_mutated(statement):
     assert wrong_versions(statement) == {}
 
 

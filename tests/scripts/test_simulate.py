@@ -60,7 +60,7 @@ def test_successful_run_prints_a_summary(capsys):
     assert "seeds/s" in told.err
 
 
-def test_failure_fails_the_run_and_is_saved_with_minimal_faults(capsys, tmp_path):
+def test_failing_case_fails_the_run_and_is_saved_with_a_minimal_fault_list(capsys, tmp_path):
     """The others are played all the same."""
     assert run(12, 13, 14) == 1
     told = capsys.readouterr().out
@@ -71,7 +71,7 @@ def test_failure_fails_the_run_and_is_saved_with_minimal_faults(capsys, tmp_path
     assert str(tmp_path / "histories-13.toml") in told
 
 
-def test_a_process_that_dies_or_hangs_fails_its_case_and_no_other(monkeypatch, tmp_path):
+def test_crashed_or_hung_process_fails_only_its_own_case(monkeypatch, tmp_path):
     """The report says how to see it again."""
     monkeypatch.setenv("STELE_HANGS", str(tmp_path / "hangs"))
     monkeypatch.setattr(cases, "play", _said)
@@ -106,7 +106,7 @@ def test_interrupted_run_stops_and_prints_how_to_resume(tmp_path):
     assert re.search(r"^to go on: --seed (2 --seeds 77|77 --seeds 2)$", out, re.MULTILINE)
 
 
-def test_code_path_that_no_seed_reaches_fails_a_run_with_many_seeds():
+def test_long_run_fails_if_no_seed_reaches_an_expected_code_path():
     """A path that nothing takes any more is a check that checks nothing."""
     tally = Tally(MANY_SEEDS)
     for outcome in [Outcome(Case("histories", 1), met={"hint": 1, "orphan": 0})] * MANY_SEEDS:

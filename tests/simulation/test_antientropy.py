@@ -38,7 +38,7 @@ def repairs(cluster):
 
 
 @simulated(comparing(), seeds=2)
-async def test_a_quiescent_cluster_repairs_nothing(cluster):
+async def test_idle_cluster_with_equal_replicas_repairs_nothing(cluster):
     """Nothing is repaired even if one replica removes a record a moment before another."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(5)]
     await cluster.create("a2", "short-lived", ttl_s=30, write=3)
@@ -170,7 +170,7 @@ async def test_anti_entropy_alone_repairs_writes_after_hints_overflow(cluster):
 
 
 @simulated(alone(), conditions=small, seeds=2)
-async def test_a_rebuild_alone_fills_an_empty_disk(cluster):
+async def test_rebuild_alone_restores_all_data_to_an_empty_disk(cluster):
     """A node that calls itself ready has everything, however many pages that was."""
     for number, name in enumerate(("a3", "a1")):
         await write_some(cluster, f"before it was wiped, {number}", *cluster.nodes)

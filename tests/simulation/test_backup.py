@@ -245,7 +245,7 @@ async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster)
 
 
 @simulated()
-async def test_interrupted_backup_still_flags_partitions_read_without_a_quorum(cluster):
+async def test_interrupted_backup_records_which_partitions_were_read_without_a_quorum(cluster):
     """Else the next run would not read it again."""
     await cluster.create("a1", "text", write=2)
     cluster.kill("a2", "a3")

@@ -51,7 +51,7 @@ def contents(directory):
 
 @pytest.mark.parametrize("layers_max", [1, 16])
 @simulated(ending())
-async def test_content_is_removed_when_the_cluster_drops_it(
+async def test_content_is_removed_from_the_backup_once_the_cluster_has_removed_it(
     cluster, tmp_path, monkeypatch, layers_max
 ):
     monkeypatch.setattr(writing, "LAYERS_MAX", layers_max)
@@ -131,7 +131,7 @@ async def test_next_run_finishes_an_erasure_that_crashed_at_any_step(cluster, tm
 
 
 @simulated(TWO)
-async def test_stale_region_does_not_bring_erased_content_back(cluster, tmp_path):
+async def test_stale_region_does_not_put_erased_content_back_into_the_backup(cluster, tmp_path):
     made = [await create(cluster, f"<secret {number}>") for number in range(4)]
     await cluster.delete("a1", made[0][0], write=3)
     await level(cluster)
@@ -148,7 +148,9 @@ async def test_stale_region_does_not_bring_erased_content_back(cluster, tmp_path
 
 
 @simulated(ending())
-async def test_old_content_leaves_the_backup_when_its_key_is_reused_and_expires(cluster, tmp_path):
+async def test_old_content_is_removed_from_the_backup_if_its_key_is_reused_and_then_expires(
+    cluster, tmp_path
+):
     """The new document gets no line, so no later line would supersede the old content."""
     document_id, traces = await create(cluster, "<old>", key="reused")
     await backed_up(cluster, tmp_path)

@@ -183,7 +183,7 @@ def test_backup_includes_revocations_and_quotas():
         simulate(another, 1)
 
 
-def test_lost_document_is_kept_even_if_no_earlier_backup_run_was_complete(tmp_path):
+def test_backup_keeps_a_document_the_cluster_lost_even_if_no_earlier_run_was_complete(tmp_path):
     """A cluster with empty disks must not be mistaken for one that has purged the document."""
 
     async def incomplete_backup(cluster):

@@ -115,7 +115,7 @@ async def test_server_with_a_wrong_clock_is_unready_until_corrected(cluster, nam
 
 
 @simulated(brief())
-async def test_a_node_with_a_wrong_clock_serves_reads_that_need_no_clock(cluster):
+async def test_node_with_a_wrong_clock_still_serves_reads_of_documents_without_a_ttl(cluster):
     kept, gone = [await cluster.create("a1", text, write=3) for text in ("kept", "gone")]
     await cluster.delete("a1", gone.document_id, write=3)
     jump(cluster, YEAR_S, "a2")
@@ -328,7 +328,7 @@ async def test_purge_progress_recorded_with_a_future_time_is_corrected(cluster, 
 
 
 @simulated(brief())
-async def test_purge_progress_with_a_future_time_removes_no_tombstone_early(cluster):
+async def test_purge_progress_recorded_with_a_future_time_removes_no_tombstone_early(cluster):
     """As before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
@@ -343,7 +343,7 @@ async def test_purge_progress_with_a_future_time_removes_no_tombstone_early(clus
 
 
 @simulated(brief(hints=HintSettings(total_bytes_max=0)))
-async def test_future_dated_document_stays_deleted(cluster):
+async def test_deleted_document_with_a_future_timestamp_is_not_resurrected(cluster):
     """It is newer than every purged deletion, and yet it may be one of them."""
     await settled(cluster)
     jump(cluster, YEAR_S)
@@ -398,7 +398,9 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
 
 
 @simulated(brief())
-async def test_older_peers_detect_clock_skew_but_cannot_confirm_a_jump(cluster, monkeypatch):
+async def test_peers_on_an_older_release_detect_clock_skew_but_cannot_confirm_a_clock_jump(
+    cluster, monkeypatch
+):
     await settled(cluster)
 
     def as_before(self, connection, request_id, timeout_s, fields):

@@ -45,7 +45,7 @@ def test_invariants_hold_after_a_crash_at_any_step(operation, stride):
 
 
 @pytest.mark.skipif("STELE_CUT" not in os.environ, reason="no point is to be played again")
-def test_replay_crash_point_from_environment():
+def test_crash_point_given_in_the_environment_is_replayed():
     """The command for this is printed with the failure."""
     cut(point_of(os.environ["STELE_CUT"]))
 

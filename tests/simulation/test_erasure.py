@@ -120,7 +120,7 @@ async def test_expiry_removes_content_from_hints_and_outbox_while_targets_are_do
 
 
 @simulated(erasing(4, "ab", erasure_deadline_s=86_400.0), seeds=3)
-async def test_erase_receipt_confirms_only_nodes_whose_files_lack_the_content(cluster):
+async def test_erase_receipt_confirms_a_node_only_once_its_files_are_free_of_the_content(cluster):
     created, owner = await with_copies_pending(cluster)
     await cluster.delete(owner, created.document_id, write=2, sloppy=False)
 
@@ -143,7 +143,7 @@ async def test_erase_receipt_confirms_only_nodes_whose_files_lack_the_content(cl
 
 
 @simulated(erasing())
-async def test_restarts_do_not_postpone_the_deadline(cluster):
+async def test_restarts_do_not_postpone_the_erasure_deadline(cluster):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", write=3)
     await erasing_delete(cluster, "a1", created.document_id)
@@ -185,7 +185,7 @@ async def test_no_table_is_rewritten_if_no_content_was_dropped(cluster):
 
 
 @simulated(erasing())
-async def test_a_failing_rewrite_is_reported_as_overdue_and_retried(cluster):
+async def test_failed_table_rewrite_is_retried_and_erasure_is_reported_as_overdue(cluster):
     keep_old_values(cluster)
     engine = cluster.nodes["a2"].engine
 
@@ -210,7 +210,7 @@ async def recover(cluster, created):
 
 
 @simulated(erasing(recovery_window_s=10.0))
-async def test_a_delete_keeps_its_content_for_the_recovery_window(cluster):
+async def test_deleted_content_is_kept_for_the_recovery_window_and_then_erased(cluster):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", key="k", write=3)
     await cluster.delete("a1", created.document_id, write=3)
@@ -238,7 +238,9 @@ async def test_a_deleted_document_loses_its_content_when_its_ttl_passes(cluster)
 
 
 @simulated(erasing())
-async def test_shorter_recovery_window_applies_to_old_deletes_after_finalizing(cluster):
+async def test_shortened_recovery_window_applies_to_earlier_deletes_once_the_upgrade_is_final(
+    cluster,
+):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", write=3)
     await cluster.delete("a1", created.document_id, write=3)

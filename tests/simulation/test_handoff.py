@@ -110,7 +110,7 @@ async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
 
 @pytest.mark.long  # the ablations need it
 @simulated(settings_of(5, hints=HintSettings(window_s=WINDOW_S)), seeds=2)
-async def test_document_stored_only_as_hints_survives_the_hint_window(cluster):
+async def test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire(cluster):
     """Every owner was down for longer. What was acknowledged is nowhere else (I1).
 
     When the owners are back, the hints go to them before they are dropped.
@@ -178,7 +178,7 @@ async def test_stopping_node_hands_off_its_hints_first(cluster, monkeypatch):
 
 
 @virtually
-async def test_unresponsive_target_gets_one_batch_and_one_hint_scan():
+async def test_hints_for_an_unresponsive_target_are_scanned_and_sent_only_once():
     """One batch is under way to it, and its hints are looked through once."""
     region = Region()
     region.wire.fates = {A2: Fate.HANGS, A4: Fate.DOWN}

@@ -83,7 +83,7 @@ def test_random_layout_changes_reach_the_rare_code_paths():
 
 
 @pytest.mark.long
-def test_random_region_faults_include_declaring_gone_and_readmitting():
+def test_random_region_faults_declare_regions_gone_and_readmit_them():
     """The histories must meet regions that are given up, also wrongly, and come back."""
     met = met_with_words(random_regions(17))
     assert [what for what, number in met.items() if not number] == []

@@ -96,7 +96,7 @@ async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
 
 
 @simulated(seeds=6)
-async def test_conflicting_creates_at_w1_converge_and_are_counted(cluster):
+async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counted(cluster):
     """Both may be acknowledged on two sides of a cut. Then the earlier create wins everywhere."""
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
     heard = [
@@ -118,7 +118,7 @@ async def test_conflicting_creates_at_w1_converge_and_are_counted(cluster):
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_keyed_create_is_unavailable_while_its_voters_are_down(cluster):
+async def test_keyed_create_is_unavailable_while_a_majority_of_its_replicas_is_down(cluster):
     """Fallback nodes don't vote, for they could elect another body while the owners are away."""
     key = cluster.key_of("a1", "a2", "a3")
     await cluster.lose("a1", "a2")

@@ -135,7 +135,7 @@ async def placed(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_restoring_all_disks_requires_an_operator_to_trust_them(cluster):
+async def test_operator_must_unfence_the_nodes_after_all_disks_are_restored_from_snapshots(cluster):
     """No node knows more than the disks. The doubt outlasts a restart, until each is trusted."""
     await placed(cluster)
     await restored(cluster, "a1", "a2", "a3")
@@ -154,7 +154,7 @@ async def test_restoring_all_disks_requires_an_operator_to_trust_them(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_single_restored_disk_is_rebuilt_and_trusted_again(cluster):
+async def test_node_restored_from_a_snapshot_is_rebuilt_and_unfenced_automatically(cluster):
     """This holds even if its peers were started again after the copy was made."""
     await placed(cluster)
     copy = dict(cluster.nodes["a3"].disk.values)

@@ -99,7 +99,7 @@ async def test_purge_waits_for_a_down_node(cluster):
 
 
 @simulated(ending(), seeds=2)
-async def test_a_purge_waits_for_a_node_that_returns_during_the_vote(cluster):
+async def test_purge_is_postponed_if_an_absent_node_returns_during_the_vote(cluster):
     """It was not asked, and is believed again: it may have a copy without the tombstone."""
     created = await cluster.create("a1", "deleted", write=3)
     await cluster.delete("a1", created.document_id, write=3)
@@ -279,7 +279,7 @@ async def test_two_wiped_replicas_are_rebuilt_from_the_third(cluster):
 
 
 @simulated(ending(partitions=1), seeds=2)
-async def test_purge_promise_survives_a_power_cut(cluster):
+async def test_replica_remembers_its_vote_for_a_purge_after_a_power_cut(cluster):
     """A replica that forgot its promise would be fenced when it learns of the purge."""
     created = await cluster.create("a1", "purged", write=3)
     await cluster.delete("a1", created.document_id, write=3)
@@ -332,7 +332,7 @@ _SILENT_S = HEARTBEAT_TIMEOUT_S + 1.0
 
 
 @simulated(_SETTINGS)
-async def test_copy_pushed_during_a_purge_is_not_resurrected(cluster):
+async def test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document(cluster):
     """Regression: an owner vouched for it, so it was not checked how far was purged."""
     send = MergeBatcher.send
     first, second, third = _owners(cluster)
@@ -350,7 +350,7 @@ async def test_copy_pushed_during_a_purge_is_not_resurrected(cluster):
 
 
 @simulated(_SETTINGS)
-async def test_copy_fetched_during_a_purge_is_not_resurrected(cluster):
+async def test_stale_copy_fetched_during_a_purge_does_not_resurrect_the_document(cluster):
     """Regression: what was requested before the purge was accepted after it."""
     send = Requester.send
     first, second, third = _owners(cluster)

@@ -29,7 +29,7 @@ def seen(cluster, watcher, name):
 
 
 @simulated(settings_of(5), seeds=3)
-async def test_a_dead_node_is_revived_by_its_restart(cluster):
+async def test_node_declared_dead_is_seen_as_alive_after_it_restarts(cluster):
     """It is suspected, then dead. Its next incarnation beats both verdicts."""
     await asyncio.sleep(ROUNDS_S)
     cluster.kill("a3")
@@ -210,7 +210,7 @@ async def test_failures_and_recoveries_reach_nodes_without_a_direct_link(cluster
 
 @pytest.mark.usefixtures("large")
 @simulated(SETTINGS, seeds=4)
-async def test_all_nodes_of_a_partitioned_region_go_down_and_rejoin(cluster):
+async def test_all_nodes_report_a_partitioned_region_and_reconnect_when_it_heals(cluster):
     """Also those of its nodes that nobody had a link with."""
     await asyncio.sleep(RESTING_S)
     cluster.loop.network.partition(cluster.region("a"), cluster.region("b"))

@@ -108,7 +108,7 @@ async def test_write_in_flight_during_a_phase_change_reaches_the_new_replica(clu
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=HintSettings(window_s=3)))
-async def test_old_replica_hands_over_its_only_copy_before_dropping_it(cluster):
+async def test_old_replica_hands_over_the_only_copy_of_a_record_before_dropping_it(cluster):
     """The other acknowledgement was a hint, which expired before it was delivered."""
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")

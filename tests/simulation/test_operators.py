@@ -74,7 +74,7 @@ async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluste
 
 
 @simulated(seeds=1)
-async def test_status_reports_lag_and_identity_provider_errors_separately(cluster):
+async def test_status_reports_event_loop_lag_and_identity_provider_errors_separately(cluster):
     """Monitoring reads them from the JSON of `stele status`."""
     node = cluster.nodes["a1"].serving
     assert (status(node).late, status(node).provider) == ("", "")
@@ -124,7 +124,7 @@ async def test_admin_views_include_an_unreachable_region(cluster):
 
 
 @simulated(ending(), seeds=2)
-async def test_deleted_document_is_recovered_once_as_a_new_document(cluster):
+async def test_recovering_a_deleted_document_creates_exactly_one_new_document(cluster):
     """Only one owner has the content; the deletion stands, and is forgotten in the end."""
 
     def asked(name, document_id, tenant=""):
@@ -158,7 +158,7 @@ async def test_deleted_document_is_recovered_once_as_a_new_document(cluster):
 
 
 @simulated()
-async def test_a_tenants_document_is_recovered_for_the_tenant(cluster):
+async def test_recovered_document_belongs_to_the_original_tenant(cluster):
     """Both ids are those that its clients know. The operator is the one who has signed in."""
     node = cluster.nodes["a1"].serving
     created = await cluster.create("a1", "of a shop", write=3)

@@ -44,7 +44,7 @@ def test_skipping_a_fault_leaves_the_other_faults_unchanged():
     assert some.faults == left
 
 
-def test_sequence_name_selects_all_its_faults():
+def test_naming_a_fault_sequence_selects_all_of_its_faults():
     """So a plan can have all faults under the usual conditions."""
     plan = Plan(FAULTS)
     cluster = random_history(1, plan)
@@ -67,7 +67,7 @@ def _until(cluster, end_s):
 
 
 @each_seed(3)
-def test_a_timeline_has_faults_requests_messages_and_commits_in_their_order(seed):
+def test_timeline_lists_faults_requests_messages_and_commits_in_order(seed):
     """Most failures are about messages that never arrived."""
     document_id = id_of_key("a key")
 
@@ -90,7 +90,7 @@ def test_a_timeline_has_faults_requests_messages_and_commits_in_their_order(seed
 ROOT = Path(__file__).parents[2]
 
 
-def test_reduced_size_limits_exist_and_are_restored_afterwards():
+def test_size_limits_reduced_for_a_simulation_are_restored_afterwards():
     """A constant that was renamed would keep its size, and nobody would notice."""
     drawn = sizes.draw(Random(1))
     names = [(module, name) for module, its in sizes.SMALL.items() for name in its]

@@ -84,7 +84,7 @@ async def test_read_repair_updates_every_stale_replica_that_responded(cluster):
 
 
 @simulated(seeds=2)
-async def test_quorum_read_replicates_a_copy_found_on_one_replica(cluster):
+async def test_quorum_read_repairs_a_document_found_on_only_one_replica(cluster):
     """One replica took a create that was never acknowledged. Once read, it stays (scenario 45)."""
     document_id = await create_on(cluster, "a1")
     await cluster.read("a1", document_id, read=2)

@@ -317,7 +317,7 @@ THREE = settings_of(regions="abc", between=TWO.regions)
 
 
 @simulated(THREE, seeds=2)
-async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster):
+async def test_write_at_level_each_quorum_is_immediately_readable_in_every_region(cluster):
     """A quorum there returns it without asking another region. So it is with its deletion."""
     for number in range(5):
         created = await cluster.create(
@@ -335,7 +335,7 @@ async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster
 
 
 @simulated(TWO, seeds=2)
-async def test_each_quorum_error_names_the_unreachable_region_and_its_acks(cluster):
+async def test_error_at_level_each_quorum_reports_the_acks_per_region(cluster):
     """The first answer is 504, for this region has stored it. Once the cut is known it is 503."""
     there = await cluster.create("a1", "there", write=2)
     await level(cluster)

@@ -40,7 +40,9 @@ async def test_backup_of_a_released_version_is_restored(cluster, commit):
 
 
 @simulated()
-async def test_restoring_version_2_before_finalizing_names_the_command(cluster, monkeypatch):
+async def test_restoring_v2_records_is_rejected_until_the_upgrade_is_finalized(
+    cluster, monkeypatch
+):
     node = cluster.nodes["a1"].serving
     monkeypatch.setattr(node.replica.format, "allows_v2", False)
     batch = Batch([Line(format_document_id(bytes(16)), "x" * 2049, 1)])

@@ -216,7 +216,7 @@ async def test_lost_document_is_restored_even_after_later_purges(cluster):
 
 
 @simulated()
-async def test_backup_time_is_limited_by_node_clocks_if_the_local_clock_is_ahead(cluster):
+async def test_backup_timestamp_never_exceeds_the_node_clocks(cluster):
     """On a host whose clock is ahead, it would vouch for documents that are deleted later."""
     clock = cluster.nodes["a1"].clock
     with TemporaryDirectory() as directory:
@@ -226,7 +226,9 @@ async def test_backup_time_is_limited_by_node_clocks_if_the_local_clock_is_ahead
 
 @pytest.mark.parametrize("noticed", [True, False])
 @simulated(ending())
-async def test_newer_backup_updates_old_snapshots_of_all_disks(cluster, noticed):
+async def test_restore_brings_a_cluster_started_from_old_disk_snapshots_up_to_date(
+    cluster, noticed
+):
     """No node can know that they are old. What was deleted since is deleted again.
 
     Args:

@@ -222,7 +222,7 @@ async def test_session_reads_its_own_write_from_another_region(cluster):
 
 
 @simulated(LATE_TWO, seeds=2)
-async def test_remote_session_read_tries_all_replicas_of_that_region(cluster):
+async def test_cross_region_session_read_tries_all_replicas_in_the_remote_region(cluster):
     """The node that is asked there has missed it, or has the older of two bodies."""
     session = SimSession()
     asked_first, _, holder = cluster.owners_in("a", id_of_key("key"))
@@ -260,7 +260,9 @@ def test_session_read_queries_only_the_region_in_the_token(seed):
 
 
 @simulated(LATE_THREE, seeds=2)
-async def test_session_read_tries_all_regions_if_the_last_seen_one_lacks_the_data(cluster):
+async def test_session_read_tries_all_regions_if_the_region_in_the_token_lacks_the_document(
+    cluster,
+):
     """Region b has shown it without having it. The token names b, and region c asks further."""
     created = await cluster.create("a1", CONTENT)
     session = SimSession()
@@ -279,7 +281,7 @@ async def test_session_read_skips_a_hung_remote_node(cluster):
 
 
 @simulated(LATE_TWO, seeds=2)
-async def test_hung_local_node_leaves_time_to_query_the_other_region(cluster):
+async def test_session_read_reaches_the_other_region_in_time_despite_a_hung_local_node(cluster):
     """Its answer is missing here, but what the session has seen is in the other region."""
     session = SimSession()
     created = await cluster.create("a1", CONTENT, key="key", session=session)

@@ -125,7 +125,7 @@ async def test_take_returns_the_document_even_if_a_tombstone_arrives_mid_take(cl
 
 
 @simulated(seeds=2)
-async def test_take_returns_after_all_healthy_replicas_erased_the_content(cluster):
+async def test_take_returns_only_after_all_healthy_replicas_erased_the_content(cluster):
     for via in cluster.machines:
         document_id = await secret(cluster)
         assert await take(cluster, via, document_id) == "won"
@@ -228,7 +228,7 @@ async def test_disk_loss_during_a_take_does_not_let_a_second_take_succeed(cluste
 
 
 @simulated(settings_of(5, **UNREPAIRED), seeds=2)
-async def test_take_does_not_succeed_if_replicas_restart_after_its_reservation(cluster):
+async def test_take_cannot_also_win_if_replicas_restart_and_lose_its_reservation(cluster):
     document_id = await secret(cluster)
     via, other = cluster.fallbacks(document_id)
     held = []
@@ -246,7 +246,7 @@ async def test_take_does_not_succeed_if_replicas_restart_after_its_reservation(c
 
 
 @simulated()
-async def test_document_can_be_taken_after_a_crashed_takes_reservation_expires(cluster):
+async def test_document_can_be_taken_once_the_reservation_of_a_crashed_take_expires(cluster):
     document_id = await secret(cluster)
     for op in (Op.MERGE, Op.CONSUME):
         intercept(
@@ -258,7 +258,7 @@ async def test_document_can_be_taken_after_a_crashed_takes_reservation_expires(c
 
 
 @simulated(seeds=2)
-async def test_take_whose_response_is_lost_reports_unknown_instead_of_deleted(cluster):
+async def test_take_with_a_lost_response_reports_an_unknown_outcome(cluster):
     """It repeats the take through another node, and loses to itself."""
     document_id = await secret(cluster)
     cluster.loop.network.cut(cluster.owners(document_id)[0], DOCS)

@@ -75,7 +75,7 @@ async def test_wiped_node_adopts_the_cluster_format_without_upgrading_it(cluster
 
 
 @simulated()
-async def test_a_database_at_format_4_rejects_a_version_2_record(cluster):
+async def test_node_at_cluster_format_4_rejects_a_v2_record(cluster):
     await restart_at_format_4(cluster)
     document_id = (await cluster.create("a1", "text", write=3)).document_id
     erased = encode(document_id, Record(tombstone=Tombstone(1, 2, erased=True)))
@@ -84,7 +84,7 @@ async def test_a_database_at_format_4_rejects_a_version_2_record(cluster):
 
 
 @simulated()
-async def test_previous_release_is_rejected_after_finalizing(cluster):
+async def test_node_on_the_previous_release_is_rejected_after_finalizing(cluster):
     first = cluster.nodes["a1"].serving.transport
     with pytest.MonkeyPatch.context() as monkeypatch:
         run_previous_release(monkeypatch, "a3")

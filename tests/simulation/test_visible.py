@@ -249,7 +249,7 @@ def tell(name):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_fault_is_seen_everywhere_within_five_seconds(stories, name):
+def test_fault_shows_in_status_doctor_console_and_metrics_within_five_seconds(stories, name):
     """It is seen nowhere before."""
     story = stories[name]
     before, *after = story.looks

@@ -116,7 +116,7 @@ def test_registry_merge_is_commutative_associative_and_idempotent(one, other, th
 
 
 @given(entries, entries)
-def test_only_new_entries_are_returned_for_forwarding(one, other):
+def test_merge_returns_only_new_entries_for_forwarding_to_peers(one, other):
     """Otherwise nodes would tell one another the same for ever."""
     book, calls = book_of(one), []
     book.changed.append(lambda: calls.append(book.digest))
@@ -168,7 +168,7 @@ def test_revocation_is_kept_until_its_last_token_expires():
     assert not book.is_revoked("shop", NOW_S)
 
 
-def test_full_registry_rejects_operators_but_accepts_peer_entries(monkeypatch):
+def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(monkeypatch):
     monkeypatch.setattr(access, "REVOKED_NAMES_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
     monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
@@ -381,7 +381,7 @@ def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
     assert nodes.reviewed == {*NODES}
 
 
-def test_late_peer_receives_all_earlier_entries(monkeypatch):
+def test_newly_connected_peer_receives_all_earlier_entries(monkeypatch):
     monkeypatch.setattr(access, "PAGE", 2)
     nodes = Nodes()
     for link in (LINE[0], LINE[2]):
@@ -437,7 +437,7 @@ async def test_starting_node_waits_for_missed_registry_entries(count, linked, is
         assert await waited_s(others[-1]) == 0.0, "one is enough for the next"
 
 
-def test_replaced_host_is_sent_the_new_address_of_its_node(monkeypatch):
+def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
     monkeypatch.setattr(access_news, "place_of", lambda certificate: certificate)
     news, sent = Nodes().news[NODES[0]], []
     connection = SimpleNamespace(certificate=None, request=lambda *asked: sent.append(asked))
@@ -458,7 +458,7 @@ def test_replaced_host_is_sent_the_new_address_of_its_node(monkeypatch):
     ("host", "since_s", "was_replaced"),
     [("10.0.0.1", NOW_S - 1, True), ("10.0.0.1", NOW_S, False), ("10.0.0.7", 0, False)],
 )
-def test_host_counts_as_replaced_only_if_its_certificate_predates_the_move(
+def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_change(
     host, since_s, was_replaced
 ):
     """The node may have been replaced once more."""

@@ -153,7 +153,7 @@ async def test_invalid_token_request_is_rejected_with_a_reason():
     assert log == []
 
 
-async def test_sets_tenant_quotas_and_node_addresses():
+async def test_operator_can_set_tenant_quotas_and_node_addresses():
     """The default tenant has a name here that no tenant can have."""
     node = StubNode()
     async with listening(node) as client:

@@ -86,7 +86,7 @@ async def listening(kept=100, hosts=None):
             await runner.cleanup()
 
 
-async def test_readyz_reports_readiness_and_degraded_serving():
+async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes():
     """A node alone still takes creates; one that drains, or was given up, is to get nothing."""
     async with listening() as (offered, client):
         for path in ("/readyz", SERVING_PATH):
@@ -108,7 +108,7 @@ async def test_readyz_reports_readiness_and_degraded_serving():
             )
 
 
-async def test_routes_each_request_or_explains_the_error():
+async def test_admin_request_reaches_its_route_or_gets_an_explanatory_error():
     """An operator types paths by heart, and a tool shows the words of a refusal."""
     there_is = "no such route; GET routes: status, owners/{document_id}, jobs, events, traces\n"
     async with listening() as (offered, client):
@@ -231,7 +231,7 @@ def happen(ring, count):
         ring.append(json.dumps({"n": ring.newest_number + 1}))
 
 
-async def test_stream_replays_stored_events_then_follows(monkeypatch):
+async def test_event_stream_replays_stored_events_and_then_sends_live_ones(monkeypatch):
     """With a mark in between. One that comes back goes on where it was, or hears what it missed."""
     async with listening(kept=3) as (offered, client):
         ring = offered.operations.events
@@ -262,7 +262,7 @@ class SlowReader:
         self.taken.append(data.decode())
 
 
-async def test_disconnects_a_lagging_reader():
+async def test_event_reader_that_falls_too_far_behind_is_disconnected():
     """Nothing is queued for it: while it took one event, the next one was forgotten."""
     ring, reader = EventRing("b00t", 10), SlowReader()
     happen(ring, 1)
@@ -294,7 +294,7 @@ async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
         await ended(writer)
 
 
-async def test_streams_are_limited_and_close_on_shutdown(monkeypatch):
+async def test_event_streams_are_limited_in_number_and_close_on_shutdown(monkeypatch):
     """A node that stops does not wait for them."""
     monkeypatch.setattr(events, "READERS_MAX", 2)
     runner = await AdminListener(Offered(9).operations).start("127.0.0.1", 0)
@@ -390,7 +390,7 @@ def test_ignores_an_invalid_event_id(last_id):
     assert missed in (0, 6)
 
 
-def test_event_id_from_before_a_restart_resumes_from_the_start():
+def test_event_id_from_before_a_restart_resumes_at_the_oldest_stored_event():
     """A restarted node counts from 1 again: its 7th event is not the one that the reader saw."""
     before, ring = EventRing("b00t", KEPT), EventRing("0ther", KEPT)
     for _ in range(10):

@@ -22,7 +22,7 @@ def test_attributes_round_trip_and_internal_fields_stay_hidden(media_type, binar
     assert (decoded, decoded.public) == (stored, given)
 
 
-def test_the_encoding_is_stable_because_fingerprints_cover_it():
+def test_attribute_encoding_is_byte_for_byte_stable():
     assert encode_attributes(StoredAttributes()) == b""
     encoded = encode_attributes(StoredAttributes("a/b", binary=True, key="k"))
     assert encoded == b"\x83\xaamedia_type\xa3a/b\xa6binary\xc3\xa3key\xa1k"

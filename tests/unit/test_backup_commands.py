@@ -176,7 +176,7 @@ def test_incomplete_backup_is_reported_as_incomplete(tmp_path, capsys, brought):
     assert "no complete backup" in err
 
 
-def test_complete_backup_still_reports_an_unread_node(tmp_path, capsys, brought):
+def test_complete_backup_still_reports_a_node_that_could_not_be_read(tmp_path, capsys, brought):
     backup = str(backup_with(tmp_path, unread=UNREAD))
     for command in (("backup", "verify"), ("restore",)):
         out, err = stele(capsys, *command, backup)

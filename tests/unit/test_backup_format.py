@@ -89,7 +89,7 @@ def page_reader():
 @given(
     st.lists(st.lists(lines, max_size=12), min_size=1, max_size=4), st.sampled_from([1, 60, 9999])
 )
-def test_latest_line_for_an_id_wins(layers, size):
+def test_latest_backup_line_for_a_document_wins(layers, size):
     """However the lines were divided into frames and parts, also for the code on the page."""
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
@@ -257,7 +257,9 @@ def test_empty_index_encodes_as_four_zero_bytes():
 
 
 @pytest.mark.parametrize("doubt", [{}, {"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_legacy_deletion_journal_is_used_until_the_next_complete_backup(tmp_path, doubt):
+def test_deletion_journal_of_an_older_release_is_used_until_the_next_complete_backup(
+    tmp_path, doubt
+):
     """It has deletions that nobody may have told the runs since."""
     manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "a secret", 1)])
     manifest = add_layer(tmp_path, manifest, [Line(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)])
@@ -269,7 +271,9 @@ def test_legacy_deletion_journal_is_used_until_the_next_complete_backup(tmp_path
 
 
 @pytest.mark.parametrize("already_read", [0, 1, 3])
-def test_reader_continues_when_a_run_replaces_files(tmp_path, monkeypatch, already_read):
+def test_reader_continues_when_a_concurrent_backup_run_replaces_files(
+    tmp_path, monkeypatch, already_read
+):
     monkeypatch.setattr(writing, "PART_BYTES", 1)
     storage, manifest = Directory(tmp_path), EMPTY
     for text in ("old", "new"):

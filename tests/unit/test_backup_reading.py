@@ -127,7 +127,7 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
 
 
 @virtually
-async def test_node_throttles_after_each_page(monkeypatch):
+async def test_node_pauses_between_backup_pages_to_limit_its_load(monkeypatch):
     told = []
     monkeypatch.setattr(
         Budget, "required_pause_s", lambda *_, more: told.append(more) or 5.0 * more
@@ -151,7 +151,7 @@ async def test_hint_is_listed_only_if_newer_than_the_local_copy():
 
 
 @virtually
-async def test_hint_paging_survives_delivery_between_pages(monkeypatch):
+async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(monkeypatch):
     monkeypatch.setattr(reading, "PAGE_RECORDS", 2)
     cluster = Cluster()
     store = cluster.asked.replica.hints
@@ -235,7 +235,7 @@ async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves
 
 @pytest.mark.parametrize("is_gone", [False, True])
 @virtually
-async def test_region_declared_gone_is_not_needed_to_confirm_a_document_absent(is_gone):
+async def test_region_declared_gone_is_not_asked_to_confirm_that_a_document_is_absent(is_gone):
     cluster, b1 = Cluster(), NodeId("b1")
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN

@@ -40,7 +40,7 @@ class Writes:
 
 
 @virtually
-async def test_full_batch_is_written_immediately_and_the_rest_asynchronously():
+async def test_full_batch_is_written_at_once_and_the_remainder_later():
     writes = Writes()
     futures = [writes.add(f"a{number}") for number in range(BATCH_RECORDS_MAX + 6)]
     assert writes.sizes == [BATCH_RECORDS_MAX]
@@ -50,7 +50,7 @@ async def test_full_batch_is_written_immediately_and_the_rest_asynchronously():
 
 
 @virtually
-async def test_a_write_waits_for_others_only_under_recent_concurrent_load():
+async def test_write_is_delayed_for_batching_only_under_recent_concurrent_load():
     writes, waited_s = Writes(), []
     for names, idle_s in (("a", 0), ("ab", 0), ("abc", 0), ("a", 0.1), ("a", 0)):
         started_s = writes.loop.time()
@@ -93,7 +93,7 @@ async def test_duplicate_key_starts_a_new_batch():
 
 
 @virtually
-async def test_an_exception_reaches_every_caller():
+async def test_exception_in_a_batch_reaches_every_caller():
     writes = Writes()
     writes.result_of = lambda _: 1 / 0
     results = await asyncio.gather(*map(writes.add, ["a1", "a2"]), return_exceptions=True)

@@ -41,7 +41,7 @@ def line_with(content, **attributes):
 
 @settings(max_examples=25, deadline=None)
 @given(st.binary(max_size=20), st.sampled_from([1, 1, 9_000]), st.sampled_from([None, "a/b"]))
-def test_export_then_load_keeps_content_attributes_and_key(tmp_path_factory, some, times, media):
+def test_content_attributes_and_key_survive_export_and_load(tmp_path_factory, some, times, media):
     path, content = tmp_path_factory.getbasetemp() / "binary.jsonl", some * times
     line = line_with(content, media_type=media, key="the key")
     with open_export(path, Written.JSONL, 0) as write:
@@ -90,7 +90,7 @@ def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
 
 
 @virtually
-async def test_backup_pages_have_a_byte_limit_and_reject_old_clis_for_new_records(monkeypatch):
+async def test_backup_pages_are_limited_in_bytes_and_v2_records_require_a_new_cli(monkeypatch):
     cluster = Cluster()
     await cluster.hint(A2, DOCUMENTS[0], Record(tombstone=Tombstone(2_000, 10**9, erased=True)))
     await cluster.hint(A2, DOCUMENTS[1], ALIVE)
@@ -119,7 +119,7 @@ def test_pipes_get_exact_bytes_and_binary_is_not_printed_to_terminals(
     assert capsysbinary.readouterr().out == (content + b"\n" * terminal) * printed
 
 
-def test_s3_without_the_extra_names_the_install_command(monkeypatch):
+def test_missing_s3_dependency_error_shows_the_install_command(monkeypatch):
     monkeypatch.delitem(sys.modules, "cluster.backup.s3", raising=False)
     monkeypatch.setitem(sys.modules, "boto3", None)
     with pytest.raises(BackupError, match=r"pip install '\.\[s3\]'"):

@@ -47,7 +47,7 @@ def test_total_client_memory_never_exceeds_the_limit(steps):
     assert capacity.held_bytes == 0
 
 
-def test_capacity_rejection_raises_a_temporary_warning_with_advice():
+def test_rejecting_a_client_for_lack_of_capacity_raises_a_temporary_warning():
     now_s = [100.0]
     capacity = Capacity(HttpSettings(connections_max=7), lambda: now_s[0])
     assert capacity.troubles == {}
@@ -119,7 +119,9 @@ def wanting(connections):
 
 @example(limit=170, wanted=1024, tables=True)
 @given(limit=st.integers(1, 2**31), wanted=st.integers(1, 100_000), tables=st.booleans())
-def test_connection_limit_fits_open_file_limit_and_suggested_ulimit_suffices(limit, wanted, tables):
+def test_connection_limit_is_lowered_to_fit_the_file_limit_with_correct_ulimit_advice(
+    limit, wanted, tables
+):
     """Whoever types the number from the message must not meet the message again.
 
     Clients are refused with files that nobody else needs.

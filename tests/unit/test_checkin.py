@@ -187,7 +187,7 @@ def test_newly_gained_partition_gets_its_own_lease():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_node_fences_itself_if_a_peer_knows_a_start_missing_from_its_disk(is_known):
+def test_node_fences_itself_if_a_peer_saw_an_incarnation_that_its_disk_does_not_record(is_known):
     node = Node()
     node.up.add(A2)
     if is_known:
@@ -258,7 +258,7 @@ async def test_node_checks_in_with_a_live_replica_it_is_not_yet_connected_to():
     assert node.checkin.joining == []
 
 
-def test_only_some_peers_list_all_incarnations_in_a_large_cluster(monkeypatch):
+def test_checkin_reply_in_a_large_cluster_lists_all_incarnations_only_for_some_peers(monkeypatch):
     node = Node()
     replies = []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
@@ -301,7 +301,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 
 
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
-def test_lease_ends_before_a_majority_can_purge_without_this_node(heard_s, kept_s):
+def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, kept_s):
     """Whoever heard it within the time for which tombstones are kept does not purge without it."""
     end_s = lease_end_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:
@@ -314,7 +314,7 @@ def test_lease_ends_before_a_majority_can_purge_without_this_node(heard_s, kept_
 
 
 @given(heard_s=st.lists(times, max_size=8))
-def test_lease_lasts_until_a_majority_could_purge_without_this_node(heard_s):
+def test_lease_does_not_expire_earlier_than_safety_requires(heard_s):
     """It is no shorter than need be: one owner less that minds it, and there is a majority."""
     end_s = lease_end_s(heard_s, 10.0)
     if end_s in (inf, -inf):

@@ -118,7 +118,7 @@ def test_replicas_are_spread_over_zones_and_hosts(history):
 
 @settings(max_examples=20)
 @given(histories(), st.sampled_from([16, 64]))
-def test_maximum_load_per_weight_is_optimal(history, partitions):
+def test_placement_minimises_the_highest_load_relative_to_node_weight(history, partitions):
     """Most loaded per weight is the optimum under the zones, so within 1.05 where that can be."""
     owners = None
     for candidates, copies in history:
@@ -157,7 +157,7 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
 
 @settings(max_examples=20)
 @given(histories())
-def test_first_replica_role_is_spread_evenly(history):
+def test_each_node_is_first_replica_for_a_fair_share_of_partitions(history):
     """Work that the first owner does is spread like the data, to less than one partition."""
     owners = None
     for candidates, copies in history:

@@ -194,7 +194,7 @@ class Keeping:
 @pytest.mark.parametrize("keys", [(None, None), ("one", "other")])
 @pytest.mark.parametrize("many", [False, True])
 @pytest.mark.parametrize("lost", [silent, lambda: problem("write-timeout")])
-def test_retried_creates_make_one_document_each(lost, many, keys):
+def test_retrying_a_create_does_not_duplicate_the_document(lost, many, keys):
     server = Keeping(*[lost() for _ in range(2 if many else 4)])
     news = [NewDocument("text", key=key) for key in keys]
 
@@ -290,7 +290,7 @@ async def ended(client, call):
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("first", [each_refused, always(silent)])
 @pytest.mark.parametrize("last", ["unavailable", None])
-def test_outcome_stays_unknown_after_later_transient_errors(call, first, last):
+def test_write_outcome_stays_unknown_after_later_transient_errors(call, first, last):
     later = partial(each_refused, code=last) if last else always(refusing)
 
     async def outcomes(client):
@@ -301,7 +301,7 @@ def test_outcome_stays_unknown_after_later_transient_errors(call, first, last):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_permanent_error_after_a_retry_has_outcome_not_applied(call):
+def test_permanent_error_on_a_retry_reports_the_write_as_not_applied(call):
     """Whoever refuses it has looked, so no earlier try had an effect."""
 
     async def outcomes(client):
@@ -317,7 +317,7 @@ def test_permanent_error_after_a_retry_has_outcome_not_applied(call):
     st.lists(st.sampled_from("srceo"), min_size=1, max_size=3),
 )
 @settings(max_examples=60)
-def test_a_request_ends_by_its_deadline(call, deadline_s, how):
+def test_request_never_outlives_its_deadline(call, deadline_s, how):
     turns = cycle([each_refused, always(silent)])
     says = {
         "s": always(silent),
@@ -364,7 +364,7 @@ def test_backoff_is_exponential(many, deadline_s, budget, wait_s_max):
     assert client.retry_count == len(times) - 1
 
 
-def test_requests_refill_the_retry_budget():
+def test_requests_replenish_the_retry_budget():
     budget, spent = Budget(Retrying(budget_max=2, budget_share=0.5)), []
     for requests in (0, 0, 0, 1, 1, 9, 0, 0):
         for _ in range(requests):
@@ -373,7 +373,7 @@ def test_requests_refill_the_retry_budget():
     assert spent == [True, True, False, False, True, True, True, False]
 
 
-def test_retry_after_is_honoured():
+def test_retry_after_header_is_honoured():
     rests = problem("overloaded", retry_after="3")
     servers = Servers(a=in_turn(rests, found()))
     play(servers, lambda client: client.get(ID))
@@ -421,7 +421,7 @@ def test_the_preferred_region_is_used_while_it_responds():
     assert told == {(A, "x"), (B, "y")}, "a balancer would send it back"
 
 
-def test_session_unreachable_fails_over_to_the_next_region():
+def test_client_tries_the_next_region_after_a_session_unreachable_error():
     near = {f"n{number}": always(problem("session-unreachable")) for number in range(3)}
     servers = Servers(**near, far=in_turn(problem("unavailable"), found()))
     client = AsyncClient({"n": [f"http://{name}" for name in near], "f": ["http://far"]})
@@ -435,7 +435,7 @@ def test_session_unreachable_fails_over_to_the_next_region():
     assert {headers["Stele-Session"] for *_, headers in servers.tries} == {"the token"}
 
 
-def test_waits_for_retry_after_instead_of_using_a_dead_server():
+def test_client_waits_for_a_busy_server_rather_than_retrying_a_dead_one():
     """Many requests would use up the retries there, and fail."""
     rests = problem("session-unreachable", retry_after="1")
     servers = Servers(a=always(refusing), b=in_turn(rests, *[found()] * 99))
@@ -533,7 +533,7 @@ def test_consistency_and_trace_context_are_sent():
     assert servers.tries[0][2].target == f"/documents/{ID}?consistency=quorum&sloppy=false"
 
 
-def test_a_session_sends_the_latest_token_of_a_document():
+def test_session_sends_the_newest_token_that_it_has_for_the_document():
     """The token of the last answer that said what a document is, also that it is deleted."""
     servers = Servers(
         a=in_turn(
@@ -673,7 +673,7 @@ def test_bulk_results_keep_the_order_of_the_input(texts, at_once):
 
 
 @pytest.mark.parametrize("replayed", [False, True])
-def test_a_replayed_create_is_reported(replayed):
+def test_result_says_whether_a_create_was_an_idempotent_replay(replayed):
     result = {**DOCUMENT, "status": 201, "replayed": replayed}
     many = in_bulk([result])
     one = found(idempotency_replayed="true") if replayed else found()
@@ -709,7 +709,7 @@ def test_only_transient_bulk_failures_are_retried():
     assert [getattr(one, "checksum", None) for one in results] == ["w", None, "y", "z"]
 
 
-def test_an_explicit_session_limits_the_batch_size():
+def test_bulk_requests_in_an_explicit_session_use_smaller_batches():
     """So what was created by the hundred is read back by the hundred."""
     servers = Servers(a=bulk)
 
@@ -777,7 +777,7 @@ def test_a_failed_server_is_logged_once(caplog):
     assert [line.levelname for line in caplog.records].count("WARNING") == 2, "it had answered"
 
 
-def test_a_document_converts_to_json():
+def test_document_can_be_serialised_to_json():
     """As dataclasses do, which web frameworks know."""
     document = msgspec.json.decode(msgspec.json.encode(DOCUMENT), type=Document)
     assert dataclasses.asdict(document) == msgspec.structs.asdict(document)
@@ -788,7 +788,7 @@ def test_a_document_converts_to_json():
     assert dataclasses.replace(document, content="other").content == "other"
 
 
-def test_session_hides_stale_responses_even_after_a_large_bulk_request():
+def test_session_rejects_stale_responses_even_after_a_large_bulk_request():
     """A region that lags behind has neither the documents nor their deletion."""
     stale = [{"status": 404, "problem": msgspec.json.decode(problem("not-found").body)}]
     held = msgspec.to_builtins(DOCUMENT)

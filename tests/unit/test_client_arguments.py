@@ -83,7 +83,7 @@ class Colour(Enum):
         ("if_match", lambda client, value: client.delete(ID, if_match=value or 7)),
     ],
 )
-def test_non_strings_are_not_converted(transport, name, call, value):
+def test_non_string_arguments_raise_type_error(transport, name, call, value):
     """An encoder would, and store a date as a string."""
     with pytest.raises(TypeError, match=f"{name} must be str( or bytes)?, not "):
         transport.run(lambda client: call(client, value))
@@ -127,7 +127,7 @@ def test_subclasses_of_str_and_int_are_accepted(transport, word, number):
     assert client._endpoints._all_endpoints[0].region == "quorum"
 
 
-def test_accepts_uuid_objects_dict_keys_and_empty_keys(transport):
+def test_client_accepts_uuid_objects_a_dict_as_iterable_and_an_empty_key(transport):
     for call in (
         lambda client: client.get(uuid.UUID(ID)),
         lambda client: client.get(ID.upper()),
@@ -149,7 +149,7 @@ def test_accepts_uuid_objects_dict_keys_and_empty_keys(transport):
         assert asyncio.run(client.get(ID)).id == ID, "a loop that is closed holds it no more"
 
 
-def test_untrusted_session_tokens_and_trace_headers_are_checked(transport):
+def test_malformed_session_token_is_rejected_and_malformed_traceparent_is_dropped(transport):
     """A token is refused like any that is wrong, and no request fails for its trace."""
     client = AsyncClient(URL)
     with client.session("one,\n two\n") as session:
@@ -210,7 +210,7 @@ def test_invalid_argument_is_rejected_before_sending(transport, call, error, sai
 
 
 @pytest.mark.parametrize("wrong", [5, None, "a\ud800"])
-def test_a_list_is_checked_before_any_of_it_is_sent(transport, wrong):
+def test_list_of_documents_is_validated_before_any_is_sent(transport, wrong):
     many = [*["a"] * 500, wrong]
     for documents, sent in ((many, 0), (iter(many), 2)):
         with pytest.raises((TypeError, UnicodeEncodeError), match="document 501"):
@@ -218,7 +218,7 @@ def test_a_list_is_checked_before_any_of_it_is_sent(transport, wrong):
         assert len(transport.sent) == sent
 
 
-def test_out_of_range_values_raise_the_servers_error(transport):
+def test_out_of_range_values_raise_the_same_error_as_on_the_server(transport):
     """With the exception of the same code; of many, each alone. No other path is ever asked."""
     for document_id in ("..", "_bulk", "", f"{ID}/..", f"{ID}\n", "x" * 99, "%2e%2e"):
         with pytest.raises(InvalidId):
@@ -309,7 +309,7 @@ def test_endpoint_spellings_are_normalised(endpoints):
         (lambda: Retrying(backoff_s_min=-1), ValueError, "is -1, but must be 0 or more"),
     ],
 )
-def test_how_and_retrying_option_classes_validate_their_fields(make, error, said):
+def test_consistency_and_retry_options_validate_their_fields(make, error, said):
     with pytest.raises(error) as caught:
         make()
     assert said in str(caught.value)

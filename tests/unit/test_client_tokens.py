@@ -107,7 +107,7 @@ class Provider:
         return given
 
 
-def test_concurrent_requests_share_one_renewal():
+def test_concurrent_requests_share_one_token_renewal():
     provider, server = Provider(OLD, NEW), Guarded(NEW)
     results = play(server, gets, AsyncClient("http://a", token=provider.token))
     assert not [one for one in results if isinstance(one, Exception)]
@@ -115,7 +115,7 @@ def test_concurrent_requests_share_one_renewal():
     assert server.shown == [OLD] * 5 + [NEW] * 5
 
 
-def test_renewals_are_rate_limited():
+def test_token_renewals_are_rate_limited():
     provider, server = Provider(OLD, NEW, takes_s=0.0), Guarded()
 
     async def program(client):
@@ -247,5 +247,5 @@ def test_invalid_token_and_ca_options_are_rejected(options, message):
     assert "words" not in str(caught.value)
 
 
-def test_ca_is_accepted_if_any_endpoint_uses_tls():
+def test_ca_option_is_accepted_if_any_endpoint_uses_tls():
     AsyncClient(["http://a", "https://b"], ca=ssl.create_default_context())

@@ -58,7 +58,7 @@ _wrong_ms = st.integers(60_000, 10**11) | st.integers(-(10**11), -60_000)
 
 
 @given(st.lists(st.tuples(_wrong_ms, st.integers(0, 59), st.booleans()), max_size=5))
-def test_temporary_clock_jump_is_never_confirmed_even_across_restarts(faults):
+def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
     machine = Machine()
     for ahead_ms, lasts_s, restarts in faults:
         machine.ahead_ms = ahead_ms
@@ -74,7 +74,9 @@ def test_temporary_clock_jump_is_never_confirmed_even_across_restarts(faults):
 
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_MAX_S)])
-def test_jump_is_confirmed_after_waiting_its_length_or_one_day(sign, size_ms, wait_s):
+def test_clock_jump_is_trusted_after_waiting_as_long_as_the_jump_but_at_most_a_day(
+    sign, size_ms, wait_s
+):
     machine = Machine()
     machine.ahead_ms = sign * size_ms
     machine.guard.check()
@@ -86,7 +88,7 @@ def test_jump_is_confirmed_after_waiting_its_length_or_one_day(sign, size_ms, wa
     assert machine.guard.jump_ms == 0
 
 
-def test_second_jump_restarts_the_confirmation_wait():
+def test_second_clock_jump_restarts_the_waiting_period():
     machine = Machine()
     machine.ahead_ms = 20_000
     machine.run(19_000)
@@ -95,7 +97,7 @@ def test_second_jump_restarts_the_confirmation_wait():
     assert machine.guard.jump_ms == HOUR_MS
 
 
-def test_process_pause_does_not_confirm_a_jump():
+def test_process_pause_does_not_count_towards_the_wait_after_a_clock_jump():
     machine = Machine()
     machine.ahead_ms = HOUR_MS
     machine.run(1000)
@@ -131,7 +133,7 @@ def test_a_clock_is_wrong_when_most_peers_disagree(peers_ahead_ms, is_wrong):
     assert machine.guard.certainly_passed_ms() == (0 if is_wrong else machine.true_ms)
 
 
-def test_jump_on_one_node_is_detected_at_once_and_never_confirmed():
+def test_clock_jump_on_one_node_is_detected_at_once_and_not_trusted():
     machine = Machine()
     machine.hear(0, 0)
     machine.ahead_ms = 20_000
@@ -143,13 +145,13 @@ def test_jump_on_one_node_is_detected_at_once_and_never_confirmed():
     assert not machine.guard.is_wrong, "peers that are gone have no vote"
 
 
-def test_a_tiny_skew_setting_takes_no_node_out_of_service():
+def test_zero_skew_limit_does_not_take_the_node_out_of_service():
     machine = Machine(clock_skew_max_s=0)
     machine.hear(500, 500)
     assert (len(machine.guard.far), machine.guard.is_wrong) == (2, False)
 
 
-def test_clock_jump_is_reduced_to_that_of_a_peer_whose_time_agrees():
+def test_node_adopts_the_smaller_clock_jump_of_a_peer_whose_clock_agrees():
     machine = Machine()
     machine.restart(HOUR_MS)
     machine.hear(0, 0, 0)

@@ -19,7 +19,7 @@ def exchange(skews, at_ms, ahead_ms, there_ms, back_ms):
     st.floats(-100_000, 100_000),
     st.lists(st.tuples(st.floats(0, 10_000), _delays_ms, _delays_ms), min_size=1),
 )
-def test_true_skew_is_within_the_bounds_for_any_delays(ahead_ms, exchanges):
+def test_estimated_skew_bounds_contain_the_true_skew_for_any_network_delay(ahead_ms, exchanges):
     skews = ClockSkews()
     for at_ms, there_ms, back_ms in exchanges:
         exchange(skews, at_ms, ahead_ms, there_ms, back_ms)
@@ -29,7 +29,7 @@ def test_true_skew_is_within_the_bounds_for_any_delays(ahead_ms, exchanges):
 
 
 @given(_delays_ms, _delays_ms, st.floats(10_100, 1e6))
-def test_clock_step_is_detected_at_the_next_exchange(there_ms, back_ms, set_by_ms):
+def test_clock_step_is_detected_by_the_next_measurement(there_ms, back_ms, set_by_ms):
     """However quick, and so narrow, the exchanges before were."""
     skews = ClockSkews()
     exchange(skews, 0.0, 0.0, 0.1, 0.1)
@@ -41,7 +41,7 @@ def test_clock_step_is_detected_at_the_next_exchange(there_ms, back_ms, set_by_m
     assert abs(set_by_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
 
 
-def test_slow_exchange_does_not_widen_the_bounds():
+def test_slow_round_trip_does_not_widen_the_skew_bounds():
     """A node that was paused for a minute between question and answer accuses nobody."""
     skews = ClockSkews()
     exchange(skews, 0.0, 40.0, 0.4, 0.4)
@@ -51,14 +51,14 @@ def test_slow_exchange_does_not_widen_the_bounds():
     assert skews.get(PEER) == quick
 
 
-def test_exchange_spanning_a_local_clock_jump_is_ignored():
+def test_measurement_that_spans_a_local_clock_jump_is_ignored():
     """Received before it was sent: the clock was set back meanwhile."""
     skews = ClockSkews()
     skews.observe(PEER, 5000, 4000, 4500)
     assert skews.get(PEER) is None
 
 
-def test_bounds_of_two_exchanges_are_intersected():
+def test_skew_bounds_of_two_measurements_are_intersected():
     skews = ClockSkews()
     skews.observe(PEER, 100, 100, 150)
     skews.observe(PEER, 200, 200, 252)

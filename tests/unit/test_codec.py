@@ -103,7 +103,7 @@ def test_tombstone_with_the_later_purge_time_wins(a, b):
     ("one", "field"),
     [(part, field) for part in (CREATE, TOMBSTONE) for field in part.__struct_fields__],
 )
-def test_every_field_takes_part_in_the_merge_order(one, field):
+def test_merge_is_deterministic_for_records_that_differ_in_any_one_field(one, field):
     """Rule 4: a field that takes no part in the order would leave replicas different for ever."""
     value = getattr(one, field)
     more = 10 if isinstance(value, int) else b"z" * max(1, len(value))

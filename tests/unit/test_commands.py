@@ -50,7 +50,7 @@ def stele(capsys, *arguments, exit_code=0, content=b""):
     return printed.out, printed.err
 
 
-def test_capacity_is_planned_without_a_cluster(capsys):
+def test_capacity_command_works_without_a_cluster(capsys):
     load = ("--reads", "1e6", "--writes", "1e4", "--documents", "1e9", "--regions", "3")
     told, _ = stele(capsys, "capacity", *load)
     assert not re.search(r"\d{3}\.\d", told), "a model is not that exact"
@@ -60,7 +60,7 @@ def test_capacity_is_planned_without_a_cluster(capsys):
     assert f"limiting resource is {next(iter(value['of_bound']))}" in told
 
 
-def test_capacity_accepts_every_document_size(capsys):
+def test_capacity_command_accepts_document_sizes_up_to_the_limit(capsys):
     load = ("capacity", "--reads", "100", "--writes", "10", "--documents", "1e5", "--size")
     plan = json.loads(stele(capsys, *load, "1000000", "-o", "json")[0])
     assert plan["node"]["disk_bytes"] * plan["nodes"] >= 3 * 1e5 * 1e6
@@ -182,7 +182,9 @@ def test_load_dry_run_output_can_itself_be_loaded(capsys):
         (b"", 2, "stele: there is no document to store"),
     ],
 )
-def test_dry_run_exit_code_shows_whether_all_would_be_stored(capsys, content, code, said):
+def test_dry_run_exit_code_shows_whether_every_document_would_be_stored(
+    capsys, content, code, said
+):
     """0 is for all of it, and never for nothing."""
     dry = ("load", "-", "--dry-run")
     assert said in stele(capsys, *dry, content=content, exit_code=code)[1]
@@ -215,7 +217,7 @@ def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
     assert complete_node(context, "a3") == ["a3"]
 
 
-def test_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsys):
+def test_layout_plan_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsys):
     """`stele layout plan` was a traceback when the first node of another region was down."""
     two = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(two))
@@ -262,7 +264,7 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
         assert {view.state for view in query_nodes(var, SETTINGS.node)} == {NodeState.DOWN}
 
 
-def test_backup_age_is_that_of_its_last_complete_layer(tmp_path, capsys):
+def test_backup_age_is_measured_from_the_last_complete_run(tmp_path, capsys):
     """A run that could not read enough nodes is no good backup, however new it is."""
     directory = write_backup(tmp_path / 'a "b"', [], complete_to_ms=7_500)
     whole = open_backup(directory).manifest
@@ -390,7 +392,7 @@ def test_restore_reads_a_backup_named_dash(capsys, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("leaving", "is_warned"), [("a2", True), ("a4", False)])
-def test_leave_warns_before_a_zone_loses_its_last_node(
+def test_leave_command_warns_before_a_zone_loses_its_last_node(
     capsys, tmp_path, monkeypatch, leaving, is_warned
 ):
     settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)

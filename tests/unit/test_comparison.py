@@ -46,7 +46,7 @@ async def _filled(seed):
 
 @pytest.mark.parametrize("page", [1, 2, 5, 2000])
 @pytest.mark.parametrize("seed", range(3))
-async def test_page_lists_intact_records_in_key_order(seed, page, monkeypatch):
+async def test_repair_page_lists_intact_records_in_key_order(seed, page, monkeypatch):
     monkeypatch.setattr(tree_reader, "PAGE_ENTRIES", page)
     owner, sound = await _filled(seed)
     reader, random = TreeReader(owner.replica), Random(seed)
@@ -88,7 +88,7 @@ async def _ask(owner, op, *fields):
     return answer
 
 
-async def test_compare_reports_differing_and_fenced_partitions():
+async def test_compare_request_reports_differing_and_fenced_partitions():
     owner, _ = await _filled(1)
     replica, reader = owner.replica, TreeReader(owner.replica)
     replica.set_purge_state(2, PurgeState(5, 5, 99))
@@ -122,7 +122,7 @@ async def test_compare_reports_differing_and_fenced_partitions():
     assert (state.purged_up_to, state.newest_deleted_ms, state.fenced) == (6, 77, True)
 
 
-async def test_returns_digests_of_merkle_subtrees_and_of_unexpired_buckets():
+async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets():
     owner, _ = await _filled(2)
     forest = owner.replica.records.forest
     span = forest.span_of(0)
@@ -160,7 +160,7 @@ async def test_returns_digests_of_merkle_subtrees_and_of_unexpired_buckets():
         (Op.PAGE, ["abc", b""]),
     ],
 )
-async def test_rejects_malformed_requests(op, fields):
+async def test_replica_rejects_malformed_repair_requests(op, fields):
     handlers = TreeReader(Owner(LoopClock(), PARTITIONS).replica).handlers()
     with pytest.raises((TypeError, ValueError), match=r"."):
         handlers[op](SimpleNamespace(), 1, 1.0, fields)

@@ -132,7 +132,7 @@ async def test_out_of_order_responses_are_matched_to_their_requests(connected):
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_dial_that_times_out_as_it_connects_logs_no_traceback(run, monkeypatch):
+def test_dial_that_times_out_just_as_it_connects_logs_no_traceback(run, monkeypatch):
     """Regression: when a partition heals, a pending dial may connect just at its deadline."""
 
     async def dial():
@@ -193,7 +193,7 @@ async def test_remaining_deadline_is_sent_with_the_request(connected):
     assert timeouts_ms[1] == 0
 
 
-async def test_failure_response_carries_its_code_and_counts(connected):
+async def test_failure_response_carries_its_error_code_and_ack_counts(connected):
     """Replica failures are values; and what has answered is known to have been reached."""
     dialler, acceptor = connected
     acceptor.answer = lambda connection, message: connection.fail(
@@ -570,14 +570,16 @@ RELEASED_REASONS = {
         (["cluster id differs", [1]], Rejection.CLUSTER_ID),
     ],
 )
-async def test_a_rejection_is_classified_by_its_code_or_else_by_its_text(listening, fields, code):
+async def test_handshake_rejection_is_classified_by_its_code_or_else_by_its_text(
+    listening, fields, code
+):
     friend = await listening.introduce("a1")
     friend.send([Op.REFUSED, *fields])
     await eventually(lambda: listening.peer.transport.refused)
     assert listening.peer.transport.refused == {"a1": (fields[0], code)}
 
 
-async def test_client_is_served_but_not_counted_as_a_peer(listening):
+async def test_document_service_connection_is_served_but_not_counted_as_a_peer(listening):
     """A document service asks; nobody sends it copies, or counts it as up."""
     peer = listening.peer
     peer.answer = echo
@@ -607,7 +609,7 @@ async def test_a_newer_connection_of_a_peer_replaces_the_older_one(listening):
     assert peer.transport.connected(A1), "the ghost's end is not the peer's"
 
 
-async def test_node_with_the_smaller_id_dials():
+async def test_node_with_the_smaller_id_opens_the_connection():
     """Else every pair would have two connections, or none."""
     a3 = Peer("a3")
     a3_address = await a3.listen()

@@ -411,7 +411,7 @@ def test_large_cluster_is_polled_in_rotation():
     assert max(count for name, count in asked.items() if name != "b7") <= 2
 
 
-def test_large_cluster_has_tiles_only_for_unhealthy_nodes():
+def test_large_cluster_view_shows_tiles_only_for_unhealthy_nodes():
     """The others have their names, and a page may go on at some of them."""
     watch = crowd()
     watch._poller.nodes["a7"].failure = make_finding("down", "a7")
@@ -429,7 +429,7 @@ def test_large_cluster_has_tiles_only_for_unhealthy_nodes():
     assert sum(map(len, sections.render_sections(watch).values())) < 60_000
 
 
-async def test_rates_are_extrapolated_to_the_whole_cluster():
+async def test_rates_of_sampled_nodes_are_extrapolated_to_the_whole_cluster():
     """Though only some have told theirs."""
     watch = crowd()
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)

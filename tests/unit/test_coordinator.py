@@ -218,7 +218,7 @@ def many(check):
 
 @heres
 @many
-async def test_write_result_matches_the_replicas_and_hints_stored(region, random):
+async def test_write_result_reports_the_replicas_and_hints_that_were_really_written(region, random):
     """Who has it when the answer comes; and in the end every owner has it, or somebody owes it."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     stored, failed, took_s = await region.create(quorum, sloppy=sloppy)
@@ -367,7 +367,7 @@ async def test_error_in_a_delete_batch_reaches_every_caller():
 
 @heres
 @many
-async def test_read_returns_a_record_only_once_a_quorum_has_it(region, random):
+async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region, random):
     """And absence only if a majority says so. What it has shown, a quorum has on disk."""
     quorum = random.randint(1, 3)
     holding = random.choices([None, LIVE, FIRST, DELETED], [4, 4, 2, 1], k=3)
@@ -465,7 +465,7 @@ async def test_session_read_never_returns_less_than_the_client_has_seen(region, 
 @pytest.mark.parametrize("down", [1, 2, 3])
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_sloppy_read_accepts_a_copy_but_not_a_miss_from_a_fallback_node(here, down, quorum):
+async def test_sloppy_read_counts_a_fallback_nodes_copy_but_not_its_not_found(here, down, quorum):
     """But not what they lack: they are no owners."""
     region = Region(here)
     random = Random(down)
@@ -575,7 +575,7 @@ async def test_majority_is_more_than_half_of_the_replication_factor(copies, majo
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_stalled_local_disk_does_not_delay_past_the_deadline(quorum):
+async def test_request_meets_its_deadline_despite_a_stalled_local_disk(quorum):
     """Peers are lost by then, and this node's own disk may hang."""
     region = Region(A1)
     await region.hold(FIRST, LIVE, FIRST)
@@ -622,7 +622,7 @@ async def test_write_fails_as_unavailable_only_if_nothing_was_stored(
 
 
 @virtually
-async def test_coordinator_keeps_a_hint_for_a_replica_lost_after_the_ack():
+async def test_coordinator_stores_a_hint_for_a_replica_that_fails_after_the_ack():
     """The client waits no more, so no fallback node is asked to keep it."""
     region = Region(A1)
     region.begin(a3=Fate.HANGS, a5=Fate.DOWN)
@@ -707,7 +707,7 @@ async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum()
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_only_replicas_needed_for_the_quorum_get_urgent_requests(here, quorum):
+async def test_only_replicas_needed_for_the_quorum_are_asked_to_commit_at_once(here, quorum):
     """The others' disks may wait for more. All have been sent it when the client is answered."""
     region, others = Region(here), {*OWNERS} - {here}
     needed = quorum - (here in OWNERS)
@@ -881,7 +881,7 @@ async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_repeated_key_replays_the_create_and_rejects_different_content(here, quorum):
+async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(here, quorum):
     """Repeated, it is the same document; another body is refused. Only a quorum needs votes."""
     other = Record(Create(b"z", 4, 0, b"e" * 32, b"h" * 16))
     region = Region(here)
@@ -925,7 +925,7 @@ async def test_repeated_key_replays_the_create_and_rejects_different_content(her
 @pytest.mark.parametrize(("held", "refusal"), [(FIRST, KeyReused), (DELETED, KeyDeleted)])
 @pytest.mark.parametrize("is_sure", [True, False])
 @virtually
-async def test_key_conflict_known_only_to_other_replicas_is_rejected(
+async def test_create_is_rejected_if_only_other_replicas_know_that_its_key_is_taken(
     here, held, refusal, quorum, is_sure
 ):
     """Their answers come before this disk is done; or too late, but this node asks them first."""
@@ -1029,7 +1029,7 @@ async def test_node_reads_locally_only_for_owned_and_leased_partitions(here):
 @pytest.mark.parametrize("seen", [None, SeenCreate(5, b"ccc")])
 @pytest.mark.parametrize("regions", [[], ["b"]])
 @virtually
-async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
+async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_yet(
     here, there, regions_that_may_have_created, seen, regions
 ):
     """None, if all of them were given up."""
@@ -1083,7 +1083,9 @@ async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
     ],
 )
 @virtually
-async def test_items_are_batched_only_if_they_can_share_a_write(here, options, partitions, sizes):
+async def test_writes_share_a_batch_only_if_their_replicas_and_options_allow_it(
+    here, options, partitions, sizes
+):
     region, written = Region(here), []
     ids = [partitions and bytes(14) + bytes([128 * partitions[at], at]) for at in range(2)]
 

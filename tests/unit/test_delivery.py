@@ -141,7 +141,7 @@ async def test_expired_hint_is_kept_until_some_replica_has_the_document(owner_is
 
 
 @virtually
-async def test_brief_return_of_the_target_does_not_reset_hint_age():
+async def test_hint_age_is_not_reset_when_the_target_briefly_returns():
     """Those that did not reach it then expire by their own age."""
     region = Region(rate_bytes_per_s=2000)
     region.wire.fates = {A2: Fate.DOWN}
@@ -322,7 +322,7 @@ async def test_layout_change_redirects_hints_of_a_down_node():
 
 
 @virtually
-async def test_targets_share_the_rate_limit_fairly():
+async def test_hint_targets_share_the_rate_limit_fairly():
     region = Region(rate_bytes_per_s=2000)
     ids = {node: await region.miss(node, 100, tail) for node, tail in SHARES.items()}
     await region.run(5.0)
@@ -375,7 +375,7 @@ DELETED = Record(CREATE, Tombstone(2, 10**9))
         (None, DELETED, False),
     ],
 )
-async def test_hint_counts_as_stored_locally_only_on_an_intact_unfenced_replica(
+async def test_hint_is_redundant_only_if_an_unfenced_local_replica_has_an_intact_copy(
     held, hinted, is_here
 ):
     """Unless it is no owner, or in doubt about what it has: the hint may be the last sound one."""
@@ -394,7 +394,7 @@ async def test_hint_counts_as_stored_locally_only_on_an_intact_unfenced_replica(
 
 
 @virtually
-async def test_expired_hints_are_kept_only_if_no_replica_accepts_them():
+async def test_expired_hints_are_dropped_once_another_replica_accepts_them():
     """Each is told, and one that is refused holds up no others."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN}

@@ -124,7 +124,7 @@ def test_ballast_is_skipped_when_allocation_fails(tmp_path, monkeypatch, number)
     assert (tmp_path / BALLAST_NAME).exists(), "it is taken when there is room again"
 
 
-def test_exhausted_disk_is_low_and_gets_no_ballast(tmp_path):
+def test_disk_over_its_quota_counts_as_low_on_space_and_gets_no_ballast(tmp_path):
     """A quota may be used up while the file system reports free space."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=0)
     disk.exhausted = True
@@ -132,7 +132,7 @@ def test_exhausted_disk_is_low_and_gets_no_ballast(tmp_path):
     assert (disk.ballast_held_bytes, disk.low) == (0, True)
 
 
-def test_zero_ballast_creates_no_file(tmp_path):
+def test_ballast_size_of_zero_creates_no_file(tmp_path):
     """An empty file would look like one."""
     DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).check()
     assert list(tmp_path.iterdir()) == []
@@ -218,7 +218,7 @@ def test_rejects_a_database_without_an_identity():
         decode_identity(None)
 
 
-def test_newer_format_is_rejected_by_version_despite_unknown_fields():
+def test_newer_disk_format_gives_a_version_error_even_with_unknown_fields():
     """An old build on a new disk must say so, not fail on the first unknown field."""
     stored = msgpack.packb([NEWEST_FORMAT + 1, {"more": True}])
     with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, this build reads 4 to"):

@@ -28,7 +28,7 @@ def refusal(reason):
 
 
 @given(tries=st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["x", "y"])), max_size=200))
-def test_rejection_is_logged_when_new_and_then_once_a_minute(tries):
+def test_handshake_rejection_is_logged_at_first_and_then_once_a_minute(tries):
     refusals, now_s = RecentRejections(), 0.0
     told = []
     for after_s, reason in tries:
@@ -45,7 +45,7 @@ def test_rejection_is_logged_when_new_and_then_once_a_minute(tries):
     assert refusals.current(now_s + REJECTION_TTL_S + 1) == {}
 
 
-def test_rejections_under_many_names_use_bounded_memory_and_logging():
+def test_rejecting_many_different_node_names_uses_bounded_memory_and_log_volume():
     """A scanner, or a program that has the wrong port."""
     refusals = RecentRejections()
     lines = sum(
@@ -112,7 +112,7 @@ def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
 
 
 @pytest.mark.parametrize("reason", [f"a1 {UNKNOWN}", f"a1 {TAKEN}"])
-def test_node_exits_when_all_peers_keep_rejecting_its_name(reason):
+def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
     """It was forgotten, or runs twice. It acknowledged what nobody could find."""
     node = Node(reason)
     node.look_at(0.0)
@@ -123,7 +123,7 @@ def test_node_exits_when_all_peers_keep_rejecting_its_name(reason):
     assert (node.allowed, node.distrusted) == (False, 1)
 
 
-def test_node_keeps_running_if_connected_or_rejected_for_other_reasons():
+def test_node_does_not_exit_while_it_has_a_peer_or_is_rejected_for_other_reasons():
     """Or that is yet to become a member, whom the others need not know."""
     for node in (
         Node(f"a1 {UNKNOWN}", linked=("a3",)),

@@ -214,7 +214,7 @@ _operations = st.sampled_from([*(int(op) for op in Op if op > Op.PULSE), 5, 99])
 @example(int(Op.READ), [ID, 1, True, [1]])
 @example(int(Op.CREATE), [ID, ENCODED, True, "2", True])
 @settings(max_examples=300, deadline=None)
-def test_arbitrary_fields_get_a_response_or_close_the_connection(operation, fields):
+def test_request_with_arbitrary_fields_is_answered_or_closes_the_connection(operation, fields):
     """Rule 1. Regression: no fields at all, or an infinite quorum, ended in a traceback."""
     answers = serve([operation, 7, 1000, *fields])
     assert len(answers.sent) + len(answers.aborted) + len(answers.ended) == 1
@@ -403,7 +403,7 @@ def test_response_with_wrong_fields_fails_validation(op):
         assert validate_response(op, fields).startswith("the response is malformed: "), fields
 
 
-def test_inspect_responds_at_once_with_the_durable_state():
+def test_inspect_request_returns_the_durable_state_without_waiting_for_commits():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
     assert from_wire(fields) == Inspection(
         owner=True, doubt=None, record=None, damaged=False, hints_for=(), quarantined=None
@@ -450,7 +450,7 @@ def test_response_to_the_largest_merge_fits_in_a_frame():
     assert len(serve(merge(2, None, *deletes)).ended) == 1
 
 
-def test_a_client_gets_the_coordinators_error_with_its_counts():
+def test_error_response_carries_the_coordinators_code_and_ack_counts():
     read = [Op.READ, 1, 1000, ID, 1, True, [5, b"abc", b"de"], False]
     (failed,) = serve(read, error=Unavailable("why", acked=1, required=2)).sent
     assert failed == [Op.FAILED, 1, "unavailable", "why", 1, 2]
@@ -480,7 +480,7 @@ def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
 
 
 @pytest.mark.parametrize("fates", [*product(("stored", "refused", "lost"), repeat=3)])
-async def test_shipped_batch_fails_if_any_of_its_records_fails(fates):
+async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     """All its records are tried, and waited for; if one fails, the batch comes again."""
     results = {
         "stored": Stored(RECORD, 2, 2, 3, 0),
@@ -509,7 +509,7 @@ async def test_shipped_batch_fails_if_any_of_its_records_fails(fates):
     assert len(waited_for) == 3
 
 
-def test_fenced_replica_accepts_records_only_from_equally_purged_peers():
+def test_fenced_replica_accepts_records_only_from_peers_with_equal_purge_progress():
     """Later the document may have been purged. A replica that is behind takes nothing at all."""
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)

@@ -166,7 +166,7 @@ def test_each_fault_produces_exactly_one_finding(fault, severity, code, about, v
     ],
     ids=["older releases", "none", "in time", "old"],
 )
-def test_reports_an_old_backup_only_in_a_secure_cluster(ages_s, code):
+def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
     """It ceased, and nobody knew. A cluster on one host is for trying things out."""
     views = sound()
     for name, age_s in zip(views, ages_s, strict=True):
@@ -175,7 +175,7 @@ def test_reports_an_old_backup_only_in_a_secure_cluster(ages_s, code):
     assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == code
 
 
-def test_a_closed_port_is_the_first_finding():
+def test_blocked_rpc_ports_are_reported_before_their_symptoms():
     """All nodes run, and none reaches any other."""
     views = sound()
     for name in ALL:
@@ -198,7 +198,7 @@ def test_node_rejected_by_all_peers_is_reported_once():
     assert one.values == {"others": ["a1", "a2"], "why": why, "rejection": "secret"}
 
 
-def test_advice_for_a_rejection_follows_its_code_whatever_the_text():
+def test_advice_for_a_handshake_rejection_depends_on_its_code_and_not_its_text():
     views = sound()
     says(views, "a1", "a2", refused={"a3": "reworded"}, refused_codes={"a3": "secret"})
     (finding,) = findings(views)
@@ -215,7 +215,7 @@ def test_partition_fenced_on_all_replicas_produces_a_single_finding():
     assert one.values == {"count": 1, "fullest": "a2"}
 
 
-def test_region_declared_gone_is_only_a_note():
+def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
     """It was critical for ever, and told to start what there is no more."""
     views = sound(TWO)
     silent(views, "b1", "b2", "b3")
@@ -244,7 +244,7 @@ def changing(views, **changes):
         says(views, name, layout=replace(view, **changes))
 
 
-def test_layout_change_is_a_note_until_it_stalls():
+def test_layout_change_is_reported_as_a_note_and_as_a_warning_once_stalled():
     """Once for the region; who holds it up is named."""
     views = sound()
     changing(views)
@@ -259,7 +259,7 @@ def test_layout_change_is_a_note_until_it_stalls():
     assert ("layout-waits", "region a") in codes(views)
 
 
-def test_non_member_is_a_note_and_its_links_are_ignored():
+def test_non_member_node_is_reported_as_a_note_and_its_connections_are_ignored():
     views = sound()
     changing(views)
     layout = views["a3"].status.layout
@@ -400,7 +400,7 @@ def test_reports_a_zone_that_holds_a_majority_of_copies(zones, copies, shared):
     )
 
 
-def test_a_node_that_has_left_does_not_count_for_its_zone():
+def test_node_that_has_left_is_not_counted_in_its_zone():
     settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     views = sound(settings)
     assert codes(views, settings) == []
@@ -431,7 +431,7 @@ def state(views, edge=None):
         ),
     ],
 )
-def test_cluster_state_follows_from_the_findings(changes, expected):
+def test_cluster_state_is_derived_from_the_findings(changes, expected):
     views = sound()
     says(views, "a1", **changes)
     assert state(views) is expected
@@ -441,7 +441,7 @@ def test_cluster_state_follows_from_the_findings(changes, expected):
     ("code", "changes"),
     [("links", {"apart": {"b1": 60.0}}), ("rebuild", {"fenced": [0]})],
 )
-def test_warnings_inferred_across_nodes_leave_the_state_ok(code, changes):
+def test_warnings_derived_by_comparing_nodes_do_not_degrade_the_cluster_state(code, changes):
     """Scripts depend on the exit code of `stele status`, which was 0 for these when released."""
     views = sound(TWO)
     says(views, "a1", **changes)
@@ -482,7 +482,7 @@ def test_suspicion_of_a_node_that_is_down_is_not_reported_twice():
 @pytest.mark.parametrize(
     "changes", [{"warnings": ["cannot reach region b"]}, {"members": [MemberView("a2", "dead")]}]
 )
-def test_status_of_selected_nodes_is_degraded_by_problems_with_other_nodes(changes):
+def test_status_of_a_node_subset_is_degraded_if_it_reports_trouble_with_other_nodes(changes):
     views = sound()
     assert diagnose_subset([views["a1"]]) == []
     says(views, "a1", **changes)

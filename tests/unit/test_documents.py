@@ -85,7 +85,7 @@ def done(coroutine):
     return asyncio.run(coroutine)
 
 
-def test_keyed_id_depends_only_on_the_key():
+def test_document_id_of_a_keyed_create_depends_only_on_the_key():
     """A retry on another node, at another time, finds the same record."""
     here, there = World(partition=1), World(partition=2)
     there.clock.now_ms += 1000
@@ -110,7 +110,7 @@ def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
 
 
 @given(texts, ttls_s, texts, ttls_s)
-def test_repeated_key_replays_equal_content_and_rejects_different_content(
+def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(
     content, ttl_s, other, other_ttl_s
 ):
     """The body is content and time to live; a retry may differ in neither."""
@@ -126,7 +126,7 @@ def test_repeated_key_replays_equal_content_and_rejects_different_content(
             world.create(other, ttl_s=other_ttl_s, key="k")
 
 
-def test_repeated_create_returns_the_earliest_stored_create_as_a_replay():
+def test_retried_create_returns_the_earliest_stored_version():
     """Two nodes took the same retry at once: the earlier create is the document, for both."""
     world = World()
     first = world.create("x", key="k")
@@ -244,7 +244,7 @@ def test_no_tenant_can_read_or_delete_a_document_of_another(names, key):
     assert answer(owner, created.document_id) == "deleted"
 
 
-def test_tenant_masking_keeps_the_partition_of_an_id():
+def test_tenant_specific_stored_id_is_in_the_same_partition_as_the_public_id():
     """So a node that mints an id in a partition of its own still has the first copy."""
     world = World(partition=7)
     created = Tenant(world, "shop").create("text")

@@ -151,7 +151,7 @@ async def test_drain_can_be_cancelled_at_any_time():
     assert node.events == ["node.draining", "node.drain_ended", "node.draining", "node.drained"]
 
 
-async def test_writes_arriving_during_a_drain_increase_its_total():
+async def test_writes_arriving_during_a_drain_are_added_to_its_progress_total():
     """Otherwise more would be done than there was. What no node of a region can take does not."""
     node = Node()
     node.up.discard(B1)

@@ -129,7 +129,7 @@ async def test_a_retried_create_does_not_store_the_fingerprint_of_an_erased_docu
     assert node.holds(SECRET.fingerprint) == ""
 
 
-async def test_the_votes_of_a_partition_that_moved_away_are_dropped():
+async def test_idempotency_votes_are_erased_when_their_partition_moves_away():
     node = Node()
     await node.vote()
     await node.work()
@@ -150,7 +150,7 @@ async def test_records_of_a_moved_partition_are_erased_from_disk():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_losing_create_is_erased_from_disk_but_its_conflict_is_kept():
+async def test_create_that_lost_a_conflict_is_erased_but_the_conflict_stays_logged():
     node = Node()
     for create in (OTHER, SECRET):
         await node.merge(create)
@@ -163,7 +163,7 @@ async def test_losing_create_is_erased_from_disk_but_its_conflict_is_kept():
     assert (conflict.lost_created_at_ms, conflict.lost_fingerprint) == (OTHER.created_at_ms, b"")
 
 
-async def test_an_erasing_hint_is_accepted_when_the_hints_are_full():
+async def test_hint_that_erases_content_is_accepted_even_if_the_hint_store_is_full():
     size_bytes = 8 + len(encode(ID, Record(SECRET)))
     node = Node(HintSettings(target_bytes_max=size_bytes))
     await node.hint(SECRET)
@@ -180,7 +180,7 @@ async def test_old_tombstone_does_not_erase_the_hint_of_a_reused_key():
     assert node.replica.hints.merged(ID, 0) == encode(ID, Record(SECRET))
 
 
-async def test_a_jump_of_the_clock_does_not_end_a_recovery_window():
+async def test_clock_jump_does_not_end_a_recovery_window():
     node = Node(recovery_window_s=2 * DAY_S)
     deleted = Tombstone(NOW_MS, ERASED.purge_at_ms)
     await node.merge(SECRET, deleted)
@@ -266,7 +266,7 @@ async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_erase_reports_a_full_disk_and_limits_its_queue(monkeypatch):
+async def test_erase_fails_on_a_full_disk_and_limits_the_number_of_queued_requests(monkeypatch):
     monkeypatch.setattr(receipts, "REQUESTS_MAX", 1)
     node = Node()
     node.requests.request(ID, ERASED)

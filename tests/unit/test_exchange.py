@@ -233,7 +233,7 @@ async def test_records_held_only_by_a_fenced_replica_are_quarantined():
 
 
 @pytest.mark.parametrize("what", ["purge", "fence"])
-async def test_concurrent_purge_or_fence_invalidates_the_exchange(what):
+async def test_concurrent_purge_or_fencing_aborts_the_repair(what):
     """A record that was asked for before may be of a purged document."""
     two = Two({DocumentId(bytes([number]) * 16): (None, ALONE) for number in range(3)})
     fetch, replica = two.there._handlers[Op.FETCH], two.here.replica
@@ -257,7 +257,7 @@ async def test_concurrent_purge_or_fence_invalidates_the_exchange(what):
     assert (found.complete, found.outcomes.pulled) == ([1], 0)
 
 
-async def test_corrupt_response_is_left_for_the_next_exchange():
+async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
     ids = [DocumentId(bytes([number]) * 16) for number in range(5)]
     mine = [DocumentId(bytes([number]) * 16) for number in (6, 7, 8)]
     deleted = Record(tombstone=Tombstone(2, LATER_MS))
@@ -286,7 +286,7 @@ async def test_corrupt_response_is_left_for_the_next_exchange():
 
 
 @pytest.mark.parametrize("lost", [Op.MERGE, Op.FETCH])
-async def test_partition_is_incomplete_if_a_message_was_lost(lost, monkeypatch):
+async def test_partition_is_not_marked_repaired_if_a_message_was_lost(lost, monkeypatch):
     """Otherwise a node that is rebuilt would believe that it has all."""
     monkeypatch.setattr(exchange, "_BATCH_RECORDS", 1)
     mine = {DocumentId(bytes(16)): (ALONE, None)}
@@ -315,7 +315,7 @@ def with_another(random, answer):
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("op", [Op.COMPARE, Op.BUCKETS, Op.TREE, Op.PAGE, Op.FETCH])
-async def test_malformed_responses_raise_only_peer_lost(op, seed):
+async def test_malformed_response_is_treated_as_a_lost_peer(op, seed):
     """Any other error would end the node; a question that can't be would end the connection."""
     random, refused = Random(seed), []
     two = Two(drawn(random, 6))

@@ -63,7 +63,7 @@ async def test_a_batch_of_new_keys_takes_one_message_per_peer():
 
 @pytest.mark.parametrize("contested_at", [[A2], [A3], [A2, A3]])
 @virtually
-async def test_a_contested_key_does_not_fail_the_rest_of_its_batch(contested_at):
+async def test_conflict_on_one_key_does_not_fail_the_rest_of_its_batch(contested_at):
     region = Region(A1)
     ids = [region.id[:15] + bytes([number]) for number in range(3)]
     region.id = ids[1]
@@ -83,7 +83,7 @@ async def test_a_contested_key_does_not_fail_the_rest_of_its_batch(contested_at)
 
 
 @virtually
-async def test_falls_back_to_a_full_election_with_older_nodes():
+async def test_keyed_create_uses_separate_vote_and_write_rounds_with_older_nodes():
     region = Region(A1)
     region.wire.outdated = {A3}
     stored, _, _ = await region.create(2, sloppy=True, keyed=True)
@@ -93,7 +93,7 @@ async def test_falls_back_to_a_full_election_with_older_nodes():
 
 @pytest.mark.parametrize("peer", [A2, A3])
 @virtually
-async def test_one_hanging_peer_causes_no_delay(peer):
+async def test_one_hung_peer_does_not_delay_a_keyed_create(peer):
     region = Region(A1)
     region.begin(**{peer: Fate.HANGS})
     stored, _, took_s = await region.create(2, sloppy=False, keyed=True)

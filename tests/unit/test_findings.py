@@ -113,7 +113,7 @@ def test_healthy_node_has_no_findings():
         ({"replica.clock_guard.far": {"a2": Fake(min_offset_s=60.0)}}, None, None, None),
     ],
 )
-def test_each_fault_has_its_code(changes, code, severity, values):
+def test_each_fault_produces_the_expected_finding_code(changes, code, severity, values):
     """A clock that differs from one of two others is right."""
     its = node()
     for path, value in changes.items():
@@ -138,7 +138,7 @@ def test_node_blocking_many_purges_produces_one_finding_per_reason():
     assert told.startswith("reports that a3 has blocked the purge of deleted documents for 5 min")
 
 
-def test_reports_late_repair_only_for_connected_peers():
+def test_overdue_repair_is_reported_only_for_connected_peers():
     """One that is down is another finding."""
     its = node()
     for peer in ("a2", "a3"):
@@ -155,7 +155,7 @@ class OfProd:
         return f"`{words} --var prod`"
 
 
-def test_the_catalog_has_exactly_the_declared_codes():
+def test_finding_catalog_has_exactly_the_declared_codes():
     assert sorted(code for section in SECTIONS.values() for code in section) == sorted(
         get_args(Code)
     )
@@ -222,7 +222,7 @@ def test_describes_an_unknown_finding_from_another_release():
     )
 
 
-def test_rewrites_commands_for_the_chosen_cluster():
+def test_commands_in_advice_name_the_selected_cluster():
     """Those that name one, and those of other programs, stay as they are."""
     said = describe(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.do
@@ -233,7 +233,7 @@ def test_rewrites_commands_for_the_chosen_cluster():
 
 
 @given(st.text("`stele up\n"))
-def test_rewriting_commands_preserves_any_text(text):
+def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text):
     """Messages hold what others have written."""
     assert adapt_commands(text, OfProd()).replace(" --var prod", "").split() == text.split()
 
@@ -264,7 +264,7 @@ def test_each_handshake_rejection_has_specific_advice(reason, helps):
     assert said == Message("a3", f"cannot connect to a1, a2: {reason}", remedy(reason))
 
 
-def test_start_advice_uses_kubernetes_for_pods_and_systemd_for_hosts():
+def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
     """The name of its host tells which of them runs a node."""
     hosts = {"shop-0": "shop-0.shop-nodes.corp.svc", "a1": "a1.shop.example"}
     nodes = [

@@ -81,7 +81,7 @@ class Leaver:
 @pytest.mark.parametrize("unit", [1, 2, 500])
 @pytest.mark.parametrize("seed", range(3))
 @virtually
-async def test_lost_partitions_are_handed_over_without_data_loss(seed, unit, monkeypatch):
+async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, unit, monkeypatch):
     monkeypatch.setattr(transfer, "_HANDOVER_RECORDS_PER_RUN", unit)
     random = Random(seed)
     leaver = Leaver()
@@ -190,7 +190,7 @@ async def test_leaving_node_keeps_a_record_until_it_is_stored_as_a_hint():
 
 
 @virtually
-async def test_leaving_node_first_delivers_data_held_for_other_nodes():
+async def test_leaving_node_waits_until_its_hints_and_outbox_are_delivered():
     """Each kind is told in words, and the phase waits for it."""
     leaver = Leaver()
     leaver.settled = True

@@ -271,7 +271,7 @@ async def test_failure_detection_stays_accurate_under_message_loss(size):
     assert {member for node in world.nodes.values() for _, member in node.events} == {A1}
 
 
-async def test_refutation_is_sent_to_all_neighbours():
+async def test_suspected_node_sends_its_refutation_to_all_neighbours():
     """Whoever has asked may be gone by then."""
     world = World(3)
     await world.run(1.0)

@@ -86,7 +86,7 @@ def test_failed_staging_leaves_the_cluster_file_unchanged(var, add, remove, erro
     assert var.cluster_file.read_text() == before
 
 
-def test_forget_removes_the_node_from_the_staged_change(var, monkeypatch):
+def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch):
     """Or the next commit would ask to start a node that is not there."""
     a4 = var.settings().node[3]
     own = SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[])
@@ -104,7 +104,7 @@ def test_forget_removes_the_node_from_the_staged_change(var, monkeypatch):
     assert "a4" not in [node.id for node in var.settings().node]
 
 
-def test_permanently_lost_region_can_be_forgotten(var, monkeypatch):
+def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monkeypatch):
     """None of its nodes is there to say who its members are. That was refused for ever."""
     known = members.layout_views
 
@@ -132,7 +132,7 @@ def test_permanently_lost_region_can_be_forgotten(var, monkeypatch):
     ],
     ids=["leaving", "has left"],
 )
-def test_leave_resumes_when_run_again(var, monkeypatch, capsys, shares, says):
+def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, capsys, shares, says):
     """The nodes went on after an interruption, and the command was refused."""
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
@@ -163,7 +163,7 @@ def test_interrupted_restart_names_the_nodes_left_stopped(stopping):
         nodes.restart(Invocation(stopping.root), ["a1"])
 
 
-def test_clean_removes_nothing_after_an_interrupt(stopping):
+def test_interrupted_clean_command_removes_nothing(stopping):
     """Whoever presses Ctrl-C has seen that it is the wrong cluster."""
     with pytest.raises(Interrupted, match="nothing was removed"):
         nodes.clean(Invocation(stopping.root))
@@ -197,7 +197,7 @@ def test_repair_finishes_when_each_node_is_done_or_unresponsive(idle, monkeypatc
     assert [repaired["nodes"][name]["state"] for name in ("a1", "a3")] == ["done", "done"]
 
 
-def test_interrupted_repair_reports_that_nodes_continue(idle, monkeypatch):
+def test_interrupted_repair_command_says_that_repair_continues_in_the_background(idle, monkeypatch):
     """Ctrl-C ends the command, not the repair."""
 
     def answer(_):

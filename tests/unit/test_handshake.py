@@ -74,7 +74,7 @@ def test_frames_decode_the_same_for_any_chunking(sent, data):
 
 @given(batches)
 @settings(max_examples=25, deadline=None)
-def test_a_flipped_bit_never_yields_other_messages(sent):
+def test_frame_with_a_flipped_bit_is_never_decoded(sent):
     """It is refused, or, where it made the length greater, more bytes are waited for."""
     frame = bytearray(encode_frame(sent))
     for bit in range(8 * len(frame)):
@@ -230,7 +230,7 @@ def test_wrong_secret_is_rejected_by_both_sides():
 
 
 @given(st.integers(3, 1 << 64), st.binary(max_size=40))
-def test_proof_cannot_be_replayed_or_used_with_a_modified_hello(fresh, made_up):
+def test_authentication_proof_cannot_be_replayed_or_used_with_a_modified_hello(fresh, made_up):
     """Whoever is between two sides can neither use it again nor change what they say."""
     dialer, acceptor = dialing(release="1.4.0", more=["new"]), accepting(release="1.4.0")
     hello, proof = hello_of(dialer), proof_of(dialer, hello_of(acceptor))
@@ -281,7 +281,7 @@ def test_protocol_version_mismatch_is_rejected_with_upgrade_advice(own, theirs, 
         ({"name": "ä" * 33}, "name is not a short string"),
     ],
 )
-def test_incompatible_peer_is_rejected_before_the_proof(changed, reason):
+def test_incompatible_peer_is_rejected_before_authentication(changed, reason):
     with pytest.raises(ProtocolError, match=reason):
         accepting().receive_hello(hello_of(dialing(**changed)))
 

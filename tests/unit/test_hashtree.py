@@ -190,7 +190,7 @@ class Rows(dict[bytes, bytes]):
 
 @settings(max_examples=30)
 @given(lives=st.lists(_batches, min_size=1, max_size=4))
-def test_leaves_are_restored_after_any_batches_and_restarts(lives):
+def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
     """Slots are used again and again, also across starts; no old change may win."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(hashtree, "SLOTS", _SLOTS)

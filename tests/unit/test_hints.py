@@ -139,7 +139,7 @@ def test_pending_repair_survives_restarts_until_completed():
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
 
-def test_completing_a_repair_keeps_a_repair_request_made_meanwhile():
+def test_completing_a_repair_does_not_clear_a_newer_repair_request():
     """Repaying the older one must not take away the row of the newer."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
@@ -251,7 +251,7 @@ def test_hint_counters_match_the_disk(happens):
         assert disk.debts() or not any(store.dropped.values())
 
 
-def test_size_limits_hold_and_leave_space_for_other_targets():
+def test_per_target_size_limit_leaves_space_for_hints_to_other_targets():
     """A node that is down for long must not cost the others their hints."""
     size_bytes = len(encode_hint(0, encode(document(0), LIVE)))
     disk = Disk(2 * size_bytes, 3 * size_bytes)
@@ -263,7 +263,7 @@ def test_size_limits_hold_and_leave_space_for_other_targets():
     assert disk.store.hold(*hint, capped=False), "its record is removed for it"
 
 
-def test_age_check_is_due_when_the_oldest_hint_may_have_expired():
+def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
     disk = Disk()
     disk.hold(A2, document(0))
     store = disk.store
@@ -284,7 +284,7 @@ def test_age_check_is_due_when_the_oldest_hint_may_have_expired():
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
-def test_id_suffix_range_covers_every_hint_in_a_key_range(target, first, last, tail):
+def test_hint_key_range_maps_to_an_id_range_that_covers_all_its_hints(target, first, last, tail):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]
     bounds += [hint_prefix(target), prefix_end_key(hint_prefix(target)), b"h", b"i"]
     key = hint_key(target, document(tail, 5))

@@ -116,7 +116,7 @@ def prod(tmp_path):
     return ClusterDirectory(tmp_path / "prod")
 
 
-def test_each_host_gets_a_file_of_its_own(prod):
+def test_each_host_gets_its_own_node_file(prod):
     """With the cluster, its secret, and one certificate; and only its owner may read it."""
     for name in ("a1", "a2", "a3"):
         path = prod.root / f"{name}.stele"
@@ -139,7 +139,7 @@ def test_operator_file_grants_access_without_the_cluster_secret(prod):
         ClusterDirectory(prod.root / "a1.stele").settings()
 
 
-def test_refuses_to_overwrite_a_cluster_or_issue_without_the_ca_key(prod):
+def test_existing_cluster_is_not_overwritten_and_certificates_need_the_ca_key(prod):
     """A second cluster of the same name would cost the key of the first."""
     before = (prod.root / "ca.key").read_text()
     with pytest.raises(UsageError, match="already exists"):
@@ -171,7 +171,7 @@ def test_node_certificates_include_the_cluster_hostnames(tmp_path):
             assert renewed.listen == (ANY_IPV4 if renewed.name == "a4" else "")
 
 
-def test_sync_copies_shared_host_settings_into_all_files(prod, monkeypatch, capsys):
+def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, capsys):
     """A host that is added has to take the same tokens. What one host has of its own stays."""
     a3 = prod.root / "a3.stele"
     a3.write_text(a3.read_text().replace("ballast_bytes = 167772160", "ballast_bytes = 7"))
@@ -193,7 +193,7 @@ def test_sync_copies_shared_host_settings_into_all_files(prod, monkeypatch, caps
     assert capsys.readouterr().out == ""
 
 
-def test_a_new_host_is_written_into_every_file(prod):
+def test_new_host_is_added_to_every_node_file(prod):
     """A host that is set up anew later must know all others."""
     files, host = ClusterFiles(prod), plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.4"))
     (node,) = host.nodes
@@ -222,7 +222,7 @@ def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
         plan_conversion(old, places[:-1])
 
 
-def test_cluster_new_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):
+def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):
     """What it says fits 80 columns, and names the lines that are to be typed."""
     monkeypatch.chdir(tmp_path)
     hosts = [word for n in (1, 2, 3) for word in ("--node", f"a{n}=10.0.0.{n}")]
@@ -259,13 +259,13 @@ def test_cluster_new_creates_the_files_and_prints_next_steps(tmp_path, capsys, m
         (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
     ],
 )
-def test_process_commands_for_remote_hosts_point_to_systemd(prod, capsys, typed, says):
+def test_process_commands_for_remote_hosts_advise_using_systemd(prod, capsys, typed, says):
     """A command that can't do it from here says how. ``--cluster`` may stand anywhere."""
     for words in ((*typed, "--cluster", str(prod.root)), ("--cluster", str(prod.root), *typed)):
         assert says in stele(capsys, *words, exit_code=2)[1]
 
 
-def test_run_rejects_an_operator_file(prod, tmp_path, capsys):
+def test_run_command_rejects_an_operator_file(prod, tmp_path, capsys):
     """An operator's file is refused before a directory is made."""
     disk = tmp_path / "disk"
     run = ("run", str(prod.cluster_file), "--directory", str(disk))
@@ -307,7 +307,7 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
         nodes_by_name(var, ["a9"])
 
 
-def test_renewal_keeps_the_listen_addresses(tmp_path):
+def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
     """Behind NAT that is not where others reach them. A host may have several."""
     settings, hosts = plan(ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
@@ -318,7 +318,7 @@ def test_renewal_keeps_the_listen_addresses(tmp_path):
     }
 
 
-def test_rewrite_skips_files_of_other_clusters_in_the_directory(prod, tmp_path):
+def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
     """Somebody who operates two clusters has both files in one directory."""
     settings, hosts = plan("cd" * 16, THREE)
     create(tmp_path / "test", settings, hosts, SECRET)
@@ -354,7 +354,9 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     assert capsys.readouterr().out == ""
 
 
-def test_operators_are_created_and_revoked_by_validated_name(prod, monkeypatch, capsys):
+def test_operator_can_be_created_and_revoked_and_invalid_names_are_rejected(
+    prod, monkeypatch, capsys
+):
     """The name stands in a certificate, where it must not mean anybody else."""
     there = ("--cluster", str(prod.root))
     for wrong in ("jörg", "../ann", "ann lee", ""):
@@ -370,7 +372,7 @@ def test_operators_are_created_and_revoked_by_validated_name(prod, monkeypatch, 
     assert revoked == ["operator:ann"]
 
 
-def test_run_writes_settings_to_the_node_file_before_starting(prod, tmp_path, monkeypatch):
+def test_run_command_writes_settings_to_the_node_file_before_starting(prod, tmp_path, monkeypatch):
     """What else the file has stays, and wrong settings change nothing."""
     file, settings = prod.root / "a1.stele", prod.settings()
     trust, config = read_trust_bundle(file), tmp_path / "config.toml"

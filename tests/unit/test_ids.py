@@ -112,7 +112,7 @@ def test_id_text_round_trips(document_id):
 
 
 @given(st.text(st.sampled_from("0123456789abcdefABCDEFg-_ {}\u0661\u0967\uff11"), max_size=40))
-def test_only_canonical_text_is_parsed(text):
+def test_only_canonical_uuid_text_is_parsed(text):
     """In any case (RFC 9562, section 4); what parses formats back to itself in lower case."""
     document_id = parse_document_id(text)
     assert document_id is None or format_document_id(document_id) == text.lower()
@@ -150,7 +150,7 @@ def test_rejects_non_canonical_id_spellings(text):
 
 
 @given(secrets, tenants, tenants, document_ids, counts)
-def test_masking_preserves_time_version_and_partition(
+def test_tenant_mask_preserves_the_timestamp_version_and_partition_of_an_id(
     secret, tenant, other, document_id, partitions
 ):
     """The time, version and variant, and the place; and the same mask gives the id back."""
@@ -166,7 +166,7 @@ def test_masking_preserves_time_version_and_partition(
     assert masked(document_id, mask_of_tenant(secret, "")) == document_id
 
 
-def test_masks_change_58_bits_and_differ_with_the_secret():
+def test_tenant_masks_cover_58_bits_and_depend_on_the_secret():
     """All that is free in every id; whoever lacks the secret has to guess them together."""
     masks = [mask_of_tenant(bytes([number]) * 32, "shop") for number in range(100)]
     assert len(set(masks)) == 100

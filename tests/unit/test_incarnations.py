@@ -197,7 +197,7 @@ TestLostDiskDetection = DisksThatAreLost.TestCase
 TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=30)
 
 
-def test_check_in_succeeds_only_if_the_node_knows_its_last_seen_incarnation():
+def test_checkin_fails_if_the_nodes_disk_lacks_the_incarnation_last_seen_by_the_peer():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
     assert incarnations.check_in(NODE, first, []) == []
@@ -218,7 +218,7 @@ def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
         decode_incarnations(b"")
 
 
-def test_second_hand_incarnation_does_not_replace_the_directly_seen_one():
+def test_incarnation_reported_by_a_third_node_does_not_replace_one_seen_directly():
     """It may be of a disk that is an old copy itself, and was believed by one who was away."""
     disk = Disk({})
     incarnations = Incarnations(disk.engine)

@@ -46,7 +46,7 @@ async def test_a_record_is_shown_without_its_content():
         assert "secret" not in repr(inspection)
 
 
-async def test_shows_hints_and_quarantined_copies():
+async def test_inspection_shows_hints_and_quarantined_copies():
     """Also by one that is no owner: a fallback node."""
     replica, _ = await replica_with(None, owner=False)
     replica.hints.hold(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
@@ -63,7 +63,7 @@ async def test_shows_hints_and_quarantined_copies():
     assert inspect(replica, OTHER, 0).quarantined is None
 
 
-async def test_shows_why_a_record_is_untrusted():
+async def test_inspection_shows_whether_the_replica_is_joining_fenced_or_corrupt():
     """An operator asks because something is wrong."""
     replica, disk = await replica_with(LIVE)
     replica.leased_until_s[0] = float("-inf")

@@ -40,7 +40,7 @@ class Voter:
 
 
 @pytest.mark.parametrize("older_release", [False, True])
-async def test_vote_on_a_key_is_removed_when_its_expired_document_is_removed(older_release):
+async def test_idempotency_vote_is_removed_with_its_expired_document(older_release):
     voter = Voter()
     await voter.vote(FIRST)
     if older_release:
@@ -53,7 +53,7 @@ async def test_vote_on_a_key_is_removed_when_its_expired_document_is_removed(old
     assert await voter.vote(SECOND) == SECOND
 
 
-async def test_vote_on_a_key_is_removed_when_its_document_arrives_already_expired():
+async def test_idempotency_vote_is_removed_if_its_document_arrives_expired():
     voter = Voter()
     await voter.vote(FIRST)
     voter.clock.now_s = 2.0 * HOUR_S

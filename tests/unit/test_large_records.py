@@ -65,14 +65,14 @@ async def test_oversized_request_fails_without_affecting_others(peers):
     assert [await asked[0].outcome(), await asked[2].outcome()] == [[b"before"], [b"after"]]
 
 
-async def test_an_oversized_reply_counts_as_lost_and_the_connection_goes_on(peers):
+async def test_oversized_reply_fails_its_request_but_keeps_the_connection_open(peers):
     dialler, acceptor = peers
     acceptor.answer = lambda link, message: link.reply(message[1], [bytes(message[3])], 0)
     assert await dialler.ask("a2", FRAME_BYTES_MAX).lost() == ("unreachable", True)
     assert await dialler.ask("a2", 1).outcome() == [bytes(1)]
 
 
-async def test_large_replies_are_dropped_while_too_many_bytes_are_unsent(peers, monkeypatch):
+async def test_large_replies_are_dropped_while_the_send_buffer_is_full(peers, monkeypatch):
     monkeypatch.setattr(connection, "UNSENT_REPLY_BYTES_MAX", -1)
     dialler, _ = peers
     assert await dialler.ask("a2", CONTENT).lost() == ("unreachable", True)
@@ -80,7 +80,7 @@ async def test_large_replies_are_dropped_while_too_many_bytes_are_unsent(peers, 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_frames_are_decoded_however_the_stream_is_cut(seed):
+def test_frames_are_decoded_however_the_stream_is_split(seed):
     random, decoder, found = Random(seed), FrameDecoder(FRAME_BYTES_MAX), []
     frames = [[[Op.MERGE, bytes(random.choice([0, 5, 300]))]] for _ in range(8)]
     stream = b"".join(map(encode_frame, frames))
@@ -92,7 +92,7 @@ def test_frames_are_decoded_however_the_stream_is_cut(seed):
     assert (found, decoder.in_frame) == (frames, False)
 
 
-async def test_open_requests_are_limited_in_bytes():
+async def test_total_size_of_requests_in_flight_is_limited():
     class Answers(list):
         def reply(self, request_id, *_):
             self.append(request_id)

@@ -113,7 +113,7 @@ def test_gained_and_lost_partitions_are_reported_per_member(changes):
             assert layout.lost_by(node) == tuple(sorted(before - after))
 
 
-def test_a_phase_waits_for_every_member(changes):
+def test_phase_does_not_advance_until_every_member_has_finished_it(changes):
     """Also for those that leave: they may have what nobody else has."""
     for layout in chain(*changes):
         if not layout.is_stable:
@@ -214,7 +214,7 @@ def test_node_without_partitions_joins_and_leaves_without_a_data_transfer(
     assert (left.phase, left.epoch, left.ids) == (Phase.STABLE, 4, THREE.ids)
 
 
-def test_changing_weights_leaves_other_weights_unchanged():
+def test_changing_some_node_weights_leaves_the_others_unchanged():
     four = changed(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
     *_, after = steps(changed(four, weights={NodeId("a1"): 0.01, NodeId("a4"): 2.0}))
     assert [one.weight for one in after.members] == [0.01, 1.0, 1.0, 2.0]
@@ -240,7 +240,7 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
     assert len(largest.encoded) < FRAME_BYTES_MAX - 64 * 1024
 
 
-def test_tied_vote_stays_undecided_while_the_partition_is_rebalancing():
+def test_tied_key_election_stays_undecided_while_the_partition_is_rebalancing():
     """Regression by design: who votes since it moves was not asked when the others were."""
     bodies = [b"x" * 16, b"y" * 16]
     assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING

@@ -118,7 +118,7 @@ def test_staging_rejects_a_node_that_cannot_join(node, refusal, why):
     assert changes.met == []
 
 
-def test_a_cluster_that_has_moved_from_one_host_to_several_can_grow():
+def test_node_can_join_a_cluster_that_was_converted_from_one_host_to_several():
     """Its layout has the loopback addresses of before, until owners change again."""
     changes = Changes(host="10.0.0.1")
     changes.stage(newcomer(host="10.0.0.9"))
@@ -139,7 +139,7 @@ def test_weight_must_be_positive_and_within_the_limit(weight, fits):
             changes.stage(weights={"a2": weight})
 
 
-def test_commit_starts_the_planned_change_once_all_nodes_are_up():
+def test_committing_starts_the_staged_change_only_if_all_nodes_are_up():
     changes = Changes()
     with pytest.raises(Refused, match="nothing is staged"):
         changes.commit()

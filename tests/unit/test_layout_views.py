@@ -36,7 +36,7 @@ SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000
 NAMES = [NodeId(f"a{number}") for number in range(1, 6)]
 
 
-def test_new_node_gets_free_ports_when_its_regions_block_is_full():
+def test_new_node_gets_free_ports_when_its_regions_port_range_is_full():
     """The next ones belong to another region, so the node gets the next that are free."""
     settings = plan_cluster(cluster_id="0" * 32, nodes=99, regions=2, port_base=8000, config=None)
     for name, port in (("a100", 8200), ("a101", 8300)):
@@ -93,7 +93,7 @@ def _view(layout, total, node):
     return LayoutView(node, "a", layout.ids[0], "", own, total, 1.0, 0, 0, {}, [], [], 0.0)
 
 
-def test_progress_includes_replicas_filled_in_the_current_step():
+def test_progress_counts_replicas_already_copied_in_the_current_step():
     """A step may take hours, and is one number until then."""
     members = [member(f"a{number}", zone=f"z{number}", number=number) for number in (1, 2, 3)]
     first = changed(first_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)])
@@ -120,7 +120,7 @@ wishes = st.builds(
 
 
 @given(st.lists(wishes, max_size=4))
-def test_latest_staged_change_of_a_node_wins(said):
+def test_latest_staged_change_for_a_node_overrides_earlier_ones(said):
     """Nobody both joins and leaves, and nothing is staged for one that leaves."""
     staged = Staged()
     for wish in said:
@@ -138,7 +138,7 @@ def test_latest_staged_change_of_a_node_wins(said):
 
 
 @given(st.lists(st.sampled_from("ab"), max_size=6), st.data())
-def test_editing_nodes_preserves_the_rest_of_the_file(regions, data):
+def test_adding_or_removing_nodes_preserves_the_rest_of_the_cluster_file(regions, data):
     """An operator's comments, and what is set, are none of a new node's business."""
     text = "# a word of mine\n" + render_cluster_file(SETTINGS)
     text = text.replace('id = "a1"\n', 'id = "a1"  # below the window\n')
@@ -237,7 +237,7 @@ seen = st.builds(
     st.dictionaries(st.sampled_from(NODES["a"]), seen),
     st.dictionaries(st.sampled_from(NODES["b"]), seen),
 )
-def test_region_pair_view_aggregates_the_responding_nodes(of_b, of_a):
+def test_replication_status_between_regions_aggregates_all_responding_nodes(of_b, of_a):
     """The latest watermark, all that waits, and cut off only if none gets through."""
     said = {node: {"b": one} for node, one in of_b.items()}
     said |= {node: {"a": one} for node, one in of_a.items()}

@@ -56,7 +56,7 @@ def test_fenced_partition_is_not_prioritised_or_marked_complete(replica):
     assert ledger.requested(A2) == [P]
 
 
-def test_pending_repair_is_cleared_by_any_repair_that_started_later(replica):
+def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(A2)
     replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
@@ -108,7 +108,7 @@ def test_rejects_malformed_queries(replica, region, row):
     assert not any(ledger.requested(peer) for peer in (A1, A2, B1, B2))
 
 
-def test_repair_counts_only_for_requests_made_before_it_started(replica):
+def test_repair_satisfies_only_requests_made_before_it_started(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)

@@ -38,7 +38,7 @@ def _met(created_ms, tombstone):
 @given(
     st.integers(-1, 1) | st.integers(-90_000, 90_000), st.integers(0, 90_000), st.integers(0, 2**14)
 )
-def test_late_tombstone_is_never_added_to_a_purge_already_agreed_to(
+def test_late_tombstone_is_not_added_to_a_purge_that_was_already_agreed(
     later_ms, deleted_ms, delete_at_ms
 ):
     """It would leave this disk at once, while the document lives on with the other owners."""
@@ -66,7 +66,7 @@ _states = st.builds(PurgeState, _few, _few, _few, st.booleans())
 
 
 @given(_states, _few, _few)
-def test_purge_state_only_advances_and_a_missed_purge_fences_the_replica(
+def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
     state, bucket, newest_deleted_ms
 ):
     """Rules 5 to 7, by what each number has to be afterwards."""
@@ -124,6 +124,6 @@ def test_no_record_counts_as_possibly_purged_before_the_first_purge():
     assert _lifecycle().maybe_purged_before_ms < 0
 
 
-def test_a_bucket_is_never_shorter_than_a_millisecond():
+def test_purge_bucket_is_never_shorter_than_a_millisecond():
     settings = LifecycleSettings(purge_bucket_s=1e-6)
     assert Lifecycle(ClockGuard(CLOCK, settings), settings, partitions=1).bucket_ms == 1

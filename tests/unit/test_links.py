@@ -140,7 +140,7 @@ def test_connection_errors_map_to_distinct_findings(node, error, code):
     assert findings.connection_finding(node, error).code == code
 
 
-def test_node_that_accepts_but_never_responds_times_out_instead_of_being_down(node):
+def test_node_that_accepts_connections_but_never_responds_is_reported_as_timed_out(node):
     """As behind a network that drops long packets: TCP connects, and no handshake arrives."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = at(node, server.getsockname()[1])

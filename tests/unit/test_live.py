@@ -30,7 +30,7 @@ ROTATIONS = ("rename", "rename and create", "rename and delete", "copytruncate")
 
 
 @given(st.lists(st.tuples(st.sampled_from(ROTATIONS), *[st.integers(0, 3)] * 3), max_size=4))
-def test_follow_shows_every_line_once_across_rotations(tmp_path_factory, rotations):
+def test_following_logs_shows_every_line_once_across_rotations(tmp_path_factory, rotations):
     """Lines are written before the rotation, before the process reopens its log, and after."""
     var = tmp_path_factory.mktemp("var")
     (var / "cluster.toml").write_text(render_cluster_file(SETTINGS))
@@ -72,7 +72,7 @@ def test_follow_shows_every_line_once_across_rotations(tmp_path_factory, rotatio
     assert [json.loads(line)["text"] for line in shown.getvalue().splitlines()] == written
 
 
-def test_follow_waits_for_the_end_of_a_line(tmp_path):
+def test_following_logs_waits_until_a_line_is_complete(tmp_path):
     path = tmp_path / "a1.log"
     path.write_text("1\n2\n3")
     with closing(LogFile(path)) as file, path.open("ab", buffering=0) as log:
@@ -84,7 +84,7 @@ def test_follow_waits_for_the_end_of_a_line(tmp_path):
         assert file.read_new() == ["4", "5"]
 
 
-def test_logs_shows_the_requested_number_of_long_lines(tmp_path, capsys):
+def test_logs_command_shows_the_requested_number_of_lines_even_if_they_are_long(tmp_path, capsys):
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
     (tmp_path / "log").mkdir()
     lines = [f"{number}" * 40_000 for number in range(5)]
@@ -135,7 +135,7 @@ def serve_events(patch, rings, down=()):
 
 @settings(max_examples=30)
 @given(st.lists(st.none() | st.sampled_from([node.id for node in NODES])))
-def test_prints_each_event_once_and_in_order(steps):
+def test_events_command_prints_each_event_once_and_in_order(steps):
     """What happens, on which node, however often somebody looks (None)."""
     rings = {node.id: EventRing("b00t") for node in NODES}
 
@@ -153,7 +153,7 @@ def test_prints_each_event_once_and_in_order(steps):
     assert told == [number for number, name in enumerate(steps) if name is not None]
 
 
-def test_reports_an_outage_and_its_end_once_each(monkeypatch, capsys):
+def test_events_command_reports_a_node_outage_and_its_end_only_once(monkeypatch, capsys):
     """If none answers from the beginning, there is nothing to follow."""
     down = {node.id for node in NODES}
     rings = {node.id: EventRing("b00t") for node in NODES}

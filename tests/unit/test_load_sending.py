@@ -192,7 +192,7 @@ def test_stalled_restore_fails_with_the_reason():
             asyncio.run(sending.run(RestoreItem(line, 0) for line in lines_of(3)))
 
 
-def test_restore_sends_live_documents_first_with_last_complete_backup_time():
+def test_restore_sends_live_documents_before_tombstones():
     """A layer without some node vouches for nothing, and none vouches for a doubtful partition."""
     alive, deleted = lines_of(40), lines_of(5, seed=1, deleted_at_ms=2)
     layers = [
@@ -212,7 +212,7 @@ def test_restore_sends_live_documents_first_with_last_complete_backup_time():
     assert {one.complete_to_ms for one in first} == {0, 10}
 
 
-def test_a_batch_is_never_longer_than_a_node_accepts():
+def test_restore_batch_never_exceeds_the_request_size_limit():
     """With every character escaped, it has less than a mebibyte."""
     import msgspec
 
@@ -232,7 +232,7 @@ def test_nothing_is_restored_from_a_corrupt_backup(tmp_path):
         check_intact(backup)
 
 
-def test_a_backup_is_found_in_a_directory(tmp_path):
+def test_backup_can_be_opened_from_a_directory(tmp_path):
     lines = lines_of(3)
     with open_source(write_backup(tmp_path / "backup", lines)) as backup:
         assert {line.id for line in backup.newest()} == {line.id for line in lines}
@@ -242,7 +242,7 @@ def test_a_backup_is_found_in_a_directory(tmp_path):
 
 @pytest.mark.parametrize("name", [".", "stele", "/backup/stele"])
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd.compress, lzma.compress])
-def test_a_backup_is_found_in_a_tar_file(tmp_path, monkeypatch, name, compress):
+def test_backup_can_be_opened_from_a_tar_file(tmp_path, monkeypatch, name, compress):
     """However it was packed, and by Python 3.11.2, whose ``extractall`` knows no filter."""
     extract = tarfile.TarFile.extractall
     monkeypatch.setattr(

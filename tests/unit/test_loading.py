@@ -169,7 +169,7 @@ def test_unambiguous_format_is_detected(content, texts):
         ("plot.m", "x = 1;\n%\ny = 2;\n"),
     ],
 )
-def test_percent_comments_are_not_taken_for_fortune_separators(name, content):
+def test_percent_comments_are_not_mistaken_for_fortune_file_separators(name, content):
     """Such a file would be cut into pieces."""
     assert "--format fortune" in _reason(_read(content, name))
     assert len(_texts(_read(content, name, file_format=InputFormat.FORTUNE))) == 2
@@ -289,7 +289,7 @@ def test_fortune_files_round_trip(texts, closed):
     st.booleans(),
     st.sampled_from([None, 1]),
 )
-def test_repeated_idempotency_key_is_skipped_if_equal_and_rejected_otherwise(
+def test_repeated_key_is_skipped_if_the_content_is_equal_and_rejected_otherwise(
     written, ascii_only, indent
 ):
     """First use of a key: a document. Again with the same body: a duplicate. Else: a refusal."""
@@ -310,7 +310,7 @@ def test_repeated_idempotency_key_is_skipped_if_equal_and_rejected_otherwise(
 
 
 @given(st.integers(CONTENT_BYTES_MAX - 3, CONTENT_BYTES_MAX + 3), st.sampled_from("aé€😀"))
-def test_content_limit_is_measured_in_utf_8_bytes(length, character):
+def test_content_limit_is_measured_in_utf8_bytes(length, character):
     count = length // len(character.encode())
     text = character * count + "a" * (length - count * len(character.encode()))
 
@@ -332,7 +332,7 @@ def test_loader_limits_match_the_server_limits():
     assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX)
 
 
-def test_key_is_derived_from_content_and_ttl():
+def test_default_key_is_derived_from_content_and_ttl():
     """So a second run, another form and a later version meet the document and do not double it."""
     digest = hashlib.sha256("Größe, in m".encode()).hexdigest()
     for name in ("a.jsonl", "a.json", "a.csv"):
@@ -381,7 +381,7 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
     "content",
     ["".join(f"{json.dumps(one)},\n" for one in MESSAGES), json.dumps(MESSAGES, indent=1)],
 )
-def test_column_option_selects_the_json_field(content):
+def test_column_option_selects_the_json_field_to_load_as_content(content):
     """As from a column of a table; without its name the refusal says what to type."""
     *ignored, first, second = _read(content, "a.json", column="text")
     assert [item.description for item in ignored] == [
@@ -405,19 +405,19 @@ def _dump(name, columns, *rows):
 @pytest.mark.parametrize("name", ["a.csv", "a.json", "a.jsonl"])
 class TestKeyValueDumps:
     @pytest.mark.parametrize("column", ["value", None])
-    def test_keys_and_ttls_are_loaded(self, name, column):
+    def test_key_and_ttl_columns_are_loaded(self, name, column):
         """Regression: they were dropped silently, and equal values became one document."""
         rows = [("session:ann", "active", 3600), ("session:bob", "active", 60)]
         items = _read(_dump(name, f"key {column or 'content'} ttl", *rows), name, column=column)
         assert [(item.idempotency_key, item.content, item.ttl_seconds) for item in items] == rows
 
-    def test_a_key_is_any_utf_8_of_up_to_255_bytes(self, name):
+    def test_key_may_be_any_utf8_text_of_up_to_255_bytes(self, name):
         rows = [(key, "v") for key in ("café", "界" * 85, "界" * 85 + "x")]
         *valid, too_long = _read(_dump(name, "key content", *rows), name)
         assert [(item.idempotency_key, item.content) for item in valid] == rows[:2]
         assert "1 to 255 bytes in UTF-8" in too_long.reason
 
-    def test_each_ignored_column_is_named_once(self, name):
+    def test_each_ignored_column_is_reported_once(self, name):
         rows = [("k1", "a", "text", "x", 5), ("k2", "b", "text", "y", 5)]
         dump = _dump(name, "idempotency_key key value content expires", *rows)
         *ignored, first, second = _read(dump, name, column="value")
@@ -435,7 +435,7 @@ class TestKeyValueDumps:
         assert why in reason
 
 
-def test_the_number_of_reported_fields_is_limited():
+def test_number_of_ignored_fields_that_are_reported_is_limited():
     dump = "".join(f'{{"content": "{number}", "f{number}": 0}}\n' for number in range(300))
     ignored = [item for item in _read(dump, column="content") if isinstance(item, Skipped)]
     assert len(ignored) == 101

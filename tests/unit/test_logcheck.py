@@ -37,7 +37,7 @@ def test_truncated_log_is_not_reported_as_corrupt(payloads, cut):
 
 @given(payloads=payloads, which=st.integers(0, 19), length=st.integers(0, 0xFFFF))
 @settings(deadline=None)
-def test_wrong_record_length_is_corruption(payloads, which, length):
+def test_wrong_record_length_is_reported_as_corruption(payloads, which, length):
     """In any record, by any number of bits, also in the last one, behind which there is nothing.
 
     LevelDB would take it for a write that was under way.
@@ -150,7 +150,7 @@ def test_flipped_bit_in_the_last_batch_is_corruption(sizes, seed):
         assert torn_at(bytes(damaged)) is None
 
 
-def test_a_record_with_a_wrong_checksum_and_mostly_zeros_is_torn():
+def test_record_with_a_wrong_checksum_and_mostly_zeros_is_a_torn_write():
     """The file has grown, its pages have not arrived."""
     log = record(b"one") + record(b"two")
     torn = b"\x12\x34\x56\x78" + record(b"three" + bytes(5000))[4:]
@@ -212,7 +212,7 @@ def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
         assert find_broken_batch(BytesIO(torn)) == (synced_bytes, False, True)
 
 
-def test_lost_sector_is_reported_as_torn_and_followed_by_a_later_commit():
+def test_lost_sector_before_the_last_commit_is_reported_as_having_later_commits():
     synced = log_ending_at(100)
     log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
     for sector in range(3):
@@ -232,6 +232,6 @@ def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruptio
 
 
 @pytest.mark.parametrize("zeros", range(1, 9))
-def test_a_log_whose_preallocated_space_is_nearly_used_up_is_intact(zeros):
+def test_log_with_little_preallocated_space_left_is_not_reported_as_corrupt(zeros):
     """Otherwise the older of two logs would count as corrupt."""
     assert find_broken_batch(BytesIO(record(b"one") + bytes(zeros))) is None

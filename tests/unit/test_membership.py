@@ -70,7 +70,7 @@ def test_membership_does_not_depend_on_message_order(news, random):
 
 @settings(max_examples=30)
 @given(news_of_peers, news_of_peers)
-def test_one_exchange_synchronises_both_views(left, right):
+def test_one_gossip_exchange_synchronises_both_nodes(left, right):
     """Two messages there and one back are enough, whatever each knew alone."""
     a, b = member(A), member(B)
     a.receive([row for row in left if row.node != B], 1.0)
@@ -138,7 +138,7 @@ almost_rows = st.lists(
 
 @settings(max_examples=30)
 @given(anything | almost_rows)
-def test_garbage_raises_only_value_error(raw):
+def test_malformed_gossip_raises_only_value_error(raw):
     """Whatever a broken peer sends, nothing else comes out than rows or that one error."""
     for kind in (News, Digest):
         try:

@@ -226,7 +226,7 @@ def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged)
             assert life.fetch(document_id) is expected
 
 
-def test_low_disk_rejects_new_documents_but_accepts_deletes():
+def test_replica_low_on_disk_space_rejects_new_documents_but_accepts_deletes():
     """Whoever coordinates: its own clients get 507, those of others must not fill it either."""
     life = Life()
     life.join(IDS[0], LIVE)
@@ -246,7 +246,7 @@ def test_low_disk_rejects_new_documents_but_accepts_deletes():
 
 @given(was=STATES)
 @settings(deadline=None)
-def test_corrupt_expired_record_is_removed_using_the_index(was):
+def test_corrupt_expired_record_is_removed_using_the_expiry_index(was):
     """Its own bytes can not, and once the others have purged theirs nobody has a sound copy."""
     life = Life()
     life.join(IDS[0], was)

@@ -67,7 +67,7 @@ records = st.binary(max_size=3)
 
 
 @given(st.lists(st.tuples(st.sampled_from(TARGETS), records, st.floats(0, 9)), max_size=12))
-def test_records_for_one_target_in_one_tick_share_an_ordered_request(sent):
+def test_records_sent_to_a_target_in_one_loop_iteration_share_a_request_in_order(sent):
     """For itself and as a hint are two: the receiver does different things with them."""
     sending = Sending()
     for target, record, deadline_s in sent:
@@ -138,7 +138,7 @@ _anything = st.recursive(
 
 
 @given(st.lists(_anything, max_size=3))
-def test_every_sender_gets_an_outcome_for_any_response(answer):
+def test_every_sender_gets_an_outcome_even_for_a_malformed_or_lost_response(answer):
     """A write that nobody tells of its loss waits for its deadline."""
     assert list(map(len, Sending().outcomes(answer, 3))) == [1, 1, 1]
     lost = Lost("timeout", "no answer in time", sent=True)

@@ -74,7 +74,7 @@ def test_each_quorum_size_has_a_distinct_label(copies):
     ("failure", "outcome"),
     [(None, "ok"), (WriteTimeout("late"), "write-timeout"), (DiskLow("low"), "disk-low")],
 )
-async def test_each_call_is_counted_once_by_its_outcome(failure, outcome):
+async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
     """A create counts as many times as it has documents."""
     calls, memory = CoordinatorMetrics(3), MemoryStore(partition=3)
     memory.failure = failure
@@ -110,7 +110,7 @@ def _peers(count):
 
 
 @given(st.lists(st.integers(0, 5), max_size=3 * PEERS_MAX))
-def test_per_peer_metric_keeps_the_largest_values_and_the_total(counts):
+def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
     """Hints for example: `stele top` and the dashboard add them up."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
     shown = limit_peer_series(values, sum)
@@ -158,7 +158,7 @@ def test_estimated_percentile_is_in_the_same_bucket_as_the_true_one(durations, s
 
 
 @given(_durations, st.lists(st.floats(0.01, 1.0), min_size=2))
-def test_percentiles_are_monotonic_and_none_without_samples(durations, shares):
+def test_percentiles_are_monotonic_and_undefined_without_samples(durations, shares):
     """p99 is at least p50. Of nothing there is none, nor a zero, which would look good."""
     found = [percentile(buckets(durations), share) for share in sorted(shares)]
     assert found == sorted(found)

@@ -102,7 +102,7 @@ class World:
 def in_each_case(*says):
     """Makes a test of a coroutine that gets the world, and what each of its regions says."""
 
-    def test_of(check):
+    def decorate(check):
         @virtually
         async def test():
             world = World()
@@ -118,7 +118,7 @@ def in_each_case(*says):
 
         return test
 
-    return test_of
+    return decorate
 
 
 async def result_of(request):
@@ -129,7 +129,7 @@ async def result_of(request):
 
 
 @in_each_case((None,), *[(None, NEW, OLD, *UNABLE)] * 2)
-async def test_local_miss_is_served_by_any_region_that_has_the_document(world, case):
+async def test_document_missing_locally_is_read_from_any_region_that_has_it(world, case):
     """Rule 5. Without one, each region has to say that it lacks it."""
     _, *others = case
     before = world.others.read_count, world.others.found_count
@@ -186,7 +186,7 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
 
 
 @in_each_case((NEW, REFUSES), *[(None, OLD, DELETED, *UNABLE)] * 2)
-async def test_each_region_write_reports_the_combined_result(world, case):
+async def test_write_at_level_each_quorum_combines_the_results_of_all_regions(world, case):
     """Rules 8 and 9: if some region can't be reached, no other one has it either."""
     stored, failed = await result_of(world.each.write(ID, world.write_here, world.deadline_s))
     here, *others = case
@@ -213,7 +213,7 @@ async def test_each_region_write_reports_the_combined_result(world, case):
 
 
 @in_each_case((None, NEW, DELETED, REFUSES, LATE), *[(None, NEW, OLD, DELETED, *UNABLE)] * 2)
-async def test_each_region_read_merges_the_records_of_all_regions(world, case):
+async def test_read_at_level_each_quorum_merges_the_records_of_all_regions(world, case):
     """Rule 10: a deletion in any of them is enough, and otherwise all have to answer."""
     options = ReadOptions(2, sloppy=True, each_region=True)
     found, failed = await result_of(world.each.read(ID, options, world.read_here, world.deadline_s))
@@ -245,7 +245,7 @@ def counted(case):
 
 @pytest.mark.parametrize("before_ms", [0, 1])
 @virtually
-async def test_region_is_queried_until_its_watermark_passes_the_id_timestamp(before_ms):
+async def test_remote_region_is_queried_only_if_its_watermark_is_older_than_the_id(before_ms):
     """Rule 4. An id without a time says nothing of it."""
     world = World()
     for node in ("b1", "b2", "b3"):

@@ -191,7 +191,7 @@ def test_new_region_gets_a_pending_repair_for_every_partition():
     assert not any(key.startswith(OUTBOX_PREFIX) for key in disk.values), "nobody wants them"
 
 
-def test_nothing_is_written_without_other_regions():
+def test_single_region_cluster_writes_no_outbox_rows():
     """A cluster of one region pays nothing for those that others have."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -283,7 +283,7 @@ def test_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
     assert outbox.watermark_ms("b") == told_ms == wall.now_ms + 1000
 
 
-def test_later_pending_repair_does_not_advance_the_watermark():
+def test_scheduling_a_repair_does_not_advance_the_watermark_past_unsent_writes():
     """Regression: a region was told that all had arrived, and said that a document is not there."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())

@@ -95,7 +95,7 @@ def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, part
 
 
 @given(regions, st.booleans())
-def test_write_plans_with_the_same_group_id_have_the_same_targets(region, sloppy):
+def test_write_plans_in_the_same_batching_group_have_the_same_targets(region, sloppy):
     seen = {}
     for partition in range(PARTITIONS):
         plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)
@@ -131,7 +131,7 @@ def test_ownership_matches_the_ring(region):
 
 
 @given(regions, st.lists(st.integers(0, 6)))
-def test_plans_change_only_after_a_membership_notification(region, changes):
+def test_cached_plans_change_only_after_a_membership_notification(region, changes):
     """One by one, for a large region is not looked through for each of its connections."""
     for change in changes:
         node, before = NodeId(f"a{change}"), plans_of(region.placement)

@@ -99,7 +99,7 @@ test_stored_id_is_never_reported_absent_by_the_native_core = RememberingNatively
 
 @both
 @given(times_ms=st.lists(_times_ms, min_size=1))
-def test_id_newer_than_all_stored_ids_is_absent_without_a_lookup(make, times_ms):
+def test_id_newer_than_all_stored_ids_is_reported_absent_without_a_disk_lookup(make, times_ms):
     """Or every create would pay for a look-up on every replica."""
     presence = make(0, generation_ids=8)
     for number, time_ms in enumerate(times_ms):
@@ -108,7 +108,7 @@ def test_id_newer_than_all_stored_ids_is_absent_without_a_lookup(make, times_ms)
 
 
 @both
-def test_at_most_two_generations_of_ids_are_kept(make):
+def test_presence_filter_keeps_at_most_two_generations_of_ids(make):
     """A bound on memory, however many are stored in one millisecond."""
     presence = make(0, generation_ids=8)
     ids = [uuid7(number, bytes(10)) for number in range(1, 200)]
@@ -137,7 +137,7 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
 
 
 @both
-def test_keys_need_a_lookup_until_indexing_is_complete(make):
+def test_keyed_ids_need_a_disk_lookup_until_the_startup_scan_is_complete(make):
     """What was stored before the start may be among those not seen yet."""
     presence = make(0)
     assert not presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))
@@ -146,7 +146,7 @@ def test_keys_need_a_lookup_until_indexing_is_complete(make):
 
 
 @both
-def test_an_id_from_the_future_does_not_make_new_ids_need_a_lookup(make):
+def test_id_with_a_future_timestamp_does_not_force_disk_lookups_for_new_ids(make):
     presence, future = make(0, generation_ids=4, filter_ids=64), uuid7(10**6, bytes(range(10)))
     presence.set_horizon(100)
     for one in (future, *(uuid7(at_ms, bytes(10)) for at_ms in range(1, 20))):

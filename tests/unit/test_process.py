@@ -75,7 +75,7 @@ async def test_process_stops_at_once_when_no_drain_is_needed(drain_s, number):
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1])
-async def test_a_log_that_was_renamed_is_opened_again(tmp_path, number):
+async def test_renamed_log_file_is_reopened_on_a_signal(tmp_path, number):
     """Regression: whoever rotated logs in the usual way ended the node, without a line."""
     path = tmp_path / "a1.log"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
@@ -129,7 +129,7 @@ print("ready")
 """
 
 
-def test_early_reopen_signals_do_not_kill_a_starting_process(tmp_path):
+def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
     """Logs are rotated at any time, and Python needs most of a second to begin."""
     log = tmp_path / "a1.log"
     with node_signals_blocked():
@@ -175,7 +175,7 @@ def test_unexpected_exception_propagates_with_its_traceback():
 
 
 @given(acts=st.lists(st.sampled_from(["write", "rename", "copytruncate", "reopen"]), max_size=30))
-def test_log_rotation_loses_no_lines_and_leaves_no_holes(tmp_path_factory, acts):
+def test_log_rotation_loses_no_lines_and_leaves_no_null_bytes(tmp_path_factory, acts):
     """Whoever opened the file, here without O_APPEND, as ``> a1.log`` in a shell does."""
     directory = tmp_path_factory.mktemp("log")
     path = directory / "a1.log"

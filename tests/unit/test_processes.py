@@ -74,7 +74,7 @@ def _pid(var, name="a1"):
     return found and found.pid
 
 
-def test_a_node_that_starts_is_found_by_its_pid_file(var, started, tmp_path_factory):
+def test_starting_node_is_found_by_its_pid_file(var, started, tmp_path_factory):
     """Also on a disk of its own, behind a link; nothing may be taken from it."""
     var.node_directory("a1").rmdir()
     var.node_directory("a1").symlink_to(tmp_path_factory.mktemp("disk"))
@@ -84,7 +84,7 @@ def test_a_node_that_starts_is_found_by_its_pid_file(var, started, tmp_path_fact
 
 
 @pytest.mark.parametrize("whose", ["another program", "another node", "another VAR"])
-def test_reused_pid_is_not_taken_for_the_node(var, started, whose):
+def test_reused_pid_is_not_mistaken_for_the_node(var, started, whose):
     """Pids are reused: after a reboot the file may name anyone's process."""
     arguments = {
         "another program": ["x"],
@@ -102,7 +102,9 @@ def test_ignores_a_corrupt_pid_file(var, content):
     assert _pid(var) is None
 
 
-def test_finds_a_node_by_its_database_lock_and_ignores_hard_linked_copies(var, started, tmp_path):
+def test_node_is_found_by_its_database_lock_but_not_through_a_hard_linked_copy(
+    var, started, tmp_path
+):
     """Without ``VAR/run``. ``cp -al`` makes a copy with the same lock, which may be removed."""
     shutil.rmtree(var.root / "run")
     pid = _sleeper(started, _as_node(var), LOCKED.format(str(var.node_directory("a1") / "LOCK")))
@@ -158,7 +160,7 @@ def test_zombie_process_counts_as_stopped(var, started):
     assert var.names_with_pid_file() == []
 
 
-def test_a_process_that_ignores_the_request_to_stop_is_killed_and_named(var, started):
+def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, started):
     """The operator is told, because a node that had to be killed deserves a look."""
     ignores = "signal.signal(signal.SIGINT, signal.SIG_IGN)"
     _sleeper(started, _as_node(var), ignores, noted=var.pid_file("a1"))
@@ -166,7 +168,7 @@ def test_a_process_that_ignores_the_request_to_stop_is_killed_and_named(var, sta
     assert started[0].wait() == -signal.SIGKILL
 
 
-def test_a_process_that_was_just_spawned_is_alive(var):
+def test_newly_spawned_process_counts_as_alive(var):
     """Else a command that looks at once takes it for one that has ended at its start."""
     place = var.process_path("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
@@ -177,7 +179,7 @@ def test_a_process_that_was_just_spawned_is_alive(var):
         assert is_alive
 
 
-def test_node_counts_as_alive_during_exec(var):
+def test_node_counts_as_alive_while_it_reexecutes_itself(var):
     """It runs its own command again after it has found its database damaged."""
     anew = (
         "import os, sys; *rest, left, place = sys.orig_argv\n"
@@ -193,7 +195,7 @@ def test_node_counts_as_alive_during_exec(var):
         assert var.log_file("a1").read_text() == "ended\n"
 
 
-def test_a_spawned_process_is_in_a_session_of_its_own_and_writes_to_its_log(var):
+def test_spawned_process_has_its_own_session_and_writes_to_its_log(var):
     """Ctrl-C in the terminal reaches the command, not the nodes."""
     log = var.root / "a1.log"
     log.write_text("before\n")
@@ -233,7 +235,7 @@ def test_last_log_message_of_a_traceback_is_its_exception(tmp_path):
     assert processes.last_log_message(tmp_path / "none", 0) == ""
 
 
-def test_kills_only_the_leftover_processes_of_a_test_run(tmp_path):
+def test_test_cleanup_kills_only_the_processes_of_its_own_run(tmp_path):
     """Another run has a directory of its own, perhaps with a name that begins alike."""
     mine, other = tmp_path / "run-1", tmp_path / "run-10"
     command = [sys.executable, "-c", "import signal; signal.pause()"]
@@ -449,7 +451,7 @@ def make_machine(tmp_path, monkeypatch):
     return make
 
 
-def test_a_slow_start_is_waited_for_as_long_as_there_is_progress(make_machine):
+def test_startup_does_not_time_out_while_nodes_make_progress(make_machine):
     """Regression: after 30 s all nodes of a busy machine were stopped again, however far."""
     machine = make_machine(lambda s: None if s > 500 else f"{500 - s // 25} partitions to go")
     assert machine.wait()
@@ -457,7 +459,7 @@ def test_a_slow_start_is_waited_for_as_long_as_there_is_progress(make_machine):
     assert "waiting for a1 (499.0 partitions to go)" in machine.told.getvalue()
 
 
-def test_waiting_message_is_short_for_many_nodes(tmp_path):
+def test_startup_progress_message_stays_short_with_many_nodes(tmp_path):
     """A line for each of 27 nodes would fill the screen each time."""
 
     def late(name, reason):

@@ -87,7 +87,7 @@ def reason(text, now_s=NOW_S):
 
 
 @pytest.mark.parametrize("algorithm", KEYS)
-def test_accepts_each_key_type(algorithm):
+def test_tokens_signed_with_each_supported_key_type_are_accepted(algorithm):
     """Scopes that the provider has for others are ignored. Revocations go by when it was issued."""
     grant = Grant(
         "auth0|ann", "shop", frozenset({Scope.READ, Scope.DELETE}), NOW_S - 10, NOW_S + 10
@@ -129,7 +129,7 @@ def test_token_algorithm_must_match_its_key():
     assert reason(token("ES256", kid="RS256")) is Reason.SIGNATURE
 
 
-def test_fetches_a_new_key_and_drops_the_old_one():
+def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
     """Whoever remembers tokens hears of it; keys that can't be read change nothing."""
     before, after = ec.generate_private_key(ec.SECP256R1()), KEYS["ES256"]
     checked, provider = verifier(published(old=before))
@@ -154,7 +154,7 @@ def test_fetches_a_new_key_and_drops_the_old_one():
     assert heard == ["missing", "changed", "missing"]
 
 
-def test_scopes_can_be_in_several_claims():
+def test_scopes_are_read_from_several_configured_claims():
     provider = IdentityProvider(replace(SETTINGS, scope_claim=("scp", "roles", "none")))
     provider.use(published(**KEYS))
     checked = Verifier(SECRET, CLUSTER_ID, provider)
@@ -163,7 +163,7 @@ def test_scopes_can_be_in_several_claims():
     assert checked.verify(service, NOW_S).scopes == {Scope.DELETE}
 
 
-def test_unknown_key_is_retryable_while_the_provider_is_down():
+def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_down():
     """Else the sender is to come again: the token may be signed with a new key."""
     keys = published(ES256=KEYS["ES256"])
     checked, provider = verifier(keys)
@@ -227,7 +227,9 @@ def log(logged):
     return structlog.wrap_logger(None, processors=[logged], wrapper_class=wrapper)
 
 
-async def test_unknown_key_triggers_a_refetch(log, logged, monkeypatch):
+async def test_unknown_signing_key_triggers_a_refetch_of_the_providers_keys(
+    log, logged, monkeypatch
+):
     """A provider that is away, or answers nonsense, changes nothing, and the log says so once."""
     monkeypatch.setattr(providerkeys, "FETCH_INTERVAL_MIN_S", 0.0)
     answers = iter([OLD, OSError("refused"), OSError("refused"), b"{}", NEW, *[NEW] * 9])
@@ -300,7 +302,7 @@ async def test_cached_keys_survive_a_restart_without_the_provider(tmp_path, log,
     assert told.count("provider.keys_not_recalled") == 3
 
 
-async def test_uses_the_proxy_from_the_environment(serve, monkeypatch):
+async def test_key_download_uses_the_proxy_from_the_environment(serve, monkeypatch):
     """Hosts in companies often have no other way out."""
     proxy = await serve(web.Response(body=OLD))
     monkeypatch.setenv("http_proxy", proxy.removesuffix("/keys"))

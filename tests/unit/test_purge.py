@@ -285,7 +285,7 @@ async def test_veto_is_cleared_when_the_partition_moves_away():
 
 
 @virtually
-async def test_repeated_vetoes_keep_the_time_of_the_first():
+async def test_repeated_vetoes_keep_the_timestamp_of_the_first_veto():
     net = Net()
     await net.fill()
     since_ms = net.first.clock.wall_ms()
@@ -330,7 +330,7 @@ async def test_replica_with_different_tombstones_vetoes_the_purge(where):
     ],
 )
 @virtually
-async def test_purge_skips_a_remote_node_only_if_its_region_reports_it_absent(
+async def test_purge_skips_a_remote_node_only_if_its_own_region_reports_it_as_absent(
     silent, tellers, refusal
 ):
     """All that answer must agree. From here an absent node looks like a cut network."""
@@ -390,7 +390,7 @@ async def test_majority_requires_more_than_half_of_the_replicas(copies):
         assert purge._has_majority("a", 0, owners[:missing]) == expected
 
 
-async def test_rejects_an_unknown_partition():
+async def test_purge_request_for_an_unknown_partition_is_rejected():
     node = Net().nodes[A2]
     for op, fields in ((Op.PROMISE, [PARTITIONS, 0, 1, 0, 0, []]), (Op.PURGED, [PARTITIONS, 1, 0])):
         with pytest.raises(ValueError, match="partition"):

@@ -67,7 +67,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         assert quarantine.counts == again.counts == counts
 
 
-def test_unknown_quarantine_state_is_corruption():
+def test_unknown_quarantine_state_is_reported_as_corruption():
     """Nobody may guess whether the copy was decided."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)

@@ -215,7 +215,7 @@ def test_counts_indexes_and_digests_match_the_reference_model(seed):
 
 
 @pytest.mark.parametrize("stored", range(6))
-def test_new_document_needs_no_disk_lookup(stored):
+def test_creating_a_new_document_needs_no_disk_lookup(stored):
     """Every create asks for an id that is absent. Here, to look would fail."""
     store = Store(Random(0))
     for document_id in store.ids[:stored]:

@@ -107,7 +107,7 @@ class Regions:
 @pytest.mark.parametrize("asked_at_once", [1, 512])
 @pytest.mark.parametrize("seed", range(3))
 @virtually
-async def test_pending_repair_completes_once_all_replica_pairs_were_repaired(
+async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repaired(
     seed, asked_at_once, monkeypatch
 ):
     monkeypatch.setattr(region_repair, "_REQUEST_PARTITIONS_MAX", asked_at_once)
@@ -174,7 +174,7 @@ async def test_pending_repair_completes_once_all_replica_pairs_were_repaired(
 
 
 @virtually
-async def test_mismatched_response_leaves_the_repair_pending():
+async def test_response_of_the_wrong_length_leaves_the_repair_pending():
     """An error would end the node."""
     regions = Regions()
     regions.outbox.schedule_repair("c", 1, 5)
@@ -258,7 +258,7 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
 
 
 @virtually
-async def test_acknowledged_writes_are_trimmed_in_chunks(monkeypatch):
+async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeypatch):
     monkeypatch.setattr(outbox, "_TRIM_ROWS_MAX", 2)
     regions = Regions()
     for _ in range(9):
@@ -276,7 +276,7 @@ async def test_acknowledged_writes_are_trimmed_in_chunks(monkeypatch):
 
 
 @virtually
-async def test_overflowing_write_is_handed_to_a_live_replica():
+async def test_write_evicted_from_the_outbox_is_handed_to_a_live_replica():
     regions = Regions()
     document_id = DocumentId(bytes(14) + b"\x40\x00")
     assert regions.service._preferred_replica_of(document_id) == A2

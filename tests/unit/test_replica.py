@@ -376,7 +376,7 @@ def test_fetch_falls_back_to_hints_before_reporting_a_document_absent(
 
 @given(st.binary(max_size=120), records)
 @settings(deadline=None)
-def test_corrupt_record_is_reported_as_unknown_counted_and_never_merged(damaged, record):
+def test_corrupt_record_reads_as_unknown_and_is_counted_but_never_merged(damaged, record):
     """Corruption stays home. An empty value is damaged too, and no sign of absence."""
     life = Life()
     life.put(record_key(ID), damaged)
@@ -427,7 +427,7 @@ def test_hint_older_than_the_tombstone_retention_is_not_served(life):
 
 
 @pytest.mark.parametrize("doubt", ["fenced", "without a lease", "no owner", "none"])
-def test_untrusted_replica_neither_serves_reads_nor_votes(life, doubt):
+def test_fenced_or_unleased_replica_does_not_serve_reads_or_vote(life, doubt):
     """It takes writes, unless it is to be rebuilt: then only those that a co-owner vouches for."""
     life.merge(ID, LIVE)
     life.loop.run_all()
@@ -491,7 +491,7 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
     assert (record_key(ID) in disk.values) == (lifetime is not None and not over)
 
 
-def test_second_hint_merges_into_the_first_and_keeps_its_age(life):
+def test_second_hint_for_a_document_merges_into_the_first_and_keeps_its_age(life):
     """One hint a document, and no write can put off the end of the window."""
     life.loop.now_s = 1.0
     life.hold(A2, ID, LIVE)
@@ -611,7 +611,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     assert (stored.acked, stored.hints) == (1, 0)
 
 
-def test_changed_purge_bucket_length_prevents_startup():
+def test_node_refuses_to_start_if_the_purge_bucket_length_was_changed():
     """Purges end at numbers of buckets: with another length they would purge what is not proved."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)

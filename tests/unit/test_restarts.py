@@ -225,7 +225,7 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
         assert all(replica.records.indexed(one) is None for one in ids[:5])
 
 
-async def test_unreadable_outbox_tail_schedules_repair_of_all_partitions():
+async def test_unreadable_end_of_the_outbox_schedules_a_repair_of_all_partitions():
     """Nobody knows which writes were in it."""
     disk, clock = MemoryDisk(), LoopClock()
     replica = started(disk, clock)

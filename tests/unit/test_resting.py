@@ -137,13 +137,13 @@ def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
     ask_all_the_time(seed, monkeypatch)
 
 
-def test_closing_connections_with_requests_in_flight_would_lose_requests(monkeypatch):
+def test_requests_are_lost_if_the_in_flight_check_before_closing_is_disabled(monkeypatch):
     monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
     with pytest.raises(AssertionError, match="Lost"):
         ask_all_the_time(1, monkeypatch)
 
 
-def test_connection_stays_open_while_in_use_or_pinned_by_either_side():
+def test_connection_stays_open_while_in_use_or_marked_persistent_by_either_side():
     """Either side may have its reasons."""
 
     async def scenario(one, other):
@@ -165,7 +165,7 @@ def test_connection_stays_open_while_in_use_or_pinned_by_either_side():
     play(scenario)
 
 
-def test_link_all_method_reopens_connections_closed_for_idleness():
+def test_connections_closed_for_idleness_can_all_be_reopened_at_once():
     """Such as an operator's word."""
 
     async def scenario(one, other):

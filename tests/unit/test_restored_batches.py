@@ -83,7 +83,7 @@ class Cluster:
     ],
 )
 @virtually
-async def test_restore_classifies_each_document_and_replicas_converge(
+async def test_restore_reports_an_outcome_per_document_and_replicas_converge(
     brought, here, there, outcome
 ):
     cluster = Cluster()
@@ -132,7 +132,7 @@ async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
 
 
 @virtually
-async def test_fenced_or_low_disk_node_accepts_no_documents():
+async def test_node_that_is_fenced_or_low_on_disk_space_accepts_no_restored_documents():
     """It may have lost deletions, so the documents go to another owner."""
     cluster = Cluster()
     cluster.replica.set_fenced(0, True)
@@ -205,7 +205,7 @@ async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
 
 
 @virtually
-async def test_replicas_with_a_later_purge_quarantine_a_restored_document():
+async def test_replicas_quarantine_a_restored_document_that_predates_their_last_purge():
     """It is in their quarantine, so to send it again would change nothing."""
     cluster = Cluster()
     for node in (A2, A3):

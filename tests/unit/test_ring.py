@@ -118,7 +118,7 @@ def digest_of(owners):
     return hashlib.blake2b(repr(owners).encode(), digest_size=8).hexdigest()
 
 
-def test_first_layout_matches_the_claim_algorithm():
+def test_initial_layout_matches_the_partition_assignment_algorithm():
     nodes = [(f"a{n}", f"z{n % 3}", f"127.0.0.{1 + n % 2}", 1.0 + (n == 4)) for n in range(7)]
     members = [member(node, "a", zone, host=host, weight=more) for node, zone, host, more in nodes]
     candidates = [candidate(NodeId(node), *rest) for node, *rest in nodes]

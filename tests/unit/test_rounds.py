@@ -165,7 +165,7 @@ async def test_unresponsive_peer_is_retried_with_growing_backoff():
 
 
 @virtually
-async def test_peers_take_turns_and_a_down_peer_blocks_no_others():
+async def test_peers_are_repaired_in_turn_and_a_down_peer_does_not_block_the_others():
     region = Region()
     region.service.repair_now()
     await region.run(20.0)
@@ -242,7 +242,7 @@ async def test_requested_repairs_continue_as_soon_as_the_bandwidth_limit_allows(
 
 
 @virtually
-async def test_fenced_partition_is_rebuilt_first_from_all_peers():
+async def test_fenced_partition_is_rebuilt_from_all_peers_before_scheduled_repairs():
     """If two owners are untrusted, it is enough that each has asked the other one."""
     region = Region()
     await region.fill(3)
@@ -257,7 +257,7 @@ async def test_fenced_partition_is_rebuilt_first_from_all_peers():
 
 
 @virtually
-async def test_rounds_follow_layout_changes():
+async def test_repair_rounds_adapt_to_layout_changes():
     region = Region()
     region.service.repair_now()
     await region.run(20.0)
@@ -309,7 +309,7 @@ async def test_peers_in_a_region_declared_gone_do_not_block_a_repair():
 
 
 @virtually
-async def test_a_round_in_which_a_partition_still_differs_is_not_complete():
+async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     """It is tried some times, as records may have been written meanwhile; the next round may be."""
     region = Region()
     ids = await region.fill(3)

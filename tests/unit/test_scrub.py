@@ -123,7 +123,7 @@ async def test_each_corrupt_record_is_replaced(disks, family):
     assert disks.roots(disks.here) == disks.roots(disks.there)
 
 
-async def test_every_scrub_pass_repairs_corruption_at_the_start_of_the_key_space(disks):
+async def test_corruption_in_the_first_record_is_repaired_by_every_scrub_pass(disks):
     """Damage may come at any time, and anywhere."""
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):
@@ -152,7 +152,7 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     assert disks.here.disk.values[record_key(lone)] == damaged
 
 
-async def test_wrong_digests_are_corrected(disks):
+async def test_scrub_corrects_wrong_merkle_digests(disks):
     forest = disks.here.replica.records.forest
     for tail in (7, 9, 65535):
         forest.restore_leaf(tail, 12345)
@@ -169,7 +169,7 @@ async def test_wrong_digests_are_corrected(disks):
     assert disks.logged.count("bucket.corrected") == len(buckets)
 
 
-async def test_replacement_comes_from_the_first_replica_with_an_intact_copy():
+async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_copy():
     """Others may be down, lack it, or have a damaged one as well."""
     clock, ids = LoopClock(), [DocumentId(bytes([number]) * 16) for number in range(2)]
     nodes = {NodeId(f"a{number}"): Owner(clock, 1) for number in range(1, 7)}
@@ -215,7 +215,7 @@ async def test_replacement_comes_from_the_first_replica_with_an_intact_copy():
     assert await scrub.run_once() is Work.THROTTLED
 
 
-async def test_response_from_before_a_region_state_change_is_ignored(disks):
+async def test_scrub_ignores_a_fetched_copy_if_a_region_was_declared_gone_meanwhile(disks):
     """It may come from a region that is gone by now."""
     lone = disks.ids[Family.LASTING][5]
     disks.damage(lone)

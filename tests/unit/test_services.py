@@ -48,7 +48,7 @@ def spend_all(budget, kind, now_s, item_bytes):
     return allowed_bytes - left_bytes
 
 
-def test_exceeded_bandwidth_limit_allows_no_bytes_until_it_refills():
+def test_exhausted_bandwidth_budget_allows_no_bytes_until_it_refills():
     budget = Budget({KIND: RATE})
     burst_bytes = int(RATE * BURST_DURATION_S)
     assert budget.allowed_bytes(KIND, 10.0) == burst_bytes
@@ -86,7 +86,7 @@ def test_background_work_rate_adapts_to_event_loop_lag():
 
 
 @given(st.lists(st.tuples(pauses_s, st.integers(1, ITEM_BYTES_MAX), lateness_s), min_size=1))
-def test_bytes_in_any_interval_stay_within_rate_plus_burst(turns):
+def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(turns):
     """Rule 1, for any stretch: from each turn to each later one, also after a long rest."""
     budget = Budget({KIND: RATE})
     now_s = 50.0
@@ -267,7 +267,7 @@ def run_for(seconds, services, budget=None, coalescing=None):
         return loop.run(main())
 
 
-def test_busy_service_runs_again_immediately_and_idle_one_after_its_interval():
+def test_busy_service_reruns_at_once_and_idle_service_waits_for_its_interval():
     """A backlog is worked off without waiting for the clock, one unit at a time."""
     finds = [Work.BUSY, Work.BUSY, Work.IDLE, Work.IDLE]
     (service,) = run_for(8.5, lambda clock: [Scripted(clock, finds)])
@@ -370,7 +370,7 @@ async def test_periodic_service_calls_its_function_on_every_run():
     assert (called, service.interval_s) == ([1, 1], 3.0)
 
 
-def test_a_service_that_sleeps_is_called_soon_after_it_is_woken():
+def test_sleeping_service_runs_soon_after_it_is_woken():
     """Once for all that happens soon after that. A stop does not wait for it."""
 
     class Sleeper(Scripted):
@@ -429,7 +429,7 @@ def shipping(node, here, there):
 
 @pytest.mark.parametrize("here", [1, 2, 3, 5])
 @pytest.mark.parametrize("there", [1, 2, 3])
-def test_shipping_targets_are_spread_evenly_over_the_remote_region(here, there):
+def test_cross_region_senders_spread_evenly_over_the_remote_nodes(here, there):
     """Each has its own first one, and goes on to all others after failures."""
     firsts = Counter()
     for node in [*region("a", here), NodeId("a9")]:
@@ -505,7 +505,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
     assert done == [handed, "closed"][: 1 + (handed[0] == "a client")]
 
 
-async def test_ids_are_indexed_after_a_start():
+async def test_presence_filter_is_filled_in_the_background_after_startup():
     left = [False, True, True]
     records = SimpleNamespace(scan_next_id_page=lambda _: left.pop())
     guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)

@@ -123,14 +123,14 @@ def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, 
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"one", b"two"]), times), min_size=3, max_size=3))
-def test_merged_session_state_rejects_records_older_than_either_input(bodies):
+def test_merged_session_entry_rejects_a_record_that_either_input_rejects(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
     assert join(*known).is_newer_than(held) == any(each.is_newer_than(held) for each in known)
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
-def test_merged_delete_entries_reject_every_create_that_either_rejects(deleted, created_ms):
+def test_merged_delete_entry_rejects_a_create_that_either_input_rejects(deleted, created_ms):
     """They may have been seen in any order; the later one counts."""
     known = [
         gone(Record(None, Tombstone(at_ms, at_ms + RETENTION_MS)), now_ms=1000 * seen_s)
@@ -148,7 +148,7 @@ def test_session_merge_is_commutative_and_idempotent(a, b):
 
 
 @given(times, st.permutations([0, 1000, 2000]))
-def test_session_breaks_create_ties_like_the_replicas(created_ms, seen_ms):
+def test_session_orders_simultaneous_creates_the_same_way_as_replicas(created_ms, seen_ms):
     """Whichever was seen first, and last. Otherwise a client would see one, the other, and back."""
     one, other = Record(created(b"one", created_ms)), Record(created(b"two", created_ms))
     kept = merge(one, other)
@@ -190,13 +190,13 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
 
 
 @given(creates, st.integers(-1, 2**43), st.integers(0, 10))
-def test_session_entry_round_trips_through_its_row(create, now_ms, retention_ms):
+def test_session_entry_round_trips_through_its_encoding(create, now_ms, retention_ms):
     known = shown(create, now_ms=now_ms, retention_ms=retention_ms)
     assert Session(session_of([(bytes(16), known)]).rows).known(bytes(16)) == known
 
 
 @given(creates)
-def test_entry_for_a_document_with_a_ttl_expires_with_it(create):
+def test_session_entry_expires_with_the_documents_ttl(create):
     """Later its absence proves nothing: it may have been removed."""
     purge_ms = create.created_at_ms + RETENTION_MS
     assert shown(create).until_ms == min(purge_ms, create.expires_at_ms or purge_ms)
@@ -245,7 +245,7 @@ def test_merging_sessions_keeps_the_newest_entries():
     assert all(after.known(bytes([n + 100] * 16)) for n in range(5))
 
 
-def test_incoming_entries_are_not_evicted_during_the_request():
+def test_entries_from_the_request_token_are_not_evicted_during_the_request():
     """Regression: a thousand creates before a read in one request made the session forget it."""
     brought = TOKENS.read(TOKENS.write(session_of([(bytes(16), KNOWN)])))
     for number in range(1, 100):
@@ -304,7 +304,7 @@ def test_rejects_tokens_of_another_cluster_or_version():
         TOKENS.read(later)
 
 
-def test_tokens_per_request_are_limited():
+def test_number_of_session_tokens_per_request_is_limited():
     """Each costs time before anything is known of who sent it."""
     token = TOKENS.write(Session())
     TOKENS.read(",".join([token] * TOKENS_MAX))

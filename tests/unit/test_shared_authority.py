@@ -10,7 +10,7 @@ from tests.unit.test_commands import stele
 NODES = ("--node=eu1=127.0.0.1,region=eu", "--node=us1=127.0.0.2,region=us")
 
 
-def test_cluster_created_with_like_option_shares_the_ca_only_on_request(tmp_path, capsys):
+def test_cluster_modelled_on_another_shares_its_ca_only_if_requested(tmp_path, capsys):
     stele(capsys, "cluster", "new", str(tmp_path / "old"), *NODES)
     like = ("--like", str(tmp_path / "old"))
     stele(capsys, "cluster", "new", str(tmp_path / "drill"), *NODES, *like)
@@ -23,7 +23,9 @@ def test_cluster_created_with_like_option_shares_the_ca_only_on_request(tmp_path
     assert (tmp_path / "same" / "ca.key").read_text() == (tmp_path / "old" / "ca.key").read_text()
 
 
-def test_renew_for_one_region_leaves_the_others_alone(tmp_path, capsys, monkeypatch):
+def test_renewing_one_regions_certificates_leaves_other_regions_unchanged(
+    tmp_path, capsys, monkeypatch
+):
     root, contacted = tmp_path / "prod", []
     stele(capsys, "cluster", "new", str(root), *NODES)
     monkeypatch.setattr(members, "sync_files", lambda *_: False)

@@ -273,7 +273,7 @@ async def test_nothing_is_sent_while_no_remote_node_is_reachable():
 
 
 @virtually
-async def test_corrupt_queued_write_schedules_a_repair_but_a_removed_one_does_not():
+async def test_corrupt_outbox_record_schedules_a_repair_but_a_purged_one_is_skipped():
     regions = Regions()
     written = await regions.write(5)
     damaged, gone = written[1][0], written[3][0]
@@ -353,7 +353,7 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     assert regions.arrived == written
 
 
-async def test_cancelled_shipment_does_not_finish_its_spans():
+async def test_cancelled_batch_does_not_end_its_trace_spans():
     """Nobody waits for the answer any more."""
     answer = asyncio.get_running_loop().create_future()
     answer.cancel()

@@ -80,7 +80,7 @@ def test_all_deadlines_share_one_timer_that_stops_when_idle():
     assert all(len(entry.expired_s) == 1 for entry in entries)
 
 
-def test_deadlines_are_scanned_once_per_timeout_if_responses_are_on_time(monkeypatch):
+def test_deadline_scan_runs_once_per_timeout_period_if_all_responses_are_on_time(monkeypatch):
     """Thousands are, for each that is not; a look is at all that wait."""
     looks, sweeps = [], DeadlineSweep._sweep
     monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
@@ -115,7 +115,7 @@ def test_timeout_callback_may_add_and_cancel_deadlines():
     assert len(later.expired_s) == 1
 
 
-def test_drain_returns_pending_deadlines_in_order_without_firing_them():
+def test_draining_returns_pending_deadlines_in_order_without_firing_them():
     """A connection that is gone tells each request why itself."""
     loop, sweep = new_sweep()
     entries = [Entry(loop, deadline_s) for deadline_s in (3.0, 1.0, 2.0)]
@@ -247,7 +247,7 @@ def test_handshake_proof_is_sent_in_its_own_frame(monkeypatch):
     assert (answers, one.closed_for, other.closed_for) == ([[bytes(2048)]] * 2, "", "")
 
 
-def test_connection_closed_while_connecting_closes_once_established():
+def test_closing_during_connect_takes_effect_once_the_connection_is_established():
     """Regression: a node that stopped while it accepted a peer waited for that peer to leave."""
     loop, one, _ = ends()
     one.connection.close("this side stops")
@@ -256,7 +256,7 @@ def test_connection_closed_while_connecting_closes_once_established():
     assert (one.sent, one.closed_for) == (0, "this side stops")
 
 
-def test_idle_link_sends_nothing_and_has_no_timers():
+def test_idle_connection_sends_nothing_and_has_no_timers():
     loop, one, other = link()
     loop.run_until(3600.0)
     assert (one.sent, other.sent, one.closed_for, other.closed_for) == (0, 0, "", "")
@@ -264,7 +264,7 @@ def test_idle_link_sends_nothing_and_has_no_timers():
 
 
 @pytest.mark.parametrize("watching", [(True, False), (False, True), (True, True)])
-def test_monitored_link_sends_one_frame_per_second_each_way(watching):
+def test_monitored_connection_sends_one_frame_per_second_each_way(watching):
     """Also if both sides watch: the question of one is a sign of life for the other."""
     loop, *ends = link()
     for end, watches in zip(ends, watching, strict=True):
@@ -312,7 +312,7 @@ def test_pending_request_does_not_delay_reporting_a_hung_peer():
     assert one.closed_at_s <= 10.0 + 3.7
 
 
-def test_probe_closes_only_a_dead_link():
+def test_probe_closes_a_dead_connection_but_not_a_live_one():
     """It is a question, and one answer is enough."""
     loop, one, other = link()
     for _ in range(3):
@@ -364,7 +364,7 @@ def test_unanswered_request_triggers_a_probe(deadline_s, given_up_s):
     assert isinstance(outcomes[0], Lost)
 
 
-def test_slow_response_does_not_close_a_live_link():
+def test_slow_response_does_not_close_a_live_connection():
     """And if none comes, a sign of life is enough."""
     loop, one, other = link()
     outcomes = []
@@ -376,7 +376,7 @@ def test_slow_response_does_not_close_a_live_link():
 
 @pytest.mark.parametrize("is_doubt", [False, True])
 @pytest.mark.parametrize("paused_s", [1.2, 2.4, 5.0, 600.0])
-def test_local_process_pause_does_not_make_peers_suspect(paused_s, *, is_doubt):
+def test_local_process_pause_does_not_cause_peers_to_be_suspected(paused_s, *, is_doubt):
     """Its timers fire late, and before it has read the answer to its last question."""
     loop, one, _ = link()
     one.connection.watch(True)
@@ -415,7 +415,7 @@ def test_frame_with_a_corrupt_length_times_out_once_more_data_follows(later):
 
 
 @pytest.mark.parametrize(("one_speaks", "other_speaks"), [((), ()), (FEATURES, ()), ((), FEATURES)])
-def test_peers_of_earlier_releases_get_and_send_heartbeats(one_speaks, other_speaks):
+def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, other_speaks):
     """They close a link that says nothing, and never get a message that they do not know."""
     loop, one, other = link(one_speaks, other_speaks)
     seen = []
@@ -438,7 +438,7 @@ def test_peers_of_earlier_releases_get_and_send_heartbeats(one_speaks, other_spe
     assert one.closed_for == f"nothing received for {HEARTBEAT_TIMEOUT_S:g} s"
 
 
-def test_heartbeats_are_skipped_only_if_both_sides_support_quiet_links():
+def test_heartbeats_are_skipped_only_if_both_sides_support_probes():
     """A link is quiet only if both say that they can be asked."""
     kinds = ((), FEATURES, FEATURES[:1], FEATURES[1:])
     for speaks in product(kinds, repeat=2):

@@ -98,7 +98,7 @@ def test_processes_interleave_randomly_but_keep_their_own_callback_order():
             assert [number for owner, number in run if owner == name] == [0, 1, 2, 3]
 
 
-def test_lost_wakeup_raises_deadlock_naming_the_waiting_task():
+def test_lost_wakeup_raises_a_deadlock_error_that_names_the_waiting_task():
     """A real cluster would hang until some timeout hides the bug."""
 
     async def waits_for_ever():
@@ -109,7 +109,7 @@ def test_lost_wakeup_raises_deadlock_naming_the_waiting_task():
     assert any("seed 42" in note for note in caught.value.__notes__)
 
 
-def test_endless_run_raises_livelock():
+def test_endless_run_raises_a_livelock_error():
     """Virtual time stands still while something is ready, so no timeout would end this."""
 
     async def main():
@@ -153,7 +153,7 @@ def test_unretrieved_task_exception_fails_the_run(in_a_cycle):
     assert caught.group_contains(AssertionError)
 
 
-def test_pending_tasks_stay_frozen_until_the_loop_is_closed():
+def test_pending_tasks_are_not_cancelled_or_finalized_until_the_loop_is_closed():
     """No cancellation: a ``finally`` could undo, or flush, what the test is about to look at."""
     heard = []
 

@@ -90,7 +90,7 @@ async def test_cut_link_silently_blocks_one_direction(loop, client, server):
 
 
 @in_loop
-async def test_connecting_over_a_cut_link_hangs_until_the_caller_gives_up_or_it_heals(loop):
+async def test_connecting_over_a_cut_link_hangs_until_timeout_or_until_the_link_heals(loop):
     """Silence, whichever way is cut: the question is lost, or the answer."""
 
     async def connect_within(seconds):
@@ -129,7 +129,9 @@ async def test_connection_to_a_closed_port_is_refused_at_once(loop):
 
 
 @two_machines
-async def test_a_reset_breaks_the_connections_of_two_machines_at_both_ends(loop, client, server):
+async def test_reset_between_two_machines_breaks_their_connections_at_both_ends(
+    loop, client, server
+):
     loop.network.reset("a", "b")
     await asyncio.sleep(SETTLED_S)
     assert client.was_reset()
@@ -140,7 +142,7 @@ async def test_a_reset_breaks_the_connections_of_two_machines_at_both_ends(loop,
 
 
 @two_machines
-async def test_the_peers_of_a_killed_process_get_what_it_sent_and_then_a_reset(
+async def test_peer_of_a_killed_process_receives_its_last_data_and_then_a_reset(
     loop, client, server
 ):
     """Its kernel lives on and closes its sockets."""
@@ -227,7 +229,9 @@ async def test_data_written_before_close_is_delivered_after_a_kill(loop, client,
 
 
 @two_machines
-async def test_a_paused_process_accepts_and_buffers_until_its_window_is_full(loop, client, server):
+async def test_paused_process_accepts_connections_and_buffers_data_up_to_the_tcp_window(
+    loop, client, server
+):
     """SIGSTOP stops the process, not its kernel: peers can't tell, until nothing more fits."""
     loop.pause("b")
     second = await loop.spawn(loop.processes["a"], connect())
@@ -357,7 +361,7 @@ async def test_abort_drops_unsent_data(host):
 
 
 @on_both_loops
-async def test_peer_close_delivers_eof_and_then_connection_lost(host):
+async def test_close_by_the_peer_delivers_eof_before_the_connection_is_lost(host):
     """A protocol that does not keep the connection open at its end is closed."""
     client, server = await _connect(host)
     server.transport.write(b"goodbye")

@@ -31,7 +31,7 @@ demands = st.builds(
 
 
 @given(demands)
-def test_planned_size_is_sufficient_and_minimal(demand):
+def test_planned_cluster_size_is_sufficient_and_minimal(demand):
     """So is one cluster less, however many nodes the others have."""
     found = plan(demand)
     part = demand.per_cluster(found.clusters)
@@ -52,7 +52,7 @@ def test_higher_demand_never_needs_fewer_resources(demand, what):
     assert plan(more).clusters >= plan(demand).clusters
 
 
-def test_read_cost_of_three_nodes_matches_the_measurement():
+def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
     """No read needs another node there, so the row of the measurement is the whole cost."""
     reads_per_s = 30_000
     busy = (

@@ -74,7 +74,7 @@ class Owners:
         return found
 
 
-async def test_response_from_before_a_purge_is_ignored():
+async def test_copy_fetched_before_a_purge_is_ignored():
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
     owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
@@ -148,7 +148,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
     assert sum(events) == 1
 
 
-async def test_response_from_before_a_region_state_change_is_ignored():
+async def test_replica_response_is_ignored_if_a_region_was_declared_gone_meanwhile():
     """Other nodes may have a say by now. Without an owner there is nobody who could decide."""
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
@@ -320,12 +320,12 @@ async def test_quarantined_copy_counts_as_delivered_unless_a_merge_was_required(
         (UNTRUSTED, False, None),
     ],
 )
-def test_only_a_trusted_replica_can_confirm_absence(answer, absent, record):
+def test_only_an_unfenced_replica_can_confirm_that_a_document_is_absent(answer, absent, record):
     """One that can't answer, or is being rebuilt, may yet have the document."""
     assert (is_absent(answer), record_in(answer)) == (absent, record)
 
 
-def test_queries_all_other_replicas_except_in_regions_declared_gone():
+def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():
     """Whatever is there may be older than what the others have purged."""
     a1, a2, b1, c1 = map(NodeId, ("a1", "a2", "b1", "c1"))
     rings = rings_with({"a": [(a1, a2), (a2,)], "b": [(b1,), (b1,)], "c": [(c1,), (c1,)]})

@@ -139,7 +139,7 @@ async def test_fenced_replica_keeps_its_tombstones():
     assert disk.held(disk.over[Family.EXPIRING]) == 0
 
 
-async def test_corrupt_record_is_removed_with_its_bucket():
+async def test_corrupt_record_is_removed_when_its_expiry_bucket_is_swept():
     """And what its digest leaves behind is corrected, so that the bucket is not due for ever."""
     disk = Disk(0)
     await disk.purge()
@@ -201,7 +201,7 @@ class Compacted:
 @pytest.mark.parametrize(
     ("removed", "owned", "is_due"), [(10, [2, 3], True), (9, [2, 3], False), (20, [], True)]
 )
-async def test_compaction_is_due_at_one_removal_per_three_remaining_records(
+async def test_compaction_starts_once_a_quarter_of_the_records_were_removed(
     monkeypatch, removed, owned, is_due
 ):
     monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", 1)
@@ -325,7 +325,7 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
     ],
 )
 @virtually
-async def test_reports_a_purged_or_expired_document_that_a_replica_still_serves(
+async def test_verification_reports_a_removed_document_that_a_replica_still_serves(
     family, answer, contradicts
 ):
     """Of a deleted document as of one whose time to live had passed. What waits stays bounded."""
@@ -338,7 +338,7 @@ async def test_reports_a_purged_or_expired_document_that_a_replica_still_serves(
     assert len(node.sweep.sampled[Family.DELETED]) == 256
 
 
-async def test_each_removal_is_verified_once_and_the_local_copy_is_checked_too():
+async def test_each_removal_is_verified_once_on_peers_and_locally():
     """A copy that this node would serve itself is found like any other."""
     node, ids = Removed(), IDS[:40]
     record = Record(Create(b"x", CREATED_MS, NEVER_MS, bytes(32)))
@@ -354,7 +354,7 @@ async def test_each_removal_is_verified_once_and_the_local_copy_is_checked_too()
     assert not any(node.sweep.sampled.values())
 
 
-async def test_removal_counts_as_verified_even_if_evicted_from_the_sample_meanwhile():
+async def test_removal_counts_as_verified_even_if_it_left_the_sample_during_the_check():
     """They were found before; nothing is left to take out."""
     node = Removed(busy=True)
     node.remove(Family.DELETED, IDS)

@@ -52,7 +52,7 @@ def table(rows):
 
 
 @given(st.lists(st.tuples(WORDS, WORDS, WORDS, WORDS), min_size=1, max_size=5), st.integers(45, 90))
-def test_cells_are_never_truncated_and_optional_columns_drop_in_order(rows, width):
+def test_narrow_table_drops_optional_columns_instead_of_truncating_cells(rows, width):
     """Ports were cut to three letters at 80 columns, beside numbers that nobody needs."""
     text = printed(table(rows), width=width)
     assert "…" not in text
@@ -77,7 +77,7 @@ def test_cells_are_escaped_and_empty_columns_are_hidden():
 
 
 @pytest.mark.parametrize("width", [60, 80, 200])
-def test_findings_are_wrapped_between_words_and_commands_are_not(width):
+def test_findings_wrap_between_words_but_commands_stay_on_one_line(width):
     """A terminal breaks lines anywhere; a command with a line end in it can't be pasted.
 
     In a pipe, a finding is two lines, for whatever looks for them.
@@ -141,7 +141,7 @@ def test_the_status_of_a_thousand_nodes_fits_a_screen():
     assert not any(line.startswith("a5 ") for line in status_lines(SMALL, ["a7"]))
 
 
-def test_nodes_are_chosen_by_region_zone_and_name(tmp_path):
+def test_nodes_can_be_selected_by_region_zone_and_name(tmp_path):
     (tmp_path / "cluster.toml").write_text(render_cluster_file(LARGE))
     chosen = Invocation(tmp_path).select_nodes
     assert {node.id for node in chosen(["b"], ["z2"])} == {f"b{n}" for n in range(2, 126, 3)}
@@ -152,7 +152,7 @@ def test_nodes_are_chosen_by_region_zone_and_name(tmp_path):
             chosen(["a"], **typed)
 
 
-def test_large_cluster_fetches_one_full_status_per_region(monkeypatch, tmp_path):
+def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monkeypatch, tmp_path):
     """It says who has left, which no other node is asked."""
     known = to_region_layout(rings_of(SMALL).layouts["a"])
     known = replace(known, members=[one for one in known.members if one.id != "a9"])

@@ -90,7 +90,7 @@ held = st.dictionaries(document_ids, records, max_size=6)
 
 @given(before=held, since=held, shared=st.dictionaries(document_ids, st.tuples(records, records)))
 @settings(max_examples=30, deadline=None)
-def test_recovery_merges_the_records_of_both_databases(before, since, shared):
+def test_recovery_merges_the_records_of_the_old_and_the_replacement_database(before, since, shared):
     before |= {document_id: pair[0] for document_id, pair in shared.items()}
     since |= {document_id: pair[1] for document_id, pair in shared.items()}
 

@@ -121,7 +121,7 @@ def test_cluster_file_documents_every_setting_and_its_default():
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_previous_release_can_read_a_file_without_new_settings():
+def test_generated_cluster_file_omits_settings_unknown_to_the_previous_release():
     """They refuse keys that they don't know, and a cluster is upgraded node by node, and back."""
     secure = msgspec.structs.replace(plan(), secure=True)
     written = tomllib.loads(render_cluster_file(secure))
@@ -156,7 +156,9 @@ def test_each_planned_node_has_a_name_a_zone_and_unique_ports(data):
 
 
 @given(st.sampled_from(TABLES), st.data())
-def test_any_setting_value_is_accepted_or_rejected_by_name(tmp_path_factory, table, data):
+def test_any_setting_value_is_accepted_or_rejected_with_an_error_naming_the_key(
+    tmp_path_factory, table, data
+):
     """No bad value may end in a traceback, a default taken silently, or a riddle."""
     key = data.draw(st.sampled_from(sorted(msgspec.to_builtins(plan())[table])))
     value = data.draw(wrong_values)
@@ -256,7 +258,7 @@ def test_rejects_invalid_edits_to_the_cluster_file(tmp_path, line):
 
 @pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_config_is_read_in_any_editor_encoding_and_line_ending(tmp_path, encoding, ends):
+def test_config_file_is_read_with_any_common_encoding_and_line_ending(tmp_path, encoding, ends):
     """Windows' editors and PowerShell write what was refused with "Invalid statement"."""
     text = "# für Prüfungen\n[replication]\n\tcopies = 2\n\n[hints]\nwindow_s = 5\n"
     text += "[edge]\nport = 0\n"
@@ -287,7 +289,7 @@ def test_enforces_the_limits_on_node_and_region_counts(nodes, regions, complaint
         validate_settings(msgspec.structs.replace(whole, node=()), "the file")
 
 
-def test_rejects_a_missing_or_non_utf_8_file(tmp_path):
+def test_rejects_a_missing_or_non_utf8_file(tmp_path):
     latin = tmp_path / "latin.toml"
     latin.write_bytes(b'cluster_id = "\xe9"')
     for path, complaint in (
@@ -319,7 +321,7 @@ def test_nodes_on_different_loopback_addresses_may_use_the_same_port(tmp_path, h
         ({"port_base": 0}, "PORT_BASE=0: 1 x 3 nodes need a port base from 1 to 63432."),
     ],
 )
-def test_impossible_plan_is_rejected_naming_the_argument(arguments, complaint):
+def test_invalid_cluster_size_or_port_is_rejected_with_the_arguments_name(arguments, complaint):
     """The words are those of the command line, because that is where they were typed."""
     with pytest.raises(UsageError, match=re.escape(complaint)):
         plan(**arguments)

@@ -340,7 +340,7 @@ async def test_spans_are_exported_in_ordered_batches():
     assert (exporter.sent_count, exporter.lost_count, exporter.overflow_count) == (10, 0, 0)
 
 
-async def test_hung_collector_drops_spans_and_keeps_memory_bounded():
+async def test_spans_are_dropped_to_bound_memory_while_the_collector_hangs():
     """The queue is full at some time; from then on spans are counted and forgotten."""
     receiver = Receiver()
     receiver.may_answer.clear()

@@ -50,7 +50,7 @@ def shake(server, client, host=None):
     return theirs, ours
 
 
-def test_certificate_has_its_subject_and_expiry():
+def test_issued_certificate_has_the_right_subject_and_expiry_time():
     now_s = 1_900_000_000.0
     signs = new_authority(CLUSTER, "prod", now_s=now_s)
     node = signs.credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
@@ -109,7 +109,9 @@ def test_expired_certificate_can_be_renewed():
         (0o444, 1000, 1000, True),
     ],
 )
-def test_secret_permission_check_allows_mounted_secrets(tmp_path, mode, owner, group, is_exposed):
+def test_permission_check_rejects_exposed_secrets_but_allows_mounted_ones(
+    tmp_path, mode, owner, group, is_exposed
+):
     why = permission_problem(
         tmp_path, os.stat_result((stat.S_IFREG | mode, 1, 1, 1, owner, group, 0, 0, 0, 0))
     )
@@ -167,7 +169,7 @@ def test_a_node_file_reads_back_as_it_was_written(tmp_path, settings):
     assert read_trust_bundle(plain) is None
 
 
-def test_non_loopback_address_needs_tls_or_insecure(tmp_path, settings):
+def test_non_loopback_address_requires_tls_or_the_insecure_setting(tmp_path, settings):
     path = tmp_path / "a1.stele"
     write_credentials_file(path, settings, TRUST)
     secure = path.read_text()

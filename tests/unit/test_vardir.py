@@ -60,7 +60,7 @@ def test_interrupted_creation_can_be_repeated(var, fail_after):
     assert sorted(path.name for path in var.root.iterdir()) == names
 
 
-def test_missing_cluster_file_never_leads_to_overwriting_existing_data(var):
+def test_data_is_not_overwritten_when_the_cluster_file_is_missing(var):
     """The difference to an interrupted creation is what saves them."""
     _initialise(var)
     document = var.node_directory("a1") / "000005.ldb"
@@ -71,7 +71,7 @@ def test_missing_cluster_file_never_leads_to_overwriting_existing_data(var):
     assert document.exists()
 
 
-def test_create_and_clean_reject_a_directory_with_unrelated_files(var):
+def test_creating_or_cleaning_rejects_a_directory_with_unrelated_files(var):
     """VAR=~ is a typing mistake."""
     diary = var.root / "diary.txt"
     diary.write_text("dear diary")
@@ -113,7 +113,7 @@ def test_a_removal_that_was_interrupted_can_be_repeated(var, monkeypatch):
     assert not var.root.exists()
 
 
-def test_clean_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
+def test_clean_command_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
     """Whoever is told that they were removed looks for them no more."""
     _initialise(var)
     disk = tmp_path / "disk"
@@ -143,7 +143,7 @@ def test_old_data_is_moved_aside_inside_the_node_directory(var):
         assert var.move_aside("a1", "T") is None
 
 
-def test_clean_removes_nothing_while_a_disk_is_mounted(var):
+def test_clean_command_removes_nothing_while_a_disk_is_mounted(var):
     """It would empty the disk, fail to remove it, and leave the rest."""
     _initialise(var)
     directory = var.node_directory("a2")
@@ -184,7 +184,7 @@ def test_directory_lock_excludes_concurrent_commands(tmp_path):
         assert var.settings() == SETTINGS
 
 
-def test_locking_keeps_an_empty_directory_and_rejects_a_regular_file(var):
+def test_directory_lock_does_not_remove_an_empty_directory_and_rejects_a_file(var):
     """A refused command changes nothing; the directory may have an owner and a mode of its own."""
     for make in (False, True):
         with var.locked(create=make):

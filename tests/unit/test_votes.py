@@ -73,7 +73,7 @@ def feed(tally, node, reply):
 
 
 @given(st.integers(1, 4), write_replies)
-def test_write_tally_matches_a_reference_recount(required, replies):
+def test_write_ack_counting_matches_a_reference_implementation(required, replies):
     """W distinct nodes, whatever their role and however often they answer."""
     tally, roles = WriteTally(required), {}
     for _ in replies:
@@ -92,7 +92,9 @@ def test_write_tally_matches_a_reference_recount(required, replies):
 
 @given(st.integers(1, 3), st.integers(1, 5), read_replies, st.integers(0, 7))
 @example(2, 3, ["unknown", "unknown", "found"], 7)
-def test_read_tally_matches_a_reference_recount(required, copies, replies, patience):
+def test_read_response_counting_matches_a_reference_implementation(
+    required, copies, replies, patience
+):
     queryable_count = max(len(replies), required)
     tally = ReadTally(required, copies, queryable_count)
     references = [read_verdict(required, copies, queryable_count, [], False)]
@@ -193,7 +195,7 @@ async def election(*, ring=RING, deadline_s=60.0, own_error=None):
 LOST = Lost("unreachable", "", sent=False)
 
 
-async def test_a_majority_elects_before_the_last_vote_is_in():
+async def test_election_finishes_once_a_majority_agrees():
     """The slowest replica is not waited for."""
     answer, voters = await election()
     voters.waiting[0]([BODIES[0], None])
@@ -204,7 +206,7 @@ async def test_a_majority_elects_before_the_last_vote_is_in():
     assert all(timer.cancelled() for timer in voters.loop._scheduled)
 
 
-async def test_split_vote_is_decided_only_if_the_partition_is_not_moving(monkeypatch):
+async def test_split_vote_is_decided_only_if_the_partition_is_not_rebalancing(monkeypatch):
     """Rule 3: one that takes over later was not asked."""
     monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):
@@ -260,7 +262,7 @@ async def test_peers_are_asked_to_vote_even_if_the_local_replica_fails():
         await answer
 
 
-async def test_cross_region_vote_visits_regions_in_order_and_skips_gone_ones():
+async def test_cross_region_election_visits_regions_in_order_and_skips_those_declared_gone():
     """A region that was given up has no vote, and those behind it have theirs."""
     voters = Voters()
     voters.node = NodeId("b1")

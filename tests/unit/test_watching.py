@@ -47,7 +47,7 @@ def hops(watched, start):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_node_has_few_neighbours_however_many_nodes_there_are(size):
+def test_number_of_neighbours_is_bounded_for_any_cluster_size(size):
     """They watch each other, so one frame a second serves both."""
     watched = graph(names(size))
     for node, chosen in watched.items():
@@ -67,7 +67,7 @@ def test_updates_reach_all_live_nodes_in_few_hops(seed):
     assert max(reached.values()) <= 2 + 1.5 * log2(len(left))
 
 
-def test_updates_reach_nearly_all_nodes_before_failures_are_detected():
+def test_updates_reach_nearly_all_nodes_despite_undetected_failures():
     """One in ten has just failed, and nobody knows. Gossip tells the few that are missed."""
     nodes = names(300)
     watched = graph(nodes)
@@ -165,7 +165,7 @@ class Node:
         self.answer = on_outcome
 
 
-def test_only_a_few_nodes_watch_another_region():
+def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
     """So a silent region costs few questions, however many nodes there are."""
     nodes = [Node(name) for name in HERE]
     for node in nodes:
@@ -219,7 +219,7 @@ def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
     assert not node.seen
 
 
-def test_only_connections_to_unneeded_peers_may_be_closed_when_idle(monkeypatch):
+def test_only_connections_to_peers_that_share_no_partitions_may_close_when_idle(monkeypatch):
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)

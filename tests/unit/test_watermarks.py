@@ -35,7 +35,7 @@ def named(count, region="a"):
 
 
 @given(st.integers(1, 400))
-def test_reporting_tree_has_bounded_fanout_and_depth(count):
+def test_watermark_reporting_tree_has_bounded_fanout_and_depth(count):
     """With three steps for hundreds of nodes."""
     nodes = named(count)
     upwards = {node: parent_of(node, [one for one in nodes if one != node]) for node in nodes}
@@ -196,7 +196,7 @@ async def test_nodes_of_a_small_cluster_send_watermarks_directly():
     assert [peer for peer, _, _ in cluster.clocks] == named(3, "b")[1:]
 
 
-async def test_report_from_another_region_is_not_counted_as_a_local_member():
+async def test_report_from_another_region_is_not_mistaken_for_a_local_members_report():
     """Its bits number the members of another layout."""
     cluster = Cluster(a=SMALL_CLUSTER_NODES_MAX, b=3)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 500)
@@ -208,7 +208,7 @@ async def test_report_from_another_region_is_not_counted_as_a_local_member():
     assert cluster.seen("a", "b") == {0}
 
 
-async def test_single_region_cluster_sends_no_reports():
+async def test_single_region_cluster_sends_no_watermark_reports():
     """However large the only one is: nobody would use what is said."""
     cluster = Cluster(a=2 * SMALL_CLUSTER_NODES_MAX)
     await cluster.run(2)
@@ -234,7 +234,7 @@ async def test_unresponsive_member_holds_back_the_region_watermark(why):
     assert cluster.seen("a", "b") == {200}
 
 
-async def test_watermark_report_from_a_non_member_counts_for_no_member():
+async def test_watermark_report_from_a_non_member_is_not_counted():
     cluster = Cluster(a=20, b=4)
     outside = cluster.watermark_tree[NodeId("a019")]
     outside._node = NodeId("a999")
@@ -310,7 +310,7 @@ def test_region_watermark_is_that_of_its_slowest_node(told):
     assert watermarks.of("b") == min(latest.values()) == latest[watermarks.slowest("b")]
 
 
-def test_rejects_watermarks_from_local_and_unknown_nodes():
+def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
     """They would hold it up, or run it ahead."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
 
@@ -352,7 +352,7 @@ STRANGERS = [NodeId("a1")]
 
 
 @given(st.lists(st.tuples(st.sampled_from([*B, *STRANGERS]), st.booleans()), max_size=30))
-def test_region_counts_as_cut_off_since_its_last_connection_closed(changes):
+def test_region_is_unreachable_from_the_time_its_last_connection_closed(changes):
     reachability = Reachability(RINGS, NodeId("a1"), 0)
     connected = set()
     since_ms = 0

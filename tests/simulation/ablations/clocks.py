@@ -24,7 +24,7 @@ _FUTURE_MARK = partial(
     test_clocks.test_purge_progress_recorded_with_a_future_time_is_corrected, 0, 60.0
 )
 _DEADLINE = partial(
-    test_clocks.test_purge_progress_with_a_future_time_removes_no_tombstone_early, 0
+    test_clocks.test_purge_progress_recorded_with_a_future_time_removes_no_tombstone_early, 0
 )
 _WATERMARKS = partial(test_clocks.test_future_watermarks_are_rewound_after_clock_correction, 0)
 _NEW_DISK = partial(test_clocks.test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump, 0)
@@ -115,7 +115,7 @@ def tombstones_dropped_before_their_deadline(self, original, partition, lifetime
     Lifecycle,
     "may_be_purged",
     r"== \[\]",
-    partial(test_clocks.test_future_dated_document_stays_deleted, 0),
+    partial(test_clocks.test_deleted_document_with_a_future_timestamp_is_not_resurrected, 0),
 )
 def future_documents_treated_as_new(self, partition, lifetime):
     """A rebuilt node keeps a document that is dated after every purged deletion."""

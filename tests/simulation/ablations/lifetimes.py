@@ -26,7 +26,7 @@ _AWAY = partial(
 )
 _PAUSED = partial(test_leases.test_long_absent_node_serves_no_purged_document, away="paused")
 _ALONE = test_lifecycle.test_delete_known_only_to_a_returning_node_is_not_lost
-_PROMISED = test_lifecycle.test_purge_promise_survives_a_power_cut
+_PROMISED = test_lifecycle.test_replica_remembers_its_vote_for_a_purge_after_a_power_cut
 _OLD_COPY = test_lifecycle.test_node_on_an_old_disk_snapshot_resurrects_nothing
 _STARTED_OFTEN = test_lifecycle.test_stale_disk_is_fenced_even_after_many_isolated_restarts
 _BACKUP = test_lifecycle.test_restored_hint_of_a_purged_document_is_quarantined_and_not_served
@@ -35,7 +35,7 @@ _KNOWS_MORE = test_leases.test_restarted_node_waits_for_all_connected_peers_to_v
 _MISSED_AN_INCARNATION = (
     test_leases.test_replica_learns_of_another_nodes_restart_through_a_third_node
 )
-_PUSHED = test_lifecycle.test_copy_pushed_during_a_purge_is_not_resurrected
+_PUSHED = test_lifecycle.test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document
 _DAMAGED = test_antientropy.test_document_deleted_while_corrupt_is_eventually_purged
 
 

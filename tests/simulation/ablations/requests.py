@@ -104,7 +104,7 @@ def dropped_hints_schedule_no_repair(*_):
     Handoff,
     "_is_stored_locally",
     "I1: ",
-    partial(test_handoff.test_document_stored_only_as_hints_survives_the_hint_window, 0),
+    partial(test_handoff.test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire, 0),
 )
 def expired_hints_dropped_unchecked(self, document_id, record):
     """An expired hint is dropped even if no replica has its document."""
@@ -245,7 +245,7 @@ def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
     Read,
     "_repair",
     "a majority of its replicas do not have it",
-    partial(test_reading.test_quorum_read_replicates_a_copy_found_on_one_replica, 0),
+    partial(test_reading.test_quorum_read_repairs_a_document_found_on_only_one_replica, 0),
 )
 def stale_replicas_not_repaired(self, merged, *_, **__):
     """Reads report stale replicas as repaired without repairing them."""
@@ -306,7 +306,7 @@ def no_hint_without_a_fallback(self, primary):
     kvnode.node,
     "begin_incarnation",
     "incarnation=1",
-    partial(test_membership.test_a_dead_node_is_revived_by_its_restart, 0),
+    partial(test_membership.test_node_declared_dead_is_seen_as_alive_after_it_restarts, 0),
 )
 def incarnations_not_counted(*arguments):
     """A restarted node has the same incarnation as before."""
@@ -315,7 +315,11 @@ def incarnations_not_counted(*arguments):
 
 @ablation(
     "assert",
-    partial(test_silence.test_local_process_pause_does_not_make_peers_suspect, 5.0, is_doubt=False),
+    partial(
+        test_silence.test_local_process_pause_does_not_cause_peers_to_be_suspected,
+        5.0,
+        is_doubt=False,
+    ),
 )
 def own_pause_blamed_on_peers(patch):
     """A node that was paused treats all its peers as unresponsive."""
@@ -368,14 +372,14 @@ def slow_replicas_not_awaited(self, _):
 _LOST = test_programs.test_retried_create_with_lost_responses_stores_one_document
 _DEADLINE = test_programs.test_retries_stop_at_the_call_deadline
 _STANDS_IN = test_ringchange.test_newly_joined_node_acts_as_fallback_for_a_failed_node
-_RETURNS = test_lifecycle.test_a_purge_waits_for_a_node_that_returns_during_the_vote
+_RETURNS = test_lifecycle.test_purge_is_postponed_if_an_absent_node_returns_during_the_vote
 
 
 @instead(
     RepairSession,
     "_send",
     "assert",
-    first_failing(test_antientropy.test_a_rebuild_alone_fills_an_empty_disk, 4),
+    first_failing(test_antientropy.test_rebuild_alone_restores_all_data_to_an_empty_disk, 4),
 )
 def repair_stops_after_one_page(self, original, op, fields, size_bytes=0):
     """Anti-entropy repair compares only the first page of records in a range."""

@@ -96,7 +96,8 @@ def region_of_the_token_ignored(region):
     "_read_regions",
     "not found, though it can be reached",
     partial(
-        test_sessions.test_session_read_tries_all_regions_if_the_last_seen_one_lacks_the_data, 0
+        test_sessions.test_session_read_tries_all_regions_if_the_region_in_the_token_lacks_the_document,
+        0,
     ),
 )
 async def only_the_region_of_the_token_asked(self, original, regions, document_id, seen, *rest):
@@ -109,7 +110,8 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 @ablation(
     "not found, though it can be reached",
     first_failing(
-        test_sessions.test_remote_session_read_tries_all_replicas_of_that_region, seeds=24
+        test_sessions.test_cross_region_session_read_tries_all_replicas_in_the_remote_region,
+        seeds=24,
     ),
 )
 def session_not_sent_to_other_region(patch):
@@ -133,7 +135,10 @@ async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
     regions,
     "attempt_deadline_s",
     "not found, though it can be reached",
-    partial(test_sessions.test_hung_local_node_leaves_time_to_query_the_other_region, 0),
+    partial(
+        test_sessions.test_session_read_reaches_the_other_region_in_time_despite_a_hung_local_node,
+        0,
+    ),
 )
 def no_time_left_for_other_regions(now_s, deadline_s):
     """The read waits for this region until the request's deadline."""

@@ -31,7 +31,7 @@ def reservations_not_exclusive(patch):
 
 @ablation(
     "'unknown'|I34: ",
-    _played(test_takes.test_take_does_not_succeed_if_replicas_restart_after_its_reservation),
+    _played(test_takes.test_take_cannot_also_win_if_replicas_restart_and_lose_its_reservation),
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
@@ -132,7 +132,7 @@ def reservations_not_released(self):
     client,
     "request_in_turn",
     "'deleted' == 'unknown'",
-    _played(test_takes.test_take_whose_response_is_lost_reports_unknown_instead_of_deleted),
+    _played(test_takes.test_take_with_a_lost_response_reports_an_unknown_outcome),
 )
 async def lost_responses_forgotten(original, *arguments):
     """A document service reports the last attempt's result, ignoring earlier lost responses."""

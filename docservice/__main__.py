@@ -95,8 +95,8 @@ def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -
     return [
         Check("draining", Weight.UNREADY, "draining" * is_draining),
         Check("quorum", Weight.UNREADY, "" if is_ready else "most of the ring is unreachable"),
-        Check("time", Weight.UNREADY, client.clock_guard.trouble),
-        Check("capacity", Weight.WARNING, process.capacity.trouble),
+        Check("time", Weight.UNREADY, client.clock_guard.wrong_clock_message),
+        Check("capacity", Weight.WARNING, process.capacity.warning_text),
         Check("certificate", Weight.WARNING, certificate_warning),
         Check("provider", Weight.WARNING, certificates.provider_warning() if certificates else ""),
         Check("openness", Weight.WARNING, INSECURE if settings.insecure else ""),

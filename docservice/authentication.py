@@ -59,7 +59,7 @@ class Authenticator:
         self.rejection_counts = dict.fromkeys(
             [*map(str, Reason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
         )
-        verifier.changed.append(self._token_cache.forget)
+        verifier.changed.append(self._token_cache.clear)
 
     def grant(self, token: str, address: str) -> Grant:
         """Verify a token and return its permissions. ``address`` is the client's IP address.
@@ -70,7 +70,7 @@ class Authenticator:
             self._count_rejection(_REASON_MISSING, address=address)
             raise TokenMissing
         try:
-            grant = self._token_cache.grant(token, address)
+            grant = self._token_cache.verify(token, address)
         except Unverifiable as error:
             raise Unavailable(str(error)) from error
         except TooManyInvalidTokens:

@@ -79,7 +79,7 @@ class Process:
         self.capacity = Capacity(
             self.settings.http,
             self.clock.monotonic_s,
-            MemoryMonitor().left,
+            MemoryMonitor().available_bytes,
             rejection_slots_max=rejection_slots_within_file_limit(
                 self.settings, open_files_max, tables=tables
             ),

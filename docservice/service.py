@@ -99,7 +99,7 @@ class Service:
         )
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
-            authenticator.access.changed.append(self._evict_callers)
+            authenticator.access.change_callbacks.append(self._evict_callers)
             authenticator.verifier.changed.append(self._evict_callers)
 
     def admit(self, token: str, scope: Scope | None, address: Callable[[], str]) -> Caller:

@@ -32,10 +32,15 @@ from kvnode.rpc.timers import COALESCING_S, Coalescing
 from kvnode.storage.database import is_corruption, is_full, text_of
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
-from kvnode.storage.leveldb import ClosedWhileFull, LevelDBEngine
-from kvnode.storage.recovery.mapped import BUS_ERROR, last_fault, unreadable_table, watch_for_faults
+from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
+from kvnode.storage.recovery.mapped import (
+    BUS_ERROR,
+    describe_unreadable_table,
+    last_fault,
+    watch_for_faults,
+)
 from kvnode.storage.recovery.replacement import (
-    has_set_aside,
+    has_unrecovered_database,
     mark_corrupt,
     replace_if_corrupt,
     truncate_torn_writes,
@@ -79,7 +84,7 @@ def _open_engine(
     """
 
     def failed(error: BaseException) -> None:
-        if isinstance(error, ClosedWhileFull):
+        if isinstance(error, ClosedWhileDiskFull):
             # Services that wait for a commit would never finish.
             log.info("node.stopped", detail="the disk is full; unacknowledged writes are dropped")
             os._exit(0)
@@ -108,7 +113,7 @@ def _open_engine(
             ) from error
 
     def space_changed(is_out: bool) -> None:
-        disk.exhausted = is_out
+        disk.is_out_of_space = is_out
         if is_out:
             detail = f"this node only serves reads until space is freed for {directory}"
             log.error("disk.full_reached", detail=detail)
@@ -162,7 +167,7 @@ def _check_last_crash(directory: Path, log: Log) -> None:
             if fault == BUS_ERROR:
                 detail += "; a disk read may have failed, so all tables are being checked"
             log.error("node.crashed", detail=detail)
-        if fault == BUS_ERROR and (corruption := unreadable_table(directory)):
+        if fault == BUS_ERROR and (corruption := describe_unreadable_table(directory)):
             mark_corrupt(directory, corruption)
         watch_for_faults(directory)
     except OSError as error:
@@ -176,7 +181,7 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
     this node, this function only marks the database and returns. The disk may be failing, and an
     operator must decide whether to keep using it.
     """
-    before = has_set_aside(directory)
+    before = has_unrecovered_database(directory)
     mark_corrupt(directory, reason)
     if not before:
         log.error("database.damaged", detail=f"restarting with an empty database: {reason}")
@@ -270,7 +275,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         ) as data:
             draining = node.background.drain
             draining.requests = lambda: (int(process.traffic().requests), data.in_flight)
-            draining.clients = data.staying
+            draining.clients = data.lingering_addresses
             data.shed_clients_while(lambda: draining.stage is not DrainState.SERVING)
             await node.run()
     finally:

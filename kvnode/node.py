@@ -68,8 +68,8 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.identity import (
     Identity,
     begin_incarnation,
+    increase_incarnation,
     pop_replacement_marker,
-    raise_incarnation,
 )
 from kvnode.topology.ids import DocumentId, NodeId, mask_of_tenant, masked
 from kvnode.topology.layout import Layout
@@ -192,9 +192,9 @@ class Node:
             await self.replica.rebuild_trees()
         self.background.ledger.layout_changed()
         self.replica.incarnations.detect_copy(
-            self.disk.place(), self.clock.wall_ms(), identity.incarnation
+            self.disk.file_identity(), self.clock.wall_ms(), identity.incarnation
         )
-        gone = self.replica.region_states.gone
+        gone = self.replica.region_states.gone_regions
         self.replica.outbox.restore(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
         self.dismissal.check_replaced()
@@ -303,12 +303,12 @@ class Node:
         self.coordinator = Coordinator(requests, self.entropy, other_regions)
         self._build_services(
             self._service_context(Incarnation(identity.incarnation, incarnation_id)),
-            partial(raise_incarnation, self._engine, identity, incarnation_id),
+            partial(increase_incarnation, self._engine, identity, incarnation_id),
         )
         self._dispatch = self._new_dispatch()
 
     def _build_services(
-        self, context: ServiceContext, raise_incarnation: Callable[[int], None]
+        self, context: ServiceContext, increase_incarnation: Callable[[int], None]
     ) -> None:
         self.clocks = ClockWatch(context, self.watermarks)
         self.access.certainly_passed_s = lambda: (
@@ -316,7 +316,7 @@ class Node:
         )
         self.gossip = Gossip(context, self.placement.refresh, self.clocks.observe)
         self.access_sync = AccessSync(context, self.access)
-        self.access.changed.append(self._apply_address_overrides)
+        self.access.change_callbacks.append(self._apply_address_overrides)
         self.upgrade = Upgrade(context)
         ledger = RepairLedger(context)
         self.region_links = RegionLinks(context, fence_all=ledger.fence_all)
@@ -325,7 +325,7 @@ class Node:
         )
         self.checkin = CheckIn(
             context,
-            raise_incarnation=raise_incarnation,
+            increase_incarnation=increase_incarnation,
             lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
             grace_s=CONNECT_GRACE_S,
         )
@@ -516,7 +516,7 @@ class Node:
         self.gossip.layout_changed()
         if layout.region == self.region:
             self._on_own_layout_adopted(before, layout)
-        self.watermarks.review()
+        self.watermarks.update_members()
         self.reachability.layout_changed(self.clock.wall_ms())
         self.background.layout_changed()
 

@@ -66,7 +66,7 @@ class Disk(Protocol):
     #: Whether free space is so low that creates must be rejected.
     low: bool
 
-    def place(self) -> bytes:
+    def file_identity(self) -> bytes:
         """Return an identifier that changes when the node's files are copied.
 
         It is empty if the file system offers no way to detect a copy.

@@ -127,7 +127,7 @@ class Connection(ClientSocket):
             return
         listener = self._listener
         if listener.closes_after_response:
-            listener.note_lingering(self._address())
+            listener.record_lingering_client(self._address())
         is_busy = (
             self._reply_slots
             or self._input_memory.size
@@ -158,7 +158,7 @@ class Connection(ClientSocket):
         super().connection_lost(exc)
         self._dispatcher.metrics.connection_count -= 1
         self._drop_input()
-        self._output_memory.hold(0)
+        self._output_memory.resize(0)
         self._unregister()
 
     def pause_writing(self) -> None:
@@ -168,7 +168,7 @@ class Connection(ClientSocket):
     def resume_writing(self) -> None:
         super().resume_writing()
         self._stalled_since_s = None
-        self._output_memory.hold(0)
+        self._output_memory.resize(0)
         self._serve_soon()
 
     # Methods that the listener calls.
@@ -302,9 +302,9 @@ class Connection(ClientSocket):
             return True
         if not reserved:
             # A large command was counted as input until now, so there is room for it.
-            self._input_memory.hold(min(self._input_memory.size, self._parser.held_bytes))
+            self._input_memory.resize(min(self._input_memory.size, self._parser.held_bytes))
             size = _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments))
-            reserved = size if self._command_memory.hold(size) else 0
+            reserved = size if self._command_memory.resize(size) else 0
         slot, key = _ReplySlot(reserved), _key_of(command, arguments)
         self._reply_slots.append(slot)
         self._busy_keys.add(key)
@@ -329,7 +329,9 @@ class Connection(ClientSocket):
         capacity = self._listener.capacity
         has_room = 2 * (capacity.held_bytes + size) <= capacity.held_bytes_max
         return (
-            size if has_room and self._command_memory.hold(self._command_memory.size + size) else 0
+            size
+            if has_room and self._command_memory.resize(self._command_memory.size + size)
+            else 0
         )
 
     def _reserve_memory(self, size: int) -> bool:
@@ -338,7 +340,7 @@ class Connection(ClientSocket):
         The memory is released when the command has replied. Returns False if the memory limit does
         not allow the reservation.
         """
-        if not self._command_memory.hold(self._command_memory.size + size):
+        if not self._command_memory.resize(self._command_memory.size + size):
             return False
         self._reply_slots[0].reserved_bytes += size
         return True
@@ -365,7 +367,7 @@ class Connection(ClientSocket):
         while slots and (due := slots[0].reply) is not None:
             released += slots.popleft().reserved_bytes
             self._write(b"", due)
-        self._command_memory.hold(self._command_memory.size - released)
+        self._command_memory.resize(self._command_memory.size - released)
         if self.transport is None:
             self._unregister()
         else:
@@ -392,10 +394,12 @@ class Connection(ClientSocket):
 
         Also closes a connection that is shutting down, once its last command has replied.
         """
-        if self.writing_paused and not self._output_memory.hold(transport.get_write_buffer_size()):
+        if self.writing_paused and not self._output_memory.resize(
+            transport.get_write_buffer_size()
+        ):
             self._abort()
             return
-        if not self._input_memory.hold(held + sum(map(len, self._blocked_command or ()))):
+        if not self._input_memory.resize(held + sum(map(len, self._blocked_command or ()))):
             self._fail(short_of_memory())
             needs_input = True
         if self._is_closing and needs_input and not self._reply_slots:
@@ -422,7 +426,7 @@ class Connection(ClientSocket):
     def _drop_input(self) -> None:
         self._is_closing, self._blocked_command, self._parser = True, None, Parser(0)
         self._incomplete_since_s = None
-        self._input_memory.hold(0)
+        self._input_memory.resize(0)
 
     def _close_gracefully(self, transport: asyncio.Transport) -> None:
         self._drop_input()
@@ -436,7 +440,7 @@ class Connection(ClientSocket):
     def _unregister(self) -> None:
         """Unregister from the listener once the commands in flight have finished."""
         if not self._reply_slots:
-            self._listener.forget(self)
+            self._listener.remove_connection(self)
 
     def _address(self) -> str:
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None

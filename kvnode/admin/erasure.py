@@ -49,7 +49,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     guard, by = node.replica.clock_guard, operator or request.by
     now_ms = guard.latest_ms()
     if guard.is_wrong:
-        raise Refused(f"{node.own.id} cannot timestamp the erasure: {guard.trouble}")
+        raise Refused(f"{node.own.id} cannot timestamp the erasure: {guard.wrong_clock_message}")
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
     if not now_ms - _POLLING_WINDOW_MS <= erased_ms <= now_ms + guard.tolerance_ms:
         raise Malformed(f"erased_at_ms {erased_ms} is not within the last day: omit it")
@@ -65,7 +65,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     except StoreError as error:
         raise Refused(f"{id_text} could not be erased: {error}") from error
     outcomes = await _send_erase_to_all(node, stored_id, tombstone)
-    backed_up_s = node.access.backed_up_s
+    backed_up_s = node.access.backup_complete_until_s
     return Receipt(
         cluster_id=node.settings.cluster_id,
         id=id_text,

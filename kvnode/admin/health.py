@@ -92,7 +92,7 @@ def check(node: Node) -> list[Check]:
         "draining": _DRAIN_REASONS[node.background.drain.stage],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP: membership_problem(node),
-        "time": node.replica.clock_guard.trouble,
+        "time": node.replica.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
         "peers": _startup_problem(node),
         "joining": f"{joining} partitions wait for a peer to confirm this disk" if joining else "",
@@ -126,7 +126,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     """Return the problems that a node detects by itself, grouped by health check name."""
     own, replica, background = node.own.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
-    copied_ms, conflict_count = replica.incarnations.copied_ms, len(replica.conflicts)
+    copied_ms, conflict_count = replica.incarnations.copy_detected_ms, len(replica.conflicts)
     orphans, quarantined = (
         replica.quarantine.counts[state] for state in (State.ORPHAN, State.ASKED)
     )
@@ -165,7 +165,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
         ),
         "capacity": [
             make_finding(resource.value, own, why=text)
-            for resource, text in node.capacity.troubles.items()
+            for resource, text in node.capacity.shortage_warnings.items()
         ],
         "certificate": (
             list(certificate_findings(own, certificates.ending(now_s))) if certificates else []
@@ -233,7 +233,7 @@ def failed_handshakes(node: Node) -> dict[str, Refusal]:
     if not (refused and node.layouts.is_member):
         return {}
     expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged.add)}
-    for region in node.replica.region_states.gone:
+    for region in node.replica.region_states.gone_regions:
         if region != node.region:
             expected.difference_update(node.rings.nodes_of(region))
     return {peer: refusal for peer, refusal in refused.items() if peer in expected}
@@ -281,7 +281,7 @@ def _startup_problem(node: Node) -> str:
 
 def _region_problem(node: Node) -> str:
     region_states = node.replica.region_states
-    others = [] if region_states.is_own_region_gone else region_states.others
+    others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
@@ -309,7 +309,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
     With only two nodes, either clock may be the wrong one.
     """
     guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
-    far = guard.far
+    far = guard.skewed_peers
     if 2 * len(far) > len(guard.skews):
         apart_s = max(skew.min_offset_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING

@@ -77,7 +77,7 @@ class Operators:
         self._cluster_id = settings.cluster_id
         self._signer = Signer(secret, settings.cluster_id)
         self._token_cache = TokenCache(verifier, clock)
-        verifier.changed.append(self._token_cache.forget)
+        verifier.changed.append(self._token_cache.clear)
         self._revocations = revocations
         self._clock = clock
         self._public_paths = (
@@ -134,7 +134,7 @@ class Operators:
         An empty ``path`` requires full operator access. Raises AuthError.
         """
         try:
-            grant = self._token_cache.grant(token, address)
+            grant = self._token_cache.verify(token, address)
         except Rejected as error:
             raise AuthError(str(error)) from error
         except Unverifiable as error:

@@ -87,10 +87,10 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         unaware=region_view.unaware,
         background_pace=round(node.background.budget.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
-        copied_ms=node.replica.incarnations.copied_ms,
+        copied_ms=node.replica.incarnations.copy_detected_ms,
         backup_age_s=(
-            max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backed_up_s, 3))
-            if node.access.backed_up_s
+            max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
+            if node.access.backup_complete_until_s
             else None
         ),
         capacity=node.capacity.view(),
@@ -118,10 +118,10 @@ def hints(node: Node) -> nodes.HintsView:
             )
             for target, held in store.targets()
         },
-        created=store.created,
-        delivered=store.delivered,
-        superseded=store.superseded,
-        dropped=dict(store.dropped.items()),
+        created=store.created_count,
+        delivered=store.delivered_count,
+        superseded=store.superseded_count,
+        dropped=dict(store.dropped_counts.items()),
         comparisons_owed=dict(Counter(str(repair.target) for repair in store.pending_repairs())),
     )
 
@@ -134,7 +134,9 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
 
     def partitions_with(family: Family) -> int:
         partitions = range(forest.partitions)
-        return sum(forest.oldest(family, partition) is not None for partition in partitions)
+        return sum(
+            forest.oldest_bucket_number(family, partition) is not None for partition in partitions
+        )
 
     def age_s(at_ms: int) -> float:
         return round((now_ms - at_ms) / 1000, 3)
@@ -287,7 +289,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         clock_error_s=None if skew is None else round(skew.error_s, 4),
     )
     if gossiped is None:
-        return replace(view, told_ms=node.watermarks.told_ms(name) or None)
+        return replace(view, told_ms=node.watermarks.node_watermark_ms(name) or None)
     return replace(
         view,
         state=gossiped.status.name.lower(),
@@ -352,12 +354,12 @@ def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
 def regions(node: Node) -> nodes.RegionsView:
     """Report the state of replication with each other region, and the regions declared gone."""
     region_states = node.replica.region_states
-    others = [] if region_states.is_own_region_gone else region_states.others
+    others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     return nodes.RegionsView(
         region=node.region,
         regions={region: _region_view(node, region) for region in others},
-        gone=region_states.gone,
-        words=dict(sorted(region_states.declared.items())),
+        gone=region_states.gone_regions,
+        words=dict(sorted(region_states.state_counters.items())),
         unaware=[*node.region_links.outdated_nodes],
     )
 
@@ -371,10 +373,10 @@ def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
         cut_off_since_ms=node.reachability.cut_off_since_ms(region),
         watermark_ms=watermark_ms or None,
         lag_s=round((now_ms - watermark_ms) / 1000, 3) if watermark_ms else None,
-        slowest=node.watermarks.slowest(region),
-        waiting=outbox.waiting(region),
-        waiting_bytes=outbox.waiting_bytes(region),
-        fullness=round(outbox.fullness(region), 4),
+        slowest=node.watermarks.slowest_node(region),
+        waiting=outbox.backlog_count(region),
+        waiting_bytes=outbox.backlog_bytes(region),
+        fullness=round(outbox.backlog_fraction(region), 4),
         comparisons_owed=len(outbox.pending_repairs(region)),
         behind_s=round(max(0, now_ms - outbox.watermark_ms(region)) / 1000, 3),
         shipped=shipping.shipped_count,

@@ -67,7 +67,7 @@ class Capacity:
         self.connection_count: Callable[[], int] = lambda: 0
         self.evicted_count = 0
         self.refused_count = dict.fromkeys(Resource, 0)
-        self._last_rejection_s = dict.fromkeys(Resource, -inf)
+        self._last_rejection_at_s = dict.fromkeys(Resource, -inf)
         self._now_s = now_s
         self.memory_left = memory_left
         self._available_memory_bytes: int | None = None
@@ -82,28 +82,28 @@ class Capacity:
             return self.connections_max
         return min(self.connections_max, CONNECTIONS_MIN)
 
-    def take(self, size: int) -> bool:
+    def reserve_memory(self, size: int) -> bool:
         """Reserve memory for a client. Returns False and counts a rejection if there is none."""
         if self.held_bytes + size > self.held_bytes_max or (
             size > SMALL_REQUEST_BYTES and not self._has_memory(size)
         ):
-            self.refuse(Resource.MEMORY)
+            self.count_rejection(Resource.MEMORY)
             return False
         self.held_bytes += size
         return True
 
-    def release(self, size: int) -> None:
+    def release_memory(self, size: int) -> None:
         self.held_bytes -= size
         assert self.held_bytes >= 0
 
-    def refuse(self, resource: Resource) -> None:
+    def count_rejection(self, resource: Resource) -> None:
         self.refused_count[resource] += 1
-        # A machine-wide shortage is reported by ``troubles`` for as long as it lasts.
+        # A machine-wide shortage is reported by ``shortage_warnings`` for as long as it lasts.
         if resource is not Resource.MEMORY or self._has_memory(0):
-            self._last_rejection_s[resource] = self._now_s()
+            self._last_rejection_at_s[resource] = self._now_s()
 
     @property
-    def troubles(self) -> dict[Resource, str]:
+    def shortage_warnings(self) -> dict[Resource, str]:
         """A warning message for each resource that is running out."""
         since_s, warnings = self._now_s() - WARNING_TTL_S, {}
         if not self._has_memory(0):
@@ -111,12 +111,12 @@ class Capacity:
                 "is rejecting large requests and new clients: only "
                 f"{(self._available_memory_bytes or 0) // _MIB:,} MiB of memory are left"
             )
-        elif self._last_rejection_s[Resource.MEMORY] > since_s:
+        elif self._last_rejection_at_s[Resource.MEMORY] > since_s:
             warnings[Resource.MEMORY] = (
                 "recently rejected large requests: clients reached their memory limit of "
                 f"{self.held_bytes_max // _MIB:,} MiB"
             )
-        if self._last_rejection_s[Resource.CONNECTIONS] > since_s:
+        if self._last_rejection_at_s[Resource.CONNECTIONS] > since_s:
             warnings[Resource.CONNECTIONS] = (
                 "recently rejected new clients: "
                 f"all {self.connections_max:,} connections were in use"
@@ -124,11 +124,11 @@ class Capacity:
         return warnings
 
     @property
-    def trouble(self) -> str:
-        return ", and ".join(self.troubles.values())
+    def warning_text(self) -> str:
+        return ", and ".join(self.shortage_warnings.values())
 
     def view(self) -> CapacityView:
-        troubles = self.troubles
+        troubles = self.shortage_warnings
         return CapacityView(
             connections=self.connection_count(),
             connections_max=self.connections_max,
@@ -137,7 +137,7 @@ class Capacity:
             memory_left_bytes=self._available_memory_bytes,
             refused={resource.value: count for resource, count in self.refused_count.items()},
             made_room=self.evicted_count,
-            trouble=self.trouble,
+            trouble=self.warning_text,
             short_of=[resource.value for resource in Resource if resource in troubles],
         )
 
@@ -157,13 +157,13 @@ class MemoryReservation:
         self._capacity = capacity
         self.size = 0
 
-    def hold(self, size: int) -> bool:
+    def resize(self, size: int) -> bool:
         """Resize the reservation to ``size`` bytes. Returns False if it cannot grow that far."""
         growth = size - self.size
         if growth > 0:
-            if not self._capacity.take(growth):
+            if not self._capacity.reserve_memory(growth):
                 return False
         elif growth:
-            self._capacity.release(-growth)
+            self._capacity.release_memory(-growth)
         self.size = size
         return True

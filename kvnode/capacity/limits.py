@@ -33,10 +33,10 @@ from kvnode.topology.settings import ClusterSettings
 _PROC: Final = Path("/proc")
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 #: The ``memory.stat`` entries that the kernel cannot reclaim, for cgroup v2 and v1.
-_UNRECLAIMABLE_V2: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
-_UNRECLAIMABLE_V1: Final = ("total_rss",)
+_UNRECLAIMABLE_STATS_V2: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
+_UNRECLAIMABLE_STATS_V1: Final = ("total_rss",)
 #: In cgroup v1, a limit of at least this size means unlimited.
-_UNLIMITED: Final = 1 << 60
+_UNLIMITED_BYTES: Final = 1 << 60
 #: LevelDB may use the file limit divided by this for its tables.
 _LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
@@ -54,27 +54,29 @@ class MemoryMonitor:
     def __init__(self, proc: Path = _PROC, groups: Path = _CGROUPS) -> None:
         self._proc = proc
         #: For each cgroup with a limit: the limit, its ``memory.stat``, and the entries that count.
-        self._cgroup_limits = list(_limited_cgroups(proc, groups))
+        self._cgroup_limits = list(_cgroups_with_memory_limit(proc, groups))
         limits = (
             resource.getrlimit(which)[0] for which in (resource.RLIMIT_AS, resource.RLIMIT_DATA)
         )
         self._address_space_bytes_max, self._data_segment_bytes_max = limits
 
-    def left(self) -> int | None:
+    def available_bytes(self) -> int | None:
         """Return the available memory in bytes; None if the system is not Linux."""
-        available = list(self._available_by_limit())
+        available = list(self._available_bytes_per_limit())
         return max(0, min(available)) if available else None
 
-    def _available_by_limit(self) -> Iterator[int]:
-        for line in _lines(self._proc / "meminfo"):
+    def _available_bytes_per_limit(self) -> Iterator[int]:
+        for line in _read_lines(self._proc / "meminfo"):
             if line.startswith("MemAvailable:"):
                 yield int(line.split()[1]) * 1024
         for limit, stat, entries in self._cgroup_limits:
-            usage = dict(line.split() for line in _lines(stat))
+            usage = dict(line.split() for line in _read_lines(stat))
             yield limit - sum(int(usage.get(name, 0)) for name in entries)
         if self._address_space_bytes_max == self._data_segment_bytes_max == resource.RLIM_INFINITY:
             return
-        size, _, _, _, _, data, _ = map(int, "".join(_lines(self._proc / "self/statm")).split())
+        size, _, _, _, _, data, _ = map(
+            int, "".join(_read_lines(self._proc / "self/statm")).split()
+        )
         for limit, pages in (
             (self._address_space_bytes_max, size),
             (self._data_segment_bytes_max, data),
@@ -83,19 +85,25 @@ class MemoryMonitor:
                 yield limit - pages * resource.getpagesize()
 
 
-def _limited_cgroups(proc: Path, groups: Path) -> Iterator[tuple[int, Path, tuple[str, ...]]]:
+def _cgroups_with_memory_limit(
+    proc: Path, groups: Path
+) -> Iterator[tuple[int, Path, tuple[str, ...]]]:
     """Yield each cgroup with a memory limit, from the process's own up to the root.
 
     Each item is the limit in bytes, the path of ``memory.stat``, and the entries of that file that
     count as used memory.
     """
-    for line in _lines(proc / "self/cgroup"):
+    for line in _read_lines(proc / "self/cgroup"):
         _, controllers, path = line.split(":", 2)
-        entries: tuple[str, ...] = _UNRECLAIMABLE_V2
+        entries: tuple[str, ...] = _UNRECLAIMABLE_STATS_V2
         if not controllers:
             top, limit_file = groups, "memory.max"
         elif "memory" in controllers.split(","):
-            top, limit_file, entries = groups / "memory", "memory.limit_in_bytes", _UNRECLAIMABLE_V1
+            top, limit_file, entries = (
+                groups / "memory",
+                "memory.limit_in_bytes",
+                _UNRECLAIMABLE_STATS_V1,
+            )
         else:
             continue
         group = top / path.lstrip("/")
@@ -103,14 +111,14 @@ def _limited_cgroups(proc: Path, groups: Path) -> Iterator[tuple[int, Path, tupl
             # In a container the path may be that of the host.
             group = top
         for ancestor in (group, *group.parents):
-            limit = "".join(_lines(ancestor / limit_file))
-            if limit.isdigit() and int(limit) < _UNLIMITED:
+            limit = "".join(_read_lines(ancestor / limit_file))
+            if limit.isdigit() and int(limit) < _UNLIMITED_BYTES:
                 yield int(limit), ancestor / "memory.stat", entries
             if ancestor == top:
                 break
 
 
-def _lines(path: Path) -> list[str]:
+def _read_lines(path: Path) -> list[str]:
     try:
         return path.read_text().splitlines()
     except OSError:
@@ -137,9 +145,10 @@ def rejection_slots_within_file_limit(
 
     ``limit`` is the process's limit on open files.
     """
-    room = connections_within_file_limit(limit, len(settings.node), tables=tables)
+    available = connections_within_file_limit(limit, len(settings.node), tables=tables)
     return min(
-        _REJECTION_SLOTS_MAX, REJECTION_SLOTS_MIN + max(0, room - settings.http.connections_max)
+        _REJECTION_SLOTS_MAX,
+        REJECTION_SLOTS_MIN + max(0, available - settings.http.connections_max),
     )
 
 
@@ -152,26 +161,32 @@ def fit_to_file_limit(
         CannotStart: The limit leaves almost no descriptors for clients.
     """
     wanted = settings.http.connections_max
-    room = connections_within_file_limit(limit, len(settings.node), tables=tables)
-    if room >= wanted:
+    available = connections_within_file_limit(limit, len(settings.node), tables=tables)
+    if available >= wanted:
         return settings
-    needed = limit + wanted - room
+    needed = limit + wanted - available
     if tables:
         # LevelDB also takes its share of any additional descriptors.
         needed = (
             limit
-            + -(-(wanted - room) * _LEVELDB_FILE_LIMIT_DIVISOR // (_LEVELDB_FILE_LIMIT_DIVISOR - 1))
+            + -(
+                -(wanted - available)
+                * _LEVELDB_FILE_LIMIT_DIVISOR
+                // (_LEVELDB_FILE_LIMIT_DIVISOR - 1)
+            )
             + 1
         )
     remedy = (
-        f"http.connections_max = {wanted} needs {needed}: run `ulimit -n {needed}` as root in the "
-        f"shell that starts it, or set LimitNOFILE={needed} in its systemd unit"
+        f"http.connections_max = {wanted} needs {needed} files: run `ulimit -n {needed}` as root "
+        f"in the shell that starts the process, or set LimitNOFILE={needed} in its systemd unit"
     )
-    if room < min(wanted, _CONNECTIONS_MIN):
+    if available < min(wanted, _CONNECTIONS_MIN):
         raise CannotStart(
-            f"this process may open {limit} files, which leaves no room for clients; {remedy}"
+            f"this process may open {limit} files, which is too few to serve clients; {remedy}"
         )
-    detail = f"this process may open {limit} files, so {room} clients can be connected; {remedy}"
-    log.warning("connections.bounded", limit=limit, connections_max=room, detail=detail)
-    http = msgspec.structs.replace(settings.http, connections_max=room)
+    detail = (
+        f"this process may open {limit} files, so {available} clients can be connected; {remedy}"
+    )
+    log.warning("connections.bounded", limit=limit, connections_max=available, detail=detail)
+    http = msgspec.structs.replace(settings.http, connections_max=available)
     return msgspec.structs.replace(settings, http=http)

@@ -30,9 +30,9 @@ from kvnode.topology.settings import HttpSettings
 #: The maximum interval between checks of all connections' deadlines.
 SWEEP_INTERVAL_S: Final = 0.25
 #: The interval between measurements of available memory.
-CHECK_INTERVAL_S: Final = 1.0
+MEMORY_CHECK_INTERVAL_S: Final = 1.0
 #: The number of checks within the shortest timeout, which is thus exceeded by at most a quarter.
-_SWEEPS_PER_DEADLINE: Final = 4
+_SWEEPS_PER_TIMEOUT: Final = 4
 _BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
 _LINGERING_CLIENTS_MAX: Final = 8
@@ -70,25 +70,25 @@ class ConnectionLimit:
         self._connections = connections
         #: The connections that are being rejected or closed, oldest first. Each removes itself once
         #: it is closed.
-        self.leaving: dict[Client, None] = {}
+        self.closing_connections: dict[Client, None] = {}
         #: The connections that were idle when last checked. The longest idle one is last.
-        self._idle: list[tuple[float, Client]] = []
+        self._eviction_candidates: list[tuple[float, Client]] = []
         self._last_check_s = -1.0
 
     def admit(self, new: Client, now_s: float) -> Admission:
         present, capacity = len(self._connections), self._capacity
-        if present - len(self.leaving) < capacity.effective_connections_max:
+        if present - len(self.closing_connections) < capacity.effective_connections_max:
             return Admission.SERVED
-        if len(self.leaving) >= _CLOSING_FRACTION_MAX * capacity.rejection_slots_max:
-            next(iter(self.leaving)).close_now()
+        if len(self.closing_connections) >= _CLOSING_FRACTION_MAX * capacity.rejection_slots_max:
+            next(iter(self.closing_connections)).close_now()
         can_respond = present < capacity.connections_max + capacity.rejection_slots_max
         if can_respond and self._evict_idle(now_s):
             return Admission.SERVED
         is_low_on_memory = capacity.effective_connections_max < capacity.connections_max
-        capacity.refuse(Resource.MEMORY if is_low_on_memory else Resource.CONNECTIONS)
+        capacity.count_rejection(Resource.MEMORY if is_low_on_memory else Resource.CONNECTIONS)
         if not can_respond:
             return Admission.CUT_OFF
-        self.leaving[new] = None
+        self.closing_connections[new] = None
         return Admission.REFUSED
 
     def _evict_idle(self, now_s: float) -> bool:
@@ -97,14 +97,16 @@ class ConnectionLimit:
             self._last_check_s = now_s
             idle = ((client.idle_since_s, client) for client in self._connections)
             found = [(since_s, client) for since_s, client in idle if since_s is not None]
-            self._idle = [pair for pair in found if now_s - pair[0] >= EVICT_AFTER_IDLE_S]
+            self._eviction_candidates = [
+                pair for pair in found if now_s - pair[0] >= EVICT_AFTER_IDLE_S
+            ]
             # The sort is stable, so connections that are equally idle stay in order of arrival.
-            self._idle.sort(key=lambda pair: pair[0])
-            self._idle.reverse()
-        while self._idle:
-            since_s, client = self._idle.pop()
+            self._eviction_candidates.sort(key=lambda pair: pair[0])
+            self._eviction_candidates.reverse()
+        while self._eviction_candidates:
+            since_s, client = self._eviction_candidates.pop()
             if client.idle_since_s == since_s:
-                self.leaving[client] = None
+                self.closing_connections[client] = None
                 self._capacity.evicted_count += 1
                 client.evict()
                 return True
@@ -143,7 +145,7 @@ class ClientListener:
         self._servers: list[asyncio.Server | SecureServer] = []
         self._next_tick: asyncio.TimerHandle | None = None
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
-        self._tick_s = min(SWEEP_INTERVAL_S, shortest_s / _SWEEPS_PER_DEADLINE)
+        self._tick_interval_s = min(SWEEP_INTERVAL_S, shortest_s / _SWEEPS_PER_TIMEOUT)
 
     # Starting and stopping
 
@@ -176,7 +178,7 @@ class ClientListener:
             await server.start(host, port)
         self._servers.append(server)
         if self._next_tick is None:
-            self._next_tick = loop.call_later(self._tick_s, self._on_timer)
+            self._next_tick = loop.call_later(self._tick_interval_s, self._on_timer)
         return int(server.sockets[0].getsockname()[1])
 
     @property
@@ -197,16 +199,16 @@ class ClientListener:
             connection.drain()
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                await self._wait_until_empty()
+                await self._wait_until_all_closed()
         for connection in tuple(self.connections):
             connection.cut_off()
-        await self._wait_until_empty()
+        await self._wait_until_all_closed()
         if self._next_tick is not None:
             self._next_tick.cancel()
         for server in self._servers:
             await server.wait_closed()
 
-    async def _wait_until_empty(self) -> None:
+    async def _wait_until_all_closed(self) -> None:
         if self.connections:
             self._all_closed = asyncio.get_running_loop().create_future()
             await self._all_closed
@@ -227,14 +229,14 @@ class ClientListener:
         """
         self._should_shed_clients = is_leaving
 
-    def note_lingering(self, address: str) -> None:
+    def record_lingering_client(self, address: str) -> None:
         """Record that a client still sends requests although this node is draining."""
         self._lingering_clients.pop(address, None)
         self._lingering_clients[address] = self.now_s
         if len(self._lingering_clients) > _LINGERING_CLIENTS_MAX:
             del self._lingering_clients[next(iter(self._lingering_clients))]
 
-    def staying(self, within_s: float) -> list[str]:
+    def lingering_addresses(self, within_s: float) -> list[str]:
         """Return the addresses of clients that still use this node although it is draining.
 
         Only clients that sent a request in the last ``within_s`` seconds are included.
@@ -244,9 +246,9 @@ class ClientListener:
 
     # Callbacks from connections
 
-    def forget(self, connection: Client) -> None:
+    def remove_connection(self, connection: Client) -> None:
         self.connections.pop(connection, None)
-        self.limit.leaving.pop(connection, None)
+        self.limit.closing_connections.pop(connection, None)
         if not self.connections and self._all_closed is not None and not self._all_closed.done():
             self._all_closed.set_result(None)
 
@@ -255,7 +257,7 @@ class ClientListener:
     def tick(self) -> None:
         """Refresh the cached time ``now_s``, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
-        if self.now_s - self._last_check_s >= CHECK_INTERVAL_S:
+        if self.now_s - self._last_check_s >= MEMORY_CHECK_INTERVAL_S:
             self._last_check_s = self.now_s
             self.capacity.measure_memory()
         self.closes_after_response = self.draining or self._should_shed_clients()
@@ -263,5 +265,7 @@ class ClientListener:
             connection.check()
 
     def _on_timer(self) -> None:
-        self._next_tick = asyncio.get_running_loop().call_later(self._tick_s, self._on_timer)
+        self._next_tick = asyncio.get_running_loop().call_later(
+            self._tick_interval_s, self._on_timer
+        )
         self.tick()

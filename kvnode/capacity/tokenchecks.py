@@ -21,12 +21,12 @@ from kvnode.security.tokens import Grant, Reason, Rejected, Verifier
 
 #: The limits on invalid tokens verified per second, in total and per address. A verification takes
 #: up to a millisecond.
-INVALID_PER_S: Final = 100
-INVALID_PER_ADDRESS_PER_S: Final = 25
+INVALID_TOKENS_PER_S: Final = 100
+INVALID_TOKENS_PER_ADDRESS_PER_S: Final = 25
 #: How long an invalid token is rejected from the cache.
-INVALID_TTL_S: Final = 10.0
-_VALID_BYTES_MAX: Final = 16 * 1024 * 1024
-_INVALID_BYTES_MAX: Final = 2 * 1024 * 1024
+INVALID_TOKEN_TTL_S: Final = 10.0
+_VALID_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
+_INVALID_CACHE_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The memory that a cache entry takes in addition to the token's text.
 _ENTRY_OVERHEAD_BYTES: Final = 512
 
@@ -39,7 +39,7 @@ class _InvalidToken(msgspec.Struct, frozen=True):
     reason: Reason
     text: str
     name: str
-    until_s: float
+    cached_until_s: float
 
 
 class TokenCache:
@@ -48,14 +48,14 @@ class TokenCache:
     def __init__(self, verifier: Verifier, clock: Clock) -> None:
         self._verifier = verifier
         self._clock = clock
-        self._valid: RecentCache[Grant] = RecentCache(_VALID_BYTES_MAX)
-        self._invalid: RecentCache[_InvalidToken] = RecentCache(_INVALID_BYTES_MAX)
+        self._valid_tokens: RecentCache[Grant] = RecentCache(_VALID_CACHE_BYTES_MAX)
+        self._invalid_tokens: RecentCache[_InvalidToken] = RecentCache(_INVALID_CACHE_BYTES_MAX)
         #: The counts of invalid tokens in the current one-second window.
         self._window_start_s = float("-inf")
         self._invalid_count = 0
         self._invalid_count_by_address: dict[str, int] = {}
 
-    def grant(self, token: str, address: str) -> Grant:
+    def verify(self, token: str, address: str) -> Grant:
         """Verify a token or find it in the cache, and return the permissions that it grants.
 
         This does not check whether the token was revoked.
@@ -66,12 +66,12 @@ class TokenCache:
             Unverifiable: The identity provider's keys are unavailable.
         """
         wall_s = self._clock.wall_ms() / 1000
-        grant = self._valid.get(token)
+        grant = self._valid_tokens.get(token)
         if grant is not None and wall_s < grant.expires_s:
             return grant
         now_s = self._clock.monotonic_s()
-        invalid = self._invalid.get(token)
-        if invalid is not None and now_s < invalid.until_s:
+        invalid = self._invalid_tokens.get(token)
+        if invalid is not None and now_s < invalid.cached_until_s:
             raise Rejected(invalid.reason, invalid.text, invalid.name)
         if self._is_rate_limited(address, now_s):
             raise TooManyInvalidTokens
@@ -82,20 +82,25 @@ class TokenCache:
             self._invalid_count_by_address[address] = (
                 self._invalid_count_by_address.get(address, 0) + 1
             )
-            invalid = _InvalidToken(error.reason, str(error), error.name, now_s + INVALID_TTL_S)
-            self._invalid.keep(token, invalid, len(token) + _ENTRY_OVERHEAD_BYTES)
+            invalid = _InvalidToken(
+                error.reason, str(error), error.name, now_s + INVALID_TOKEN_TTL_S
+            )
+            self._invalid_tokens.keep(token, invalid, len(token) + _ENTRY_OVERHEAD_BYTES)
             raise
-        self._valid.keep(token, grant, len(token) + _ENTRY_OVERHEAD_BYTES)
+        self._valid_tokens.keep(token, grant, len(token) + _ENTRY_OVERHEAD_BYTES)
         return grant
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear the cache."""
-        self._valid = RecentCache(_VALID_BYTES_MAX)
-        self._invalid = RecentCache(_INVALID_BYTES_MAX)
+        self._valid_tokens = RecentCache(_VALID_CACHE_BYTES_MAX)
+        self._invalid_tokens = RecentCache(_INVALID_CACHE_BYTES_MAX)
 
     def _is_rate_limited(self, address: str, now_s: float) -> bool:
         if now_s - self._window_start_s >= 1.0:
             self._window_start_s, self._invalid_count = now_s, 0
             self._invalid_count_by_address.clear()
         address_count = self._invalid_count_by_address.get(address, 0)
-        return self._invalid_count >= INVALID_PER_S or address_count >= INVALID_PER_ADDRESS_PER_S
+        return (
+            self._invalid_count >= INVALID_TOKENS_PER_S
+            or address_count >= INVALID_TOKENS_PER_ADDRESS_PER_S
+        )

@@ -45,7 +45,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """The state of a ``ClockGuard`` that is stored on disk, to detect jumps across restarts."""
 
     #: The wall clock without its unconfirmed jump.
-    steady_ms: int
+    confirmed_wall_ms: int
     #: The fields of the same names in ``Jump``.
     waiting_ms: int
     waited_ms: int
@@ -69,7 +69,7 @@ class ClockGuard:
         #: When each peer's skew was last measured, as elapsed time; oldest first.
         self._skew_measured_at_ms: dict[NodeId, int] = {}
         #: The peers whose skew is large enough for a warning.
-        self.far: dict[NodeId, Skew] = {}
+        self.skewed_peers: dict[NodeId, Skew] = {}
         #: The elapsed time at which this clock first agreed with its peers'.
         self._first_agreed_with_peers_ms: int | None = None
         #: Whether the size of the jump is known; see rule 5.
@@ -123,17 +123,19 @@ class ClockGuard:
 
     @property
     def seconds_until_confirmed(self) -> float:
-        return self._jump.left_ms(self._jump_wait_max_ms) / 1000
+        return self._jump.ms_until_confirmed(self._jump_wait_max_ms) / 1000
 
     @property
     def disagreeing_peers(self) -> dict[NodeId, Skew]:
         """The peers whose clocks differ from this one by more than the tolerance."""
         return {
-            peer: skew for peer, skew in self.far.items() if skew.min_offset_s > self._tolerance_s
+            peer: skew
+            for peer, skew in self.skewed_peers.items()
+            if skew.min_offset_s > self._tolerance_s
         }
 
     @property
-    def trouble(self) -> str:
+    def wrong_clock_message(self) -> str:
         """A message that says how far this clock is from the peers'; empty unless it is wrong."""
         if not self.is_wrong:
             return ""
@@ -150,13 +152,13 @@ class ClockGuard:
         passed_ms = elapsed_ms - self._elapsed_ms
         step_ms = wall_ms - self._wall_ms - passed_ms
         self._wall_ms, self._elapsed_ms = wall_ms, elapsed_ms
-        watched_ms = 0 if self.is_wrong else min(passed_ms, _CHECK_GAP_MAX_MS)
-        self._jump.advance(watched_ms, step_ms, self._jump_wait_max_ms)
+        observed_ms = 0 if self.is_wrong else min(passed_ms, _CHECK_GAP_MAX_MS)
+        self._jump.advance(observed_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
             self.has_jumped_while_running = True
             self.skews.shift(step_ms)
             for peer in self.skews:
-                self._classify(peer)
+                self._update_skew_warning(peer)
         self._expire_skew_measurements()
         if (
             self._first_agreed_with_peers_ms is not None
@@ -175,7 +177,7 @@ class ClockGuard:
         if peer in self.skews:
             self._skew_measured_at_ms.pop(peer, None)
             self._skew_measured_at_ms[peer] = self._elapsed_ms
-            self._classify(peer)
+            self._update_skew_warning(peer)
             self._update_flags()
 
     def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
@@ -203,7 +205,7 @@ class ClockGuard:
         self.check()
         self._set_jump_size(0)
 
-    def mark_without_peers(self) -> None:
+    def record_no_peers(self) -> None:
         """Record that this node has no peers to compare clocks with."""
         if self._first_agreed_with_peers_ms is None:
             self._first_agreed_with_peers_ms = self._elapsed_ms
@@ -237,7 +239,9 @@ class ClockGuard:
         return Checkpoint(self._wall_ms - jump.size_ms, jump.waiting_ms, jump.waited_ms)
 
     def restore(self, stored: Checkpoint) -> None:
-        self._jump = Jump(self._wall_ms - stored.steady_ms, stored.waiting_ms, stored.waited_ms)
+        self._jump = Jump(
+            self._wall_ms - stored.confirmed_wall_ms, stored.waiting_ms, stored.waited_ms
+        )
         self._jump.advance(0, 0, self._jump_wait_max_ms)
         self._is_jump_size_known = True
         self._update_flags()
@@ -247,12 +251,12 @@ class ClockGuard:
         self._is_jump_size_known = True
         self._update_flags()
 
-    def _classify(self, peer: NodeId) -> None:
+    def _update_skew_warning(self, peer: NodeId) -> None:
         skew = self.skews[peer]
         if skew.min_offset_s > self._skew_warning_s:
-            self.far[peer] = skew
+            self.skewed_peers[peer] = skew
         else:
-            self.far.pop(peer, None)
+            self.skewed_peers.pop(peer, None)
 
     def _expire_skew_measurements(self) -> None:
         while self._skew_measured_at_ms:
@@ -260,14 +264,14 @@ class ClockGuard:
             if self._elapsed_ms - read_at_ms < SKEW_MEASUREMENT_TTL_MS:
                 return
             del self._skew_measured_at_ms[peer], self.skews[peer]
-            self.far.pop(peer, None)
+            self.skewed_peers.pop(peer, None)
 
     def _update_flags(self) -> None:
         """Recompute ``jump_ms``, ``is_wrong`` and ``is_suspect`` from the latest measurements."""
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
         self.has_jumped_while_running = self.has_jumped_while_running and bool(self.jump_ms)
-        disagreeing = len(self.disagreeing_peers) if self.far else 0
+        disagreeing = len(self.disagreeing_peers) if self.skewed_peers else 0
         agreeing = len(self.skews) - disagreeing
         if agreeing and disagreeing <= agreeing and self._first_agreed_with_peers_ms is None:
             self._first_agreed_with_peers_ms = self._elapsed_ms

@@ -46,7 +46,7 @@ class Jump(msgspec.Struct):
         self.size_ms = self.waiting_ms = size_ms
         self.waited_ms = 0
 
-    def left_ms(self, period_ms: int) -> int:
+    def ms_until_confirmed(self, period_ms: int) -> int:
         """Return the time until the whole jump is accepted as correct, if no other jump follows."""
         first_ms = max(0, min(abs(self.waiting_ms), period_ms) - self.waited_ms)
         return first_ms + min(abs(self.size_ms - self.waiting_ms), period_ms)

@@ -157,7 +157,7 @@ class Coordinator:
         """
         records = EncodedRecords.of([(document_id, record)])
         try:
-            self._format.admit(records.flat[1])
+            self._format.require_supported(records.flat[1])
         except UpgradeNotFinalized as error:
             return error
         return (await self.create(records, options, deadline_s))[0]
@@ -324,7 +324,7 @@ class Coordinator:
         """
         try:
             verify(document_id, encoded)
-            self._format.admit(encoded)
+            self._format.require_supported(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
             return self.writes.failed_results(1, error)
         records = EncodedRecords([document_id, encoded])

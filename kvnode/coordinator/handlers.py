@@ -180,5 +180,5 @@ class CoordinatorHandlers:
         peer, watermark_ms = fields
         if not isinstance(watermark_ms, int):
             raise TypeError(f"the watermark must be an integer, not {type(watermark_ms).__name__}")
-        self._watermarks.take(NodeId(peer), watermark_ms)
+        self._watermarks.update_node(NodeId(peer), watermark_ms)
         connection.reply(request_id, [self._coordinator.clock.wall_ms()], 9)

@@ -148,7 +148,7 @@ class OtherRegions:
     @property
     def regions(self) -> list[str]:
         """The other regions, except those that are declared gone."""
-        return self.context.replica.region_states.others
+        return self.context.replica.region_states.other_active_regions
 
     def regions_that_may_have_created(self, document_id: bytes) -> list[str]:
         """Return the regions whose replication lag could explain why a document is missing here."""
@@ -298,7 +298,7 @@ class EachRegion:
         """
         unreachable = [
             region
-            for region in self._context.replica.region_states.others
+            for region in self._context.replica.region_states.other_active_regions
             if not any(_connected_nodes_in(self._context, region, document_id))
         ]
         if unreachable:
@@ -398,7 +398,7 @@ class EachRegion:
     ) -> list[_RegionResult]:
         requests = [
             _send_to_region(self._context, region, op, document_id, fields, size_bytes, deadline_s)
-            for region in self._context.replica.region_states.others
+            for region in self._context.replica.region_states.other_active_regions
         ]
         return await asyncio.gather(*requests)
 

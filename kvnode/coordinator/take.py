@@ -81,7 +81,7 @@ def electorates_of(context: RequestContext, document_id: bytes) -> list[Electora
     """Return a document's replicas and required majority in each active region, by region name."""
     partition = partition_of(document_id, context.rings.partitions)
     states, found = context.replica.region_states, []
-    for region in sorted([states.own, *states.others]):
+    for region in sorted([states.own_region, *states.other_active_regions]):
         ring = context.rings.by_region[region]
         required = len(ring.readers(partition)) // 2 + 1 + ring.extra_acks(partition)
         found.append(Electorate(region, ring.epoch, ring.voters(partition), required))

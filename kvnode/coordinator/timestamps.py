@@ -20,7 +20,7 @@ from kvnode.store import EncodedRecords, Fetched, ReadOptions
 
 def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
     """Return the error for a request that this node can't serve with a wrong clock."""
-    why = guard.trouble or "its clock was wrong a moment ago"
+    why = guard.wrong_clock_message or "its clock was wrong a moment ago"
     return ClockWrong(f"this server is out of service because {why}: use another one")
 
 

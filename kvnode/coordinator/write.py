@@ -176,7 +176,7 @@ class Write:
                 if span is not None:
                     # Cross-region replication continues the trace.
                     span.tracer.outbox_span_contexts.keep(
-                        outbox.last, span.context, len(span.context)
+                        outbox.last_sequence, span.context, len(span.context)
                     )
         self.is_in_outbox = True
         self.context.replica.when_durable(self._on_outbox_durable, deferrable=False)
@@ -408,7 +408,7 @@ class DocumentWrite:
             else self._on_non_quorum_hint_stored
         )
         hints = self._context.replica.hints
-        hints.hold(primary, self._document_id, self._encoded, partial(on_held, target))
+        hints.store_hint(primary, self._document_id, self._encoded, partial(on_held, target))
 
     def _on_quorum_hint_stored(self, target: ReplicaTarget, kept: bool) -> None:
         if kept:

@@ -101,8 +101,8 @@ class Writes:
         if len(self._context.sweep) >= WRITES_MAX:
             return Overloaded(f"{WRITES_MAX} writes are in flight on this node: retry in a moment")
         states = self._context.replica.region_states
-        if states.declared and states.is_own_region_gone:
-            detail = f"an operator has declared region {states.own} gone"
+        if states.state_counters and states.is_own_region_gone:
+            detail = f"an operator has declared region {states.own_region} gone"
         elif not self.is_member:
             detail = "this node is joining or leaving its region: use another node"
             return NotMember(detail, required=required)

@@ -52,7 +52,7 @@ ADDRESSES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
 ISSUED_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
-PAGE: Final = ENTRIES_MAX
+ENTRIES_PER_PAGE: Final = ENTRIES_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
 _REVOCATION_KIND: Final = b"t"
@@ -112,15 +112,15 @@ class AccessRegistry:
         #: By node id, the addresses that override those in the cluster file.
         self.addresses: dict[str, Address] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
-        self.backed_up_s = 0
+        self.backup_complete_until_s = 0
         #: Callbacks that run after each change, so that caches can be invalidated.
-        self.changed: list[Callable[[], None]] = []
+        self.change_callbacks: list[Callable[[], None]] = []
 
     def require_synced(self) -> None:
         if not self.is_synced:
             raise Unavailable(
-                "this service has not yet fetched from any node which tokens were revoked; check "
-                "that the nodes are running and reachable from here, then retry"
+                "this service does not know yet which tokens were revoked, because it has not "
+                "reached any node; check that the nodes are running and reachable, then retry"
             )
 
     def is_revoked(self, name: str, issued_s: int) -> bool:
@@ -135,7 +135,7 @@ class AccessRegistry:
     def rpc_addresses(self) -> dict[NodeId, tuple[str, int]]:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
-    def successor(self, node: str, place: Place) -> Address | None:
+    def address_if_moved(self, node: str, place: Place) -> Address | None:
         """Return a node's new address if it has moved since a certificate was issued to it.
 
         ``place`` holds the certificate's hosts and issue time. Returns None if the registered
@@ -166,10 +166,10 @@ class AccessRegistry:
 
     def revoke(self, name: str, now_s: int, skew_s: int) -> list[Entry]:
         """Revoke all existing tokens with a name. Returns the entries to send to other nodes."""
-        key = self._key_within_limits(
+        key = self._check_limits_and_build_key(
             _REVOCATION_KIND, name, now_s, REVOKED_NAMES_MAX, "revoked tokens"
         )
-        return self.take(
+        return self.merge(
             [(key, _REVOCATION_ROW.pack(self._next_timestamp_s(key, now_s + skew_s)))], now_s
         )
 
@@ -180,33 +180,37 @@ class AccessRegistry:
         count = sum(known.startswith(_ISSUED_TOKENS_KIND) for known in self._entries)
         if before is None and count >= ISSUED_NAMES_MAX:
             return []
-        ends_s, scopes = grant.expires_s, grant.scopes
+        expires_s, scopes = grant.expires_s, grant.scopes
         if before is not None and before.issued_s > self.revoked.get(grant.name, -1):
-            ends_s, scopes = max(ends_s, before.expires_s), scopes | before.scopes
+            expires_s, scopes = max(expires_s, before.expires_s), scopes | before.scopes
         bits = sum(1 << bit for bit, scope in enumerate(_SCOPES) if scope in scopes)
-        row = _ISSUED_TOKENS_ROW.pack(self._next_timestamp_s(key, grant.issued_s), ends_s, bits)
-        return self.take([(key, row)], now_s)
+        row = _ISSUED_TOKENS_ROW.pack(self._next_timestamp_s(key, grant.issued_s), expires_s, bits)
+        return self.merge([(key, row)], now_s)
 
     def set_quota(self, tenant: str, quota: Quota, now_s: int) -> list[Entry]:
         """Set or remove a tenant's quota. Returns the entries to send to other nodes."""
-        key = self._key_within_limits(_QUOTA_KIND, tenant, now_s, QUOTAS_MAX, "tenant quotas")
+        key = self._check_limits_and_build_key(
+            _QUOTA_KIND, tenant, now_s, QUOTAS_MAX, "tenant quotas"
+        )
         # ``abs`` only normalises -0.0.
         numbers = abs(quota.requests_per_s), abs(quota.bytes_per_s)
-        return self.take(
+        return self.merge(
             [(key, _QUOTA_ROW.pack(self._next_timestamp_s(key, now_s), *numbers))], now_s
         )
 
     def set_address(self, node: str, address: Address, now_s: int) -> list[Entry]:
         """Set a node's new address. Returns the entries to send to other nodes."""
-        key = self._key_within_limits(_ADDRESS_KIND, node, now_s, ADDRESSES_MAX, "node addresses")
+        key = self._check_limits_and_build_key(
+            _ADDRESS_KIND, node, now_s, ADDRESSES_MAX, "node addresses"
+        )
         ports = address.http_port, address.rpc_port, address.ops_port
         row = _ADDRESS_ROW.pack(self._next_timestamp_s(key, now_s), *ports) + address.host.encode()
-        return self.take([(key, row)], now_s)
+        return self.merge([(key, row)], now_s)
 
-    def _key_within_limits(
+    def _check_limits_and_build_key(
         self, kind: bytes, name: str, now_s: int, limit: int, label: str
     ) -> bytes:
-        self.forget(now_s)
+        self.drop_expired(now_s)
         key = kind + name.encode()
         if len(key) > 1 + NAME_BYTES_MAX:
             raise ValueError(f"the name is too long; use at most {NAME_BYTES_MAX} bytes")
@@ -222,13 +226,13 @@ class AccessRegistry:
         before = self._entries.get(key)
         return now_s if before is None else max(now_s, int.from_bytes(before[:8], "big") + 1)
 
-    def take(self, entries: Iterable[Sequence[bytes]], now_s: int) -> list[Entry]:
+    def merge(self, entries: Iterable[Sequence[bytes]], now_s: int) -> list[Entry]:
         """Merge registry entries, and return those that were newer than the stored ones.
 
         Raises ValueError or TypeError if any entry is malformed, in which case none is merged.
         """
         checked = [_validate_entry(*entry) for entry in entries]
-        self.forget(now_s)
+        self.drop_expired(now_s)
         merged = []
         for key, value in checked:
             if key[:1] not in _ROW_BY_KIND or value <= self._entries.get(key, b""):
@@ -240,18 +244,22 @@ class AccessRegistry:
             if self._engine is not None:
                 self._engine.put(ACCESS_PREFIX + key, value)
         if any(key[:1] != _ISSUED_TOKENS_KIND for key, _ in merged):
-            for call in self.changed:
+            for call in self.change_callbacks:
                 call()
         return merged
 
     def page(self, after: bytes = b"") -> list[Entry]:
         keys = sorted(key for key in self._entries if key > after)
-        return [(key, self._entries[key]) for key in keys[:PAGE]]
+        return [(key, self._entries[key]) for key in keys[:ENTRIES_PER_PAGE]]
 
     def entries_for_restore(self) -> list[Entry]:
         """Return the token and quota entries, which stay valid after a restore from backup."""
-        own = _ADDRESS_KIND, BACKUP_KEY
-        return [entry for entry in sorted(self._entries.items()) if entry[0][:1] not in own]
+        cluster_specific_kinds = _ADDRESS_KIND, BACKUP_KEY
+        return [
+            entry
+            for entry in sorted(self._entries.items())
+            if entry[0][:1] not in cluster_specific_kinds
+        ]
 
     @property
     def digest(self) -> bytes:
@@ -274,9 +282,9 @@ class AccessRegistry:
                 ) from error
             if key[:1] in _ROW_BY_KIND:
                 self._set_entry(key, value)
-        self.forget(now_s)
+        self.drop_expired(now_s)
 
-    def forget(self, now_s: int) -> None:
+    def drop_expired(self, now_s: int) -> None:
         """Drop expired entries, such as revocations whose tokens have all expired (rule 4)."""
         # Use confirmed time: dropping a revocation while the clock is ahead would revive its
         # tokens.
@@ -304,14 +312,14 @@ class AccessRegistry:
         if kind == _REVOCATION_KIND:
             self.revoked[name] = time_s
         elif kind == BACKUP_KEY:
-            self.backed_up_s = time_s
+            self.backup_complete_until_s = time_s
         elif kind == _ADDRESS_KIND:
             self.addresses[name] = Address(value[_ADDRESS_ROW.size :].decode(), *numbers)
         elif kind == _ISSUED_TOKENS_KIND:
-            ends_s, bits = numbers
+            expires_s, bits = numbers
             scopes = frozenset(scope for bit, scope in enumerate(_SCOPES) if bits >> bit & 1)
             identity = _name_and_tenant(name)
-            self.issued[identity] = Grant(*identity, scopes, time_s, ends_s)
+            self.issued[identity] = Grant(*identity, scopes, time_s, expires_s)
         elif any(numbers):
             self.quotas[name] = Quota(*numbers)
         else:
@@ -354,5 +362,5 @@ def _validate_entry(key: bytes, value: bytes) -> Entry:
     if time_s > _TIME_MAX_S or not all(
         isfinite(number) and copysign(1, number) > 0 for number in numbers
     ):
-        raise ValueError("a number in the access registry is out of range")
+        raise ValueError("an access registry entry has a timestamp or a quota that is out of range")
     return key, value

@@ -57,8 +57,8 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 INCARNATION_ID_BYTES: Final = 8
-#: The start of the row at ``COPY_DETECTION_KEY``: ``Incarnations.copied_ms`` and
-#: ``Incarnations._copy_detected_incarnation``.
+#: The start of the row at ``COPY_DETECTION_KEY``: ``Incarnations.copy_detected_ms`` and
+#: ``Incarnations._incarnation_at_copy_detection``.
 _COPY_DETECTION_ROW: Final = Row(">QQ")
 _INCARNATION_ROW: Final = Row(f">Q{INCARNATION_ID_BYTES}s")
 #: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
@@ -85,7 +85,10 @@ def incarnation_from_wire(field: object) -> Incarnation:
             "an incarnation (one run of a node) must be a list of its number and its id"
         )
     if not (0 <= number < 1 << 64 and len(incarnation_id) == INCARNATION_ID_BYTES):
-        raise ValueError("an incarnation's number or id is out of range")
+        raise ValueError(
+            f"the incarnation (one run of a node) with number {number} is out of range: it needs "
+            f"an unsigned 64-bit number and an id of {INCARNATION_ID_BYTES} bytes"
+        )
     return Incarnation(number, incarnation_id)
 
 
@@ -95,10 +98,10 @@ class Incarnations:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         #: When this disk was found to be a copy, while it is unverified (rule 5); otherwise 0.
-        self.copied_ms = 0
+        self.copy_detected_ms = 0
         #: The incarnation number at which the copy was detected. A peer that knows an earlier one
         #: knew the files before they were copied.
-        self._copy_detected_incarnation = 0
+        self._incarnation_at_copy_detection = 0
 
     def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
         """Mark this disk as possibly stale if its files were copied since the last start.
@@ -108,17 +111,20 @@ class Incarnations:
         """
         row = self._engine.latest(COPY_DETECTION_KEY)
         if row is not None:
-            self.copied_ms, self._copy_detected_incarnation = _COPY_DETECTION_ROW.unpack_from(row)
+            self.copy_detected_ms, self._incarnation_at_copy_detection = (
+                _COPY_DETECTION_ROW.unpack_from(row)
+            )
             if row[_COPY_DETECTION_ROW.size :] == place:
                 return
-            if not self.copied_ms:
-                self._copy_detected_incarnation = incarnation
-            self.copied_ms = now_ms
+            if not self.copy_detected_ms:
+                self._incarnation_at_copy_detection = incarnation
+            self.copy_detected_ms = now_ms
         elif not place:
             return
         self._engine.put(
             COPY_DETECTION_KEY,
-            _COPY_DETECTION_ROW.pack(self.copied_ms, self._copy_detected_incarnation) + place,
+            _COPY_DETECTION_ROW.pack(self.copy_detected_ms, self._incarnation_at_copy_detection)
+            + place,
         )
 
     def verify_disk_from_peer(self, remembered: Sequence[Incarnation]) -> None:
@@ -129,19 +135,20 @@ class Incarnations:
         unknown here, the disk is stale, and the node handles that by fencing itself.
         """
         if any(
-            incarnation.number < self._copy_detected_incarnation or not self.knows(incarnation)
+            incarnation.number < self._incarnation_at_copy_detection
+            or not self.has_own_incarnation(incarnation)
             for incarnation in remembered
         ):
-            self.trust()
+            self.mark_disk_verified()
 
-    def trust(self) -> None:
+    def mark_disk_verified(self) -> None:
         """Stop treating this disk as a possibly stale copy.
 
         Call this once the disk is known to be current, or its missing data has been identified.
         """
         row = self._engine.latest(COPY_DETECTION_KEY)
-        if self.copied_ms and row is not None:
-            self.copied_ms = 0
+        if self.copy_detected_ms and row is not None:
+            self.copy_detected_ms = 0
             self._engine.put(
                 COPY_DETECTION_KEY,
                 bytes(_COPY_DETECTION_ROW.size) + row[_COPY_DETECTION_ROW.size :],
@@ -175,15 +182,15 @@ class Incarnations:
     def restore(self) -> None:
         """Load the peer incarnations saved outside the database while the disk was full."""
 
-        def put(noted: bytes) -> None:
-            self.store_reported(
-                NodeId(noted[_INCARNATION_ROW.size :].decode()),
-                Incarnation(*_INCARNATION_ROW.unpack_from(noted)),
+        def put(note_content: bytes) -> None:
+            self.store_gossiped_incarnation(
+                NodeId(note_content[_INCARNATION_ROW.size :].decode()),
+                Incarnation(*_INCARNATION_ROW.unpack_from(note_content)),
             )
 
         self._engine.replay_notes(_PEER_NOTE_KIND, put)
 
-    def store_reported(self, peer: NodeId, incarnation: Incarnation) -> None:
+    def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's incarnation that a third node has reported (rule 4)."""
         remembered = self._stored_incarnations(peer)
         if all(entry.number < incarnation.number for entry in remembered):
@@ -199,14 +206,14 @@ class Incarnations:
         """
         if peers is None:
             peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
-        met = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
-        found = [(node, incarnations[-1]) for node, incarnations in met if incarnations]
-        return [entry for entry in found if entry[0] != listener or not self.copied_ms]
+        stored = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
+        found = [(node, incarnations[-1]) for node, incarnations in stored if incarnations]
+        return [entry for entry in found if entry[0] != listener or not self.copy_detected_ms]
 
-    def knows(self, incarnation: Incarnation) -> bool:
+    def has_own_incarnation(self, incarnation: Incarnation) -> bool:
         return self._engine.latest(own_incarnation_key(*incarnation)) is not None
 
-    def learn(self, incarnation: Incarnation) -> None:
+    def record_own_incarnation(self, incarnation: Incarnation) -> None:
         """Record an earlier start (incarnation) of this node.
 
         If the caller fences partitions as a result, it must do so in the same batch.
@@ -228,7 +235,7 @@ class Incarnations:
 def decode_incarnations(row: bytes) -> list[Incarnation]:
     incarnations = [Incarnation(*fields) for fields in _INCARNATION_ROW.iter_unpack(row)]
     if not incarnations:
-        raise CorruptBlock("the database row that lists a peer's incarnations is empty")
+        raise CorruptBlock("the database is corrupt: the row that records a peer's starts is empty")
     return incarnations
 
 
@@ -247,32 +254,34 @@ class RegionStates:
     def __init__(self, engine: Engine, own: str, others: Sequence[str]) -> None:
         self._engine = engine
         self._other_regions = tuple(others)
-        self.own = own
+        self.own_region = own
         #: The state of each region. Regions whose state has never changed are absent.
-        self.declared: dict[str, int] = {}
-        #: The number of times that ``take`` has raised a state since this process started.
-        self.changes = 0
+        self.state_counters: dict[str, int] = {}
+        #: The number of times that ``merge`` has raised a state since this process started.
+        self.change_count = 0
 
     def state_counter_of(self, region: str) -> int:
-        return self.declared.get(region, 0)
+        return self.state_counters.get(region, 0)
 
     def is_gone(self, region: str) -> bool:
         return is_gone(self.state_counter_of(region))
 
     @property
     def is_own_region_gone(self) -> bool:
-        return self.is_gone(self.own)
+        return self.is_gone(self.own_region)
 
     @property
-    def others(self) -> list[str]:
+    def other_active_regions(self) -> list[str]:
         return [region for region in self._other_regions if not self.is_gone(region)]
 
     @property
-    def gone(self) -> list[str]:
-        return [region for region in (self.own, *self._other_regions) if self.is_gone(region)]
+    def gone_regions(self) -> list[str]:
+        return [
+            region for region in (self.own_region, *self._other_regions) if self.is_gone(region)
+        ]
 
-    def take(self, declared: Mapping[str, int]) -> list[str]:
-        """Merge the region states in ``declared``, and return the regions that changed.
+    def merge(self, declared: Mapping[str, int]) -> list[str]:
+        """Merge the region states in ``state_counters``, and return the regions that changed.
 
         A state is a counter that is odd while the region is declared gone. The higher value wins.
         """
@@ -280,14 +289,14 @@ class RegionStates:
             region for region, state in declared.items() if state > self.state_counter_of(region)
         ]
         for region in raised:
-            self.declared[region] = declared[region]
+            self.state_counters[region] = declared[region]
             self._engine.put(region_state_key(region), _REGION_STATE_ROW.pack(declared[region]))
-        self.changes += bool(raised)
+        self.change_count += bool(raised)
         return raised
 
     def restore(self) -> None:
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
-            (self.declared[name_of(key)],) = _REGION_STATE_ROW.unpack(value)
+            (self.state_counters[name_of(key)],) = _REGION_STATE_ROW.unpack(value)
 
 
 class ClusterFormat:
@@ -310,12 +319,12 @@ class ClusterFormat:
                 f"{self.number}: upgrade every node, then run `stele upgrade finalize`"
             )
 
-    def admit(self, encoded: bytes) -> None:
+    def require_supported(self, encoded: bytes) -> None:
         """Raise UpgradeNotFinalized if an encoded record needs a newer cluster format."""
         if not self.allows_v2 and version_of(encoded) > 1:
             self.require_v2("an erased, binary or large document, or one with attributes,")
 
-    def raise_to(self, number: int) -> bool:
+    def upgrade_to(self, number: int) -> bool:
         """Increase the stored format to ``number``. Returns False if it is already that high."""
         if number <= self.number:
             return False

@@ -42,7 +42,7 @@ class Conflict(msgspec.Struct, frozen=True):
     lost_fingerprint: bytes
 
     @property
-    def bodies(self) -> tuple[bytes, int, int]:
+    def deduplication_key(self) -> tuple[bytes, int, int]:
         return self.document_id, self.kept_created_at_ms, self.lost_created_at_ms
 
 
@@ -72,7 +72,7 @@ class Conflicts:
         self._rows_max = rows_max
         #: The conflicts by row number, oldest first.
         self._rows: dict[int, Conflict] = {}
-        self._recorded_body_pairs: dict[tuple[bytes, int, int], None] = {}
+        self._deduplication_keys: dict[tuple[bytes, int, int], None] = {}
         self._next_row_number = 0
         self.count = 0
 
@@ -96,7 +96,7 @@ class Conflicts:
             lost.created_at_ms,
             lost.fingerprint[:_FINGERPRINT_PREFIX_BYTES],
         )
-        if conflict.bodies in self._recorded_body_pairs:
+        if conflict.deduplication_key in self._deduplication_keys:
             return None
         self._add(self._next_row_number, conflict)
         self._engine.put(
@@ -106,7 +106,7 @@ class Conflicts:
         self.count += 1
         while len(self._rows) > self._rows_max:
             oldest = next(iter(self._rows))
-            self._recorded_body_pairs.pop(self._rows.pop(oldest).bodies, None)
+            self._deduplication_keys.pop(self._rows.pop(oldest).deduplication_key, None)
             self._engine.delete(conflict_key(oldest))
             self._residue.mark(CONFLICT_PREFIX)
         return conflict
@@ -132,7 +132,7 @@ class Conflicts:
 
     def _add(self, number: int, conflict: Conflict) -> None:
         self._rows[number] = conflict
-        self._recorded_body_pairs[conflict.bodies] = None
+        self._deduplication_keys[conflict.deduplication_key] = None
 
 
 def _encode(number: int, conflict: Conflict) -> bytes:

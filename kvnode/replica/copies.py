@@ -31,7 +31,7 @@ SLOTS: Final[dict[CopyLocation, bytes]] = {
 class Copy(NamedTuple):
     """A document's copy in a hint, an outbox entry or the quarantine."""
 
-    place: CopyLocation
+    location: CopyLocation
     document_id: DocumentId
     #: The encoded record, which has not been verified.
     encoded: bytes
@@ -61,10 +61,10 @@ def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
 def _copy_in_hint(replica: Replica, target: NodeId, document_id: DocumentId, value: bytes) -> Copy:
     def drop(tombstone: Tombstone | None) -> None:
         if tombstone is None:
-            replica.hints.release(target, document_id, value, "superseded")
+            replica.hints.remove_hint(target, document_id, value, "superseded")
         else:
             erased = encode(document_id, Record(tombstone=tombstone))
-            replica.hints.hold(target, document_id, erased, lambda _: None, capped=False)
+            replica.hints.store_hint(target, document_id, erased, lambda _: None, capped=False)
 
     return Copy("hint", document_id, decode_hint(value)[1], drop)
 
@@ -81,6 +81,6 @@ def _copy_in_outbox(replica: Replica, entry: OutboxEntry) -> Copy:
 
 def _copy_in_quarantine(replica: Replica, copy: QuarantinedCopy) -> Copy:
     def drop(_: Tombstone | None) -> None:
-        replica.quarantine.release(copy)
+        replica.quarantine.remove(copy)
 
     return Copy("quarantine", copy.document_id, copy.encoded, drop)

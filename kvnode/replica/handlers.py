@@ -40,7 +40,10 @@ class ReplicaHandlers:
     ) -> None:
         hint_for, deferrable, sender_purged, flat = fields
         if not (hint_for is None or isinstance(hint_for, str)) or not isinstance(flat, list):
-            raise TypeError("MERGE needs a node id or None as hint target, and a list of records")
+            raise TypeError(
+                "in a MERGE request, hint_for must be a node id or None, "
+                "and the records must be a list"
+            )
         if not (sender_purged is None or isinstance(sender_purged, int)):
             raise TypeError("the sender_purged field of MERGE must be an integer or None")
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
@@ -62,18 +65,21 @@ class ReplicaHandlers:
         self._replica.require_space()
         exceptions: list[Fields] = []
 
-        def held(index: int, kept: bool) -> None:
+        def on_hint_stored(index: int, kept: bool) -> None:
             if not kept:
                 exceptions.append([index, None, "hints-full", "no room for a hint"])
 
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
-                self._replica.format.admit(encoded)
-                self._replica.hints.hold(target, document_id, encoded, partial(held, index))
+                self._replica.format.require_supported(encoded)
+                self._replica.hints.store_hint(
+                    target, document_id, encoded, partial(on_hint_stored, index)
+                )
             except StoreError as error:
                 exceptions.append([index, None, error.code, str(error)])
-        # Barriers fire in order, so ``held`` has been called for every hint before this one fires.
+        # Barriers fire in order, so ``on_hint_stored`` has been called for every hint before
+        # this barrier fires.
         respond = partial(_send_merge_response, connection, request_id, exceptions)
         self._replica.when_durable(respond, deferrable=False)
 
@@ -100,7 +106,10 @@ class ReplicaHandlers:
     ) -> None:
         hint_for, _deferrable, sender_purged, flat = fields
         if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
-            raise TypeError("VOTE_MERGE takes only a list of records")
+            raise TypeError(
+                "in a VOTE_MERGE request, hint_for and sender_purged must be None, "
+                "and the records must be a list"
+            )
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
         self._replica.vote_and_merge(pairs, partial(_on_merged, connection, request_id))
 

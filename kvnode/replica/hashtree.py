@@ -141,7 +141,9 @@ class HashForest:
         if lifetime.family is LASTING:
             self.toggle_lasting([document_id + encoded[:HEADER_BYTES]])
             return
-        self.toggle_in_bucket(self.bucket(document_id, lifetime), digest_of(document_id, encoded))
+        self.toggle_in_bucket(
+            self.bucket_of(document_id, lifetime), digest_of(document_id, encoded)
+        )
 
     def toggle_in_bucket(self, bucket: Bucket, digest: int) -> None:
         """Add a record's digest to a bucket, or remove it if it is already there."""
@@ -183,11 +185,11 @@ class HashForest:
         self._apply_pending_headers()
         return self._total_digest
 
-    def bucket(self, document_id: bytes, lifetime: Lifetime) -> Bucket:
+    def bucket_of(self, document_id: bytes, lifetime: Lifetime) -> Bucket:
         partition = tail_of(document_id) // self._leaves_per_partition
         return Bucket(lifetime.family, partition, lifetime.ends_at_ms // self.bucket_ms)
 
-    def mark(self, tail: int) -> None:
+    def mark_leaf_changed(self, tail: int) -> None:
         """Mark a leaf as changed, so that the next batch stores it."""
         self._changed_leaves[tail] = None
 
@@ -259,12 +261,12 @@ class HashForest:
                 digest ^= bucket_digest
         return digest
 
-    def before(self, family: Family, partition: int, first: int) -> list[int]:
+    def bucket_numbers_before(self, family: Family, partition: int, first: int) -> list[int]:
         """Return the numbers of the non-empty buckets before ``first``, in ascending order."""
         numbers = self._bucket_numbers.get((family, partition))
         return sorted(number for number in numbers if number < first) if numbers else []
 
-    def oldest(self, family: Family, partition: int) -> int | None:
+    def oldest_bucket_number(self, family: Family, partition: int) -> int | None:
         """Return the number of a partition's oldest non-empty bucket, or None."""
         return min(self._bucket_numbers.get((family, partition), ()), default=None)
 
@@ -277,7 +279,9 @@ def digests_to_bytes(digests: Iterable[int]) -> bytes:
 def digests_from_bytes(packed: bytes) -> list[int]:
     """Unpack the result of ``digests_to_bytes``. Raises ValueError if the length is invalid."""
     if len(packed) % DIGEST_BYTES:
-        raise ValueError(f"{len(packed)} bytes are not a whole number of 8-byte digests")
+        raise ValueError(
+            f"the packed digests have {len(packed)} bytes, which is not a multiple of 8"
+        )
     return [
         int.from_bytes(packed[index : index + DIGEST_BYTES], "big")
         for index in range(0, len(packed), DIGEST_BYTES)
@@ -287,9 +291,9 @@ def digests_from_bytes(packed: bytes) -> list[int]:
 #: The number of slots in the circular log of leaf changes (rule 5).
 SLOTS: Final = 4096
 #: The number of leaves in each row of a snapshot.
-_CHUNK_LEAVES: Final = 4096
+_LEAVES_PER_CHUNK: Final = 4096
 _BATCH_NUMBER_ROW: Final = Row(">Q")
-_SNAPSHOT_CHUNK_ROW: Final = Row(f">{1 + _CHUNK_LEAVES}Q")
+_SNAPSHOT_CHUNK_ROW: Final = Row(f">{1 + _LEAVES_PER_CHUNK}Q")
 _LEAF_CHANGE_ROW: Final = Row(">HQ")
 
 
@@ -364,6 +368,6 @@ class LeafLog:
     def _write_snapshot(self, forest: HashForest) -> None:
         self._snapshot_number, self._changes_since_snapshot = self._last_batch_number, 0
         number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
-        for chunk, first in enumerate(range(0, LEAVES, _CHUNK_LEAVES)):
-            packed = forest.pack_leaves(first, _CHUNK_LEAVES)
+        for chunk, first in enumerate(range(0, LEAVES, _LEAVES_PER_CHUNK)):
+            packed = forest.pack_leaves(first, _LEAVES_PER_CHUNK)
             self._engine.put(leaves_key(chunk), number + packed)

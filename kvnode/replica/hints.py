@@ -18,7 +18,7 @@ Rules
    and the knowledge that it was lost.
 7. A corrupt hint counts as lost, and so do hints that may have been in an unreadable block.
 8. A hint is deleted only if it has not changed since it was delivered or abandoned.
-9. Every hint is accounted for: created = delivered + superseded + dropped + held.
+9. Every hint is accounted for: created = delivered + superseded + dropped + stored.
 """
 
 from collections.abc import Callable
@@ -38,9 +38,9 @@ from kvnode.storage.keys import (
     PENDING_REPAIR_PREFIX,
     RECORD_PREFIX,
     document_id_of,
+    hint_id_tails_between,
     hint_key,
     hint_prefix,
-    hint_tails,
     hint_target_of,
     parse_pending_repair_key,
     partition_range,
@@ -53,7 +53,7 @@ from kvnode.topology.settings import HintSettings
 
 HINT_TIMESTAMP_BYTES: Final = 8
 #: The number of age checks per hint window. A hint may outlive the window by one such interval.
-_SWEEPS_PER_WINDOW: Final = 16
+_AGE_CHECKS_PER_WINDOW: Final = 16
 
 #: Why a hint was lost.
 HintLossReason = Literal["overflow", "expired", "corrupt"]
@@ -114,14 +114,14 @@ class Hints:
         self._pending_repairs: dict[tuple[NodeId, int], PendingRepair] = {}
         #: The (target, partition) pairs whose hints may be in an unreadable block.
         self._unreadable_partitions: dict[tuple[NodeId, int], None] = {}
-        self.created = 0
-        self.delivered = 0
-        self.superseded = 0
-        self.dropped: dict[HintLossReason, int] = {"overflow": 0, "expired": 0, "corrupt": 0}
+        self.created_count = 0
+        self.delivered_count = 0
+        self.superseded_count = 0
+        self.dropped_counts: dict[HintLossReason, int] = {"overflow": 0, "expired": 0, "corrupt": 0}
         self.held_bytes = 0
 
     @property
-    def held(self) -> int:
+    def stored_count(self) -> int:
         return sum(target.count for target in self._targets.values())
 
     def targets(self) -> list[tuple[NodeId, TargetHintStats]]:
@@ -141,9 +141,9 @@ class Hints:
             self._count_stored_hint(hint_target_of(key), None, value)
         for gap in gaps:
             for target, _ in self.targets():
-                self._count_unreadable(target, *gap)
+                self._record_unreadable_hints(target, *gap)
 
-    def hold(
+    def store_hint(
         self,
         target: NodeId,
         document_id: bytes,
@@ -163,7 +163,7 @@ class Hints:
         try:
             held = self._engine.latest(key)
         except CorruptRecord:
-            self._count_lost(target, partition, "corrupt")
+            self._record_lost_hint(target, partition, "corrupt")
             done(False)
             return False
         held_at_ms, record = self._clock.wall_ms(), encoded
@@ -172,12 +172,12 @@ class Hints:
             try:
                 ours = decode(document_id, earlier)
             except CorruptRecord:
-                self.release(target, document_id, held, "corrupt")
+                self.remove_hint(target, document_id, held, "corrupt")
                 held = None
             except UnsupportedFormat:
                 # This release cannot merge into a hint that a later release wrote, and must keep
                 # it.
-                self._count_lost(target, partition, "overflow")
+                self._record_lost_hint(target, partition, "overflow")
                 done(False)
                 return False
             else:
@@ -196,7 +196,7 @@ class Hints:
             or self.held_bytes + len(value) > self._settings.total_bytes_max
         )
         if capped and (exceeds_limit or self._engine.full()):
-            self._count_lost(target, partition, "overflow")
+            self._record_lost_hint(target, partition, "overflow")
             done(False)
             return False
         self._count_stored_hint(target, held, value)
@@ -204,8 +204,8 @@ class Hints:
         self._engine.barrier(partial(done, True))
         return True
 
-    def release(
-        self, target: NodeId, document_id: bytes, value: bytes, fate: HintRemovalReason
+    def remove_hint(
+        self, target: NodeId, document_id: bytes, value: bytes, reason: HintRemovalReason
     ) -> bool:
         """Delete a delivered or abandoned hint. Returns False if it has changed meanwhile."""
         key = hint_key(target, document_id)
@@ -218,25 +218,25 @@ class Hints:
         self._engine.delete(key)
         self._residue.mark(HINT_PREFIX)
         self._adjust_target_stats(target, -1, -len(value))
-        if fate == "delivered":
-            self.delivered += 1
-        elif fate == "superseded":
-            self.superseded += 1
+        if reason == "delivered":
+            self.delivered_count += 1
+        elif reason == "superseded":
+            self.superseded_count += 1
         else:
-            self.dropped[fate] += 1
+            self.dropped_counts[reason] += 1
             self.schedule_repair(target, partition_of(document_id, self._partitions))
         return True
 
-    def _count_lost(self, target: NodeId, partition: int, loss: HintLossReason) -> None:
-        self.created += 1
-        self.dropped[loss] += 1
+    def _record_lost_hint(self, target: NodeId, partition: int, loss: HintLossReason) -> None:
+        self.created_count += 1
+        self.dropped_counts[loss] += 1
         self.schedule_repair(target, partition)
 
     def _count_stored_hint(self, target: NodeId, replaced: bytes | None, value: bytes) -> None:
-        self.created += 1
-        self.superseded += replaced is not None
+        self.created_count += 1
+        self.superseded_count += replaced is not None
         self._adjust_target_stats(target, int(replaced is None), len(value) - len(replaced or b""))
-        self.seen(target, decode_hint(value)[0])
+        self.update_oldest_hint_time(target, decode_hint(value)[0])
 
     def _adjust_target_stats(self, target: NodeId, count: int, size_bytes: int) -> None:
         held = self._targets.setdefault(target, TargetHintStats())
@@ -255,10 +255,10 @@ class Hints:
         start = hint_key(target, after) + b"\x00" if after else prefix
         found = self._engine.salvage(start, prefix_end_key(prefix), limit, PAGE_BYTES)
         for gap in found.gaps:
-            self._count_unreadable(target, *gap)
+            self._record_unreadable_hints(target, *gap)
         return [(document_id_of(key), value) for key, value in found.pairs]
 
-    def merged(self, document_id: bytes, held_after_ms: int) -> bytes | None:
+    def merged_record(self, document_id: bytes, held_after_ms: int) -> bytes | None:
         """Merge all hints for a document into one encoded record. Returns None if there are none.
 
         Hints that were stored before ``held_after_ms`` are ignored. Raises CorruptRecord.
@@ -289,7 +289,9 @@ class Hints:
         )
         return any(page.pairs or page.gaps for page in found)
 
-    def ids_in(self, target: NodeId, partition: int, after: bytes, limit: int) -> list[DocumentId]:
+    def ids_in_partition(
+        self, target: NodeId, partition: int, after: bytes, limit: int
+    ) -> list[DocumentId]:
         """Return the ids of a target's durable hints in a partition, after the id ``after``."""
         start, stop = self._hint_key_range(target, partition)
         if after:
@@ -309,36 +311,37 @@ class Hints:
         last = stop == prefix_end_key(RECORD_PREFIX)
         return prefix + start[1:], prefix_end_key(prefix) if last else prefix + stop[1:]
 
-    def _count_unreadable(self, target: NodeId, start: bytes, stop: bytes) -> None:
+    def _record_unreadable_hints(self, target: NodeId, start: bytes, stop: bytes) -> None:
         """Record the loss of hints in an unreadable key range: one for each partition affected."""
-        tails = hint_tails(target, start, stop)
+        tails = hint_id_tails_between(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
             if (target, partition) not in self._unreadable_partitions:
                 self._unreadable_partitions[target, partition] = None
-                self._count_lost(target, partition, "corrupt")
+                self._record_lost_hint(target, partition, "corrupt")
 
-    def expired(self, held_at_ms: int, now_ms: int) -> bool:
+    def is_expired(self, held_at_ms: int, now_ms: int) -> bool:
         return now_ms - held_at_ms > self._window_ms
 
     def is_age_check_due(self, target: NodeId, now_ms: int) -> bool:
         oldest_ms = self._targets[target].oldest_ms
-        slack_ms = self._window_ms // _SWEEPS_PER_WINDOW
-        return oldest_ms is not None and self.expired(oldest_ms, now_ms - slack_ms)
+        slack_ms = self._window_ms // _AGE_CHECKS_PER_WINDOW
+        return oldest_ms is not None and self.is_expired(oldest_ms, now_ms - slack_ms)
 
     def start_age_check(self, target: NodeId, now_ms: int) -> None:
         """Prepare to scan a target's hints for expired ones, by resetting its ``oldest_ms``.
 
-        The scan must call ``seen`` for each hint that it keeps, which recomputes ``oldest_ms``.
+        The scan must call ``update_oldest_hint_time`` for each hint that it keeps, which
+        recomputes ``oldest_ms``.
         """
         self._targets[target].oldest_ms = now_ms
 
-    def seen(self, target: NodeId, held_at_ms: int) -> None:
+    def update_oldest_hint_time(self, target: NodeId, held_at_ms: int) -> None:
         held = self._targets[target]
         held.oldest_ms = min(held_at_ms, held_at_ms if held.oldest_ms is None else held.oldest_ms)
 
-    def postpone(self, target: NodeId, now_ms: int) -> None:
+    def schedule_age_check(self, target: NodeId, now_ms: int) -> None:
         """Schedule another expiry check for ``target``, because an expired hint had to be kept."""
-        self.seen(target, now_ms - self._window_ms)
+        self.update_oldest_hint_time(target, now_ms - self._window_ms)
 
     def pending_repairs(self) -> list[PendingRepair]:
         return list(self._pending_repairs.values())

@@ -12,7 +12,7 @@ Rules
    in a purged bucket. The sender still gets a success response. Otherwise two replicas would repair
    each other forever.
 2. A document that is older than the newest purged tombstone may itself have been deleted and
-   purged. If this node does not have it, an incoming copy is LATE, and is not merged until the
+   purged. If this node lacks it, an incoming copy is MAYBE_PURGED, and is not merged until the
    document's replicas have been consulted. A replica that has compared the whole partition with
    this node may *vouch* for the copy, which means that it is merged without that check. This holds
    only while both purge marks are unchanged, because afterwards the document may have been purged.
@@ -106,9 +106,9 @@ class Admission(Enum):
 
     STORE = auto()
     #: The record is obsolete, so it is ignored.
-    OVER = auto()
+    OBSOLETE = auto()
     #: The document may have been purged, so its replicas must be consulted first.
-    LATE = auto()
+    MAYBE_PURGED = auto()
 
 
 class Lifecycle:
@@ -136,15 +136,18 @@ class Lifecycle:
                 that the document was purged (rule 2).
         """
         if lifetime.family is DELETED:
-            below = (
+            is_in_purged_bucket = (
                 lifetime.ends_at_ms // self.bucket_ms < self._purge_states[partition].purged_up_to
             )
-            is_over = below and lifetime.ends_at_ms <= self._clock_guard.latest_ms() + self.skew_ms
-            return Admission.OVER if is_over else Admission.STORE
+            is_obsolete = (
+                is_in_purged_bucket
+                and lifetime.ends_at_ms <= self._clock_guard.latest_ms() + self.skew_ms
+            )
+            return Admission.OBSOLETE if is_obsolete else Admission.STORE
         if lifetime.family is EXPIRING and (
             lifetime.ends_at_ms // self.bucket_ms < self.first_retained_bucket()
         ):
-            return Admission.OVER
+            return Admission.OBSOLETE
         if (
             not vouched
             and lifetime.created_at_ms <= self.maybe_purged_before_ms
@@ -154,7 +157,7 @@ class Lifecycle:
             # If this node has just timestamped the document, this is the first sign of a backward
             # clock jump.
             self._clock_guard.wall_ms()
-            return Admission.LATE
+            return Admission.MAYBE_PURGED
         return Admission.STORE
 
     def may_be_purged(self, partition: int, lifetime: Lifetime) -> bool:
@@ -162,7 +165,7 @@ class Lifecycle:
 
         Call this for a document that the other replicas do not have.
         """
-        if self.admit(partition, lifetime, vouched=False) is Admission.LATE:
+        if self.admit(partition, lifetime, vouched=False) is Admission.MAYBE_PURGED:
             return True
         # A document that was timestamped by a fast clock can be deleted before its creation time.
         has_purged = bool(self._purge_states[partition].purged_up_to)
@@ -194,7 +197,7 @@ class Lifecycle:
             ends.append(record.tombstone.deleted_at_ms + self.recovery_window_ms)
         return min(ends, default=None)
 
-    def erased_ms(self, create: Create, tombstone: Tombstone) -> int:
+    def estimate_erasure_time_ms(self, create: Create, tombstone: Tombstone) -> int:
         """Estimate when a document was erased. Its erasure deadline counts from that time.
 
         The tombstone does not record the time. If the document's TTL or recovery window has ended,
@@ -206,7 +209,7 @@ class Lifecycle:
             return max(ends_ms, tombstone.deleted_at_ms)
         return tombstone.deleted_at_ms
 
-    def last_vote_ms(self, lifetime: Lifetime) -> int:
+    def vote_cutoff_ms(self, lifetime: Lifetime) -> int:
         """Return the time up to which votes on an idempotency key belong to this document.
 
         Later votes belong to the next document that reuses the key. The result is at least the end
@@ -221,7 +224,7 @@ class Lifecycle:
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
 
-    def purged(self, partition: int, deleted: Record) -> bool:
+    def is_tombstone_purged(self, partition: int, deleted: Record) -> bool:
         assert deleted.tombstone is not None
         bucket = deleted.tombstone.purge_at_ms // self.bucket_ms
         return bucket < self._purge_states[partition].purged_up_to
@@ -260,24 +263,24 @@ class Lifecycle:
         """Return a time that every node's clock has passed."""
         return self._clock_guard.certainly_passed_ms() - self.skew_ms
 
-    def is_future(self, bucket: int) -> bool:
+    def is_future_bucket(self, bucket: int) -> bool:
         """Return whether a time bucket is so far ahead that no correct clock has reached it."""
         return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
 
-    def rewound(self, state: PurgeState) -> PurgeState:
+    def without_future_progress(self, state: PurgeState) -> PurgeState:
         """Return a copy of ``state`` whose purge progress does not lie in the future (rule 9).
 
         Such progress is left behind by clocks that were ahead.
         """
-        if not self.is_future(max(state.purged_up_to, state.promised)):
+        if not self.is_future_bucket(max(state.purged_up_to, state.promised)):
             return state
         now_ms = self._clock_guard.wall_ms()
         bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
-        if newest_deleted_ms > now_ms and self.is_future(bucket):
+        if newest_deleted_ms > now_ms and self.is_future_bucket(bucket):
             # The delete itself has a future timestamp, so the replicas share no past time. New
             # documents must not count as late.
             bucket, newest_deleted_ms = 1, now_ms - 2 * self.skew_ms - 1
-        elif self.is_future(bucket):
+        elif self.is_future_bucket(bucket):
             bucket = newest_deleted_ms // self.bucket_ms + 1
         promised = max(bucket, time_bucket_of(now_ms, self.bucket_ms))
         return PurgeState(bucket, promised, newest_deleted_ms, state.fenced)

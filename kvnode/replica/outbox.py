@@ -53,7 +53,7 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: An entry: written_bytes, coordinated_ms, document_id. A whole record may follow.
 ENTRY: Final = Row(">QQ16s")
-#: A cursor: sequence, written_bytes, told_ms.
+#: A cursor: sequence, written_bytes, sent_watermark_ms.
 CURSOR: Final = Row(">QQQ")
 #: A pending repair: since_ms.
 _REPAIR_ROW: Final = Row(">Q")
@@ -61,7 +61,7 @@ _KEY_BYTES: Final = 9
 #: The limits on rows that are deleted at once, and read at once.
 _TRIM_ROWS_MAX: Final = 4096
 _READ_ROWS_MAX: Final = 1024
-_SCAN_ENTRIES: Final = 256
+_ENTRIES_PER_SCAN_PAGE: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
 
 
@@ -84,7 +84,7 @@ class Cursor(msgspec.Struct):
     sequence: int = 0
     written_bytes: int = 0
     #: The last watermark that was sent to the region.
-    told_ms: int = 0
+    sent_watermark_ms: int = 0
 
 
 class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -144,7 +144,7 @@ class Outbox:
         self._repair_serial = 0
         #: The sequence numbers of the last deleted entry, and of the last appended one, durable or
         #: not.
-        self._last_deleted_sequence = self.last = 0
+        self._last_deleted_sequence = self.last_sequence = 0
         #: No entry after this sequence number contains a record.
         self._last_sequence_with_record = 0
         self._written_bytes = 0
@@ -163,13 +163,15 @@ class Outbox:
 
         Pass ``record`` only if this node stores no copy of the document.
         """
-        self.last += 1
+        self.last_sequence += 1
         size_bytes = _KEY_BYTES + ENTRY.size + (len(record) if record is not None else 0)
         self._written_bytes += size_bytes
         head = ENTRY.pack(self._written_bytes, self._now_ms(), document_id)
-        self._engine.put(outbox_key(self.last), head + record if record is not None else head)
+        self._engine.put(
+            outbox_key(self.last_sequence), head + record if record is not None else head
+        )
         if record is not None:
-            self._last_sequence_with_record = self.last
+            self._last_sequence_with_record = self.last_sequence
         if self._waiters:
             waiters, self._waiters = self._waiters, []
             for call in waiters:
@@ -191,7 +193,7 @@ class Outbox:
     def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
         """Yield pages of the outbox entries that embed a whole record. A page may be empty."""
         after, last = self._last_deleted_sequence, self._last_sequence_with_record
-        while after < last and (entries := self.read(after, _SCAN_ENTRIES * ENTRY.size)):
+        while after < last and (entries := self.read(after, _ENTRIES_PER_SCAN_PAGE * ENTRY.size)):
             after = entries[-1].sequence
             yield [entry for entry in entries if entry.record is not None]
 
@@ -205,7 +207,7 @@ class Outbox:
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
             self._residue.mark(OUTBOX_PREFIX)
 
-    def oldest(self, size_bytes: int) -> list[OutboxEntry]:
+    def oldest_entries(self, size_bytes: int) -> list[OutboxEntry]:
         return self.read(self._last_deleted_sequence, size_bytes)
 
     def acknowledge(self, region: str, upto: OutboxEntry) -> None:
@@ -217,27 +219,29 @@ class Outbox:
 
     def trim(self) -> None:
         waiting = (self.cursors[region].sequence for region in self.regions)
-        last = min(min(waiting, default=self.last), self._last_deleted_sequence + _TRIM_ROWS_MAX)
+        last = min(
+            min(waiting, default=self.last_sequence), self._last_deleted_sequence + _TRIM_ROWS_MAX
+        )
         if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
             self._residue.mark(OUTBOX_PREFIX)
         while self._last_deleted_sequence < last:
             self._last_deleted_sequence += 1
             self._engine.delete(outbox_key(self._last_deleted_sequence))
 
-    def waiting(self, region: str) -> int:
-        return self.last - self.cursors[region].sequence
+    def backlog_count(self, region: str) -> int:
+        return self.last_sequence - self.cursors[region].sequence
 
-    def waiting_bytes(self, region: str) -> int:
+    def backlog_bytes(self, region: str) -> int:
         return self._written_bytes - self.cursors[region].written_bytes
 
-    def fullness(self, region: str) -> float:
+    def backlog_fraction(self, region: str) -> float:
         """Return a region's backlog as a fraction of the outbox's size limit."""
-        return self.waiting_bytes(region) / max(self._bytes_max, 1)
+        return self.backlog_bytes(region) / max(self._bytes_max, 1)
 
     @property
     def held_bytes(self) -> int:
         """The size of the entries that the slowest region has yet to receive."""
-        return max(map(self.waiting_bytes, self.regions), default=0)
+        return max(map(self.backlog_bytes, self.regions), default=0)
 
     @property
     def overflowing(self) -> bool:
@@ -271,7 +275,7 @@ class Outbox:
     def schedule_full_repair(self) -> None:
         """Schedule a repair of all partitions with all regions, because log entries were lost."""
         for region in self.regions:
-            self._schedule_all_partitions(region, self.cursors[region].told_ms)
+            self._schedule_all_partitions(region, self.cursors[region].sent_watermark_ms)
 
     def _schedule_all_partitions(self, region: str, since_ms: int) -> None:
         for partition in range(self._partitions):
@@ -308,11 +312,11 @@ class Outbox:
         )
         self._move_cursor_to_end(region)
         self.trim()
-        self._schedule_all_partitions(region, self.cursors[region].told_ms)
+        self._schedule_all_partitions(region, self.cursors[region].sent_watermark_ms)
 
     def _move_cursor_to_end(self, region: str) -> None:
         cursor = self.cursors[region]
-        cursor.sequence, cursor.written_bytes = self.last, self._written_bytes
+        cursor.sequence, cursor.written_bytes = self.last_sequence, self._written_bytes
         self._put_cursor(region)
 
     def watermark_ms(self, region: str) -> int:
@@ -327,14 +331,14 @@ class Outbox:
         """
         cursor = self.cursors[region]
         watermark_ms = self.watermark_ms(region)
-        if watermark_ms > cursor.told_ms:
-            cursor.told_ms = watermark_ms
+        if watermark_ms > cursor.sent_watermark_ms:
+            cursor.sent_watermark_ms = watermark_ms
             self._put_cursor(region)
-        return cursor.told_ms
+        return cursor.sent_watermark_ms
 
     def _oldest_unsent_ms(self, region: str) -> int:
         sequence = self.cursors[region].sequence + 1
-        if sequence <= self.last:
+        if sequence <= self.last_sequence:
             try:
                 value = self._engine.latest(outbox_key(sequence))
             except CorruptRecord:
@@ -358,11 +362,11 @@ class Outbox:
             return
         self._last_timestamp_ms, self._last_sequence_before_rewind = (
             self._clock.wall_ms(),
-            self.last,
+            self.last_sequence,
         )
         for region, cursor in self.cursors.items():
-            if cursor.told_ms > self._last_timestamp_ms:
-                cursor.told_ms = 0
+            if cursor.sent_watermark_ms > self._last_timestamp_ms:
+                cursor.sent_watermark_ms = 0
                 self._put_cursor(region)
 
     def _now_ms(self) -> int:
@@ -380,10 +384,10 @@ class Outbox:
         for region, cursor in self.cursors.items():
             row = rows.get(cursor_key(region))
             if row is not None:
-                cursor.sequence, cursor.written_bytes, cursor.told_ms = CURSOR.unpack(row)
-                self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.told_ms)
+                cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms = CURSOR.unpack(row)
+                self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.sent_watermark_ms)
         known = [region for region in self.regions if cursor_key(region) in rows]
-        self._find_bounds([self.cursors[region] for region in known])
+        self._find_sequence_bounds([self.cursors[region] for region in known])
         for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
             region, partition = parse_pending_repair_key(key)
             if region in self._pending_repairs:
@@ -394,7 +398,7 @@ class Outbox:
                 if not is_new:
                     self._schedule_all_partitions(region, 0)
 
-    def _find_bounds(self, known: Sequence[Cursor]) -> None:
+    def _find_sequence_bounds(self, known: Sequence[Cursor]) -> None:
         """Find the sequence numbers of the first and last stored entries.
 
         The log has no gaps, so a binary search finds the last one. ``known`` holds the stored
@@ -405,13 +409,13 @@ class Outbox:
         low, high = newest.sequence, _SEQUENCE_MAX
         while high - low > 1:
             middle = (low + high) // 2
-            found = self._first_entry_from(middle)
+            found = self._first_entry_at_or_after(middle)
             low, high = (middle, high) if found.pairs or found.gaps else (low, middle)
-        self.last, self._written_bytes = low, newest.written_bytes
+        self.last_sequence, self._written_bytes = low, newest.written_bytes
         self._last_sequence_with_record = low
-        held = [number_of(key) - 1 for key, _ in self._first_entry_from(0).pairs]
+        held = [number_of(key) - 1 for key, _ in self._first_entry_at_or_after(0).pairs]
         self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
-        found = self._first_entry_from(low)
+        found = self._first_entry_at_or_after(low)
         if found.pairs:
             entry = _decode_entry(*found.pairs[0])
             self._written_bytes = entry.written_bytes
@@ -419,13 +423,13 @@ class Outbox:
         elif found.gaps:
             self.abandon_log()
 
-    def _first_entry_from(self, sequence: int) -> Salvage:
+    def _first_entry_at_or_after(self, sequence: int) -> Salvage:
         """Return the first durable entry at or after a sequence number."""
         return self._engine.salvage(outbox_key(sequence), prefix_end_key(OUTBOX_PREFIX), 1)
 
     def _put_cursor(self, region: str) -> None:
         cursor = self.cursors[region]
-        row = CURSOR.pack(cursor.sequence, cursor.written_bytes, cursor.told_ms)
+        row = CURSOR.pack(cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms)
         self._engine.put(cursor_key(region), row)
 
 

@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, Final
 from kvnode.native import core
 
 #: The number of ids in a generation. At full speed that lasts several seconds, and takes 5 MiB.
-GENERATION_IDS: Final = 65_536
+IDS_PER_GENERATION: Final = 65_536
 #: The capacity of the first Bloom filter. Each further filter is twice as large.
-FILTER_IDS: Final = 65_536
+FIRST_FILTER_CAPACITY: Final = 65_536
 _TIME_ORDERED_UUID_VERSION: Final = 7
 #: A UUIDv7 id starts with its timestamp in milliseconds, big-endian.
 _TIMESTAMP_BYTES: Final = 6
@@ -47,7 +47,7 @@ _BITS_PER_ID: Final = 16
 _WORD_BITS: Final = 64
 _BITS_PER_PATTERN: Final = 5
 #: The precomputed bit patterns that an id can set in its word. Part of the id selects one.
-_PATTERNS: Final = tuple(
+_BLOOM_BIT_PATTERNS: Final = tuple(
     sum({1 << byte % _WORD_BITS for byte in bits})
     for bits in zip(
         *[iter(shake_128(b"").digest(4096 * _BITS_PER_PATTERN))] * _BITS_PER_PATTERN, strict=True
@@ -68,12 +68,12 @@ class _Presence:
         self,
         newest_ms: int,
         *,
-        generation_ids: int = GENERATION_IDS,
-        filter_ids: int = FILTER_IDS,
+        generation_ids: int = IDS_PER_GENERATION,
+        filter_ids: int = FIRST_FILTER_CAPACITY,
     ) -> None:
         self._generation_ids = generation_ids
         # Whole ids are compared, because they sort by timestamp.
-        self._newest_id = self._lookup_up_to_id = (
+        self._newest_id = self._max_id_needing_lookup = (
             newest_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
         )
         self._last_plausible_id = b"\xff" * _TIMESTAMP_BYTES + _MAX_ID_SUFFIX
@@ -92,7 +92,7 @@ class _Presence:
     @property
     def floor_ms(self) -> int:
         """UUIDv7 ids with a timestamp up to this one may exist, so they need a disk lookup."""
-        return int.from_bytes(self._lookup_up_to_id[:_TIMESTAMP_BYTES], "big")
+        return int.from_bytes(self._max_id_needing_lookup[:_TIMESTAMP_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
         self._last_plausible_id = horizon_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
@@ -103,13 +103,13 @@ class _Presence:
         First pass all stored ids to ``add_stored``. Do not call ``set_horizon`` between those calls
         and this one.
         """
-        self._lookup_up_to_id = min(self._lookup_up_to_id, self._last_plausible_id)
+        self._max_id_needing_lookup = min(self._max_id_needing_lookup, self._last_plausible_id)
 
     def surely_absent(self, document_id: bytes) -> bool:
         """Return True only if no record is stored under an id."""
         if document_id[6] >> 4 == _TIME_ORDERED_UUID_VERSION:
             if (
-                document_id <= self._lookup_up_to_id
+                document_id <= self._max_id_needing_lookup
                 or document_id in self._new_generation
                 or document_id in self._old_generation
             ):
@@ -127,7 +127,7 @@ class _Presence:
         """Register an id whose record is being stored for the first time."""
         if (
             document_id[6] >> 4 != _TIME_ORDERED_UUID_VERSION
-            or document_id <= self._lookup_up_to_id
+            or document_id <= self._max_id_needing_lookup
         ):
             self.add_stored(document_id)
             return
@@ -137,7 +137,7 @@ class _Presence:
             self._begin_generation()
 
     def _begin_generation(self) -> None:
-        newest = max(self._old_generation, default=self._lookup_up_to_id)
+        newest = max(self._old_generation, default=self._max_id_needing_lookup)
         if newest > self._last_plausible_id:
             for document_id in sorted(self._old_generation):
                 self.add_stored(document_id)
@@ -147,11 +147,11 @@ class _Presence:
                     for candidate in self._old_generation
                     if candidate <= self._last_plausible_id
                 ),
-                default=self._lookup_up_to_id,
+                default=self._max_id_needing_lookup,
             )
         # Ids arrive in any order, so the floor may already be beyond all of these.
-        self._lookup_up_to_id = max(
-            self._lookup_up_to_id, newest[:_TIMESTAMP_BYTES] + _MAX_ID_SUFFIX
+        self._max_id_needing_lookup = max(
+            self._max_id_needing_lookup, newest[:_TIMESTAMP_BYTES] + _MAX_ID_SUFFIX
         )
         self._new_generation, self._old_generation = set(), self._new_generation
 
@@ -185,12 +185,14 @@ class _BloomFilter:
 
     def add(self, document_id: bytes) -> None:
         hashed = int.from_bytes(document_id[9:], "big")
-        self._words[hashed & self._mask] |= _PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
+        self._words[hashed & self._mask] |= _BLOOM_BIT_PATTERNS[
+            hashed >> _PATTERN_BIT_OFFSET & 4095
+        ]
         self.free_capacity -= 1
 
     def may_contain(self, document_id: bytes) -> bool:
         hashed = int.from_bytes(document_id[9:], "big")
-        pattern = _PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
+        pattern = _BLOOM_BIT_PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
         return self._words[hashed & self._mask] & pattern == pattern
 
 

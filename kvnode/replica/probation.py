@@ -24,24 +24,24 @@ class Probation:
         self._clock = clock
         #: The start of each partition's probation, or of this process if that is later, as a
         #: reading of ``Clock.elapsed_s``.
-        self.since_s: dict[int, float] = {}
+        self.started_at_s: dict[int, float] = {}
 
     def __contains__(self, partition: int) -> bool:
-        return partition in self.since_s
+        return partition in self.started_at_s
 
     def start(self, partition: int) -> None:
         """Bar this replica from voting on takes (read-once requests) in a partition.
 
         If the partition is already on probation, its probation restarts.
         """
-        if partition not in self.since_s:
+        if partition not in self.started_at_s:
             self._engine.put(probation_key(partition), b"")
-        self.since_s[partition] = self._clock.elapsed_s()
+        self.started_at_s[partition] = self._clock.elapsed_s()
 
     def end(self, partition: int) -> None:
-        del self.since_s[partition]
+        del self.started_at_s[partition]
         self._engine.delete(probation_key(partition))
 
     def restore(self) -> None:
         for key, _ in scan_prefix(self._engine, PROBATION_PREFIX):
-            self.since_s[number_of(key)] = self._clock.elapsed_s()
+            self.started_at_s[number_of(key)] = self._clock.elapsed_s()

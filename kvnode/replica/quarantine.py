@@ -56,7 +56,7 @@ class Quarantine:
                 self.counts[copy.state] += 1
             after = copies[-1].document_id
 
-    def hold(self, document_id: bytes, encoded: bytes) -> None:
+    def add(self, document_id: bytes, encoded: bytes) -> None:
         """Quarantine a copy in the current batch, unless the document already has one."""
         if self._engine.latest(quarantine_key(document_id)) is None:
             self._put(document_id, self._clock.wall_ms(), State.ASKED, encoded)
@@ -78,11 +78,11 @@ class Quarantine:
         return "orphan" if state is State.ORPHAN else "asked"
 
     def mark_orphan(self, copy: QuarantinedCopy) -> None:
-        if self.release(copy):
+        if self.remove(copy):
             self._put(copy.document_id, copy.held_at_ms, State.ORPHAN, copy.encoded)
             self.counts[State.ORPHAN] += 1
 
-    def release(self, copy: QuarantinedCopy) -> bool:
+    def remove(self, copy: QuarantinedCopy) -> bool:
         """Delete a copy from the quarantine. Returns False if it was already gone."""
         key = quarantine_key(copy.document_id)
         value = self._engine.latest(key)

@@ -39,11 +39,11 @@ from kvnode.storage.keys import (
     document_id_of,
     expiry_index_key,
     expiry_index_prefix,
+    first_key_of_leaf,
     partition_range,
     prefix_end_key,
     record_key,
     salvage_prefix,
-    tail_key,
 )
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, partition_of
@@ -95,7 +95,7 @@ class RecordStore:
             return None
         return self._engine.latest(record_key(document_id))
 
-    def merge_plain(
+    def merge_fast_path(
         self,
         pairs: list[tuple[bytes, bytes]],
         is_open: Callable[[int], bool],
@@ -172,8 +172,8 @@ class RecordStore:
         self._residue.mark_record(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
-        bucket = None if lasting else self.forest.bucket(document_id, lifetime)
-        previous = self.indexed(document_id)
+        bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
+        previous = self.find_bucket_in_index(document_id)
         if previous != bucket:
             if previous is not None:
                 self._unindex_corrupt(document_id, previous)
@@ -192,10 +192,10 @@ class RecordStore:
         Args:
             digest: The XOR of the digests of the leaf's durable records.
         """
-        if not self._engine.settled() or self.forest.digest_of_span(Span(tail, 1)) == digest:
+        if not self._engine.is_all_durable() or self.forest.digest_of_span(Span(tail, 1)) == digest:
             return False
         self.forest.restore_leaf(tail, digest)
-        self.forest.mark(tail)
+        self.forest.mark_leaf_changed(tail)
         self._changed_record_count += 1
         # A batch is committed only if it contains a change.
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
@@ -207,7 +207,7 @@ class RecordStore:
         Nothing is changed while writes are in flight.
         """
         change = self.forest.digest_of_bucket(bucket) ^ digest
-        if not self._engine.settled() or not change:
+        if not self._engine.is_all_durable() or not change:
             return False
         self.forest.toggle_in_bucket(bucket, change)
         self._changed_record_count += 1
@@ -288,30 +288,34 @@ class RecordStore:
             self._engine.delete(self._expiry_index_key(document_id, lifetime))
 
     def _expiry_index_key(self, document_id: bytes, lifetime: Lifetime) -> bytes:
-        return expiry_index_key(self.forest.bucket(document_id, lifetime), document_id)
+        return expiry_index_key(self.forest.bucket_of(document_id, lifetime), document_id)
 
     # Many records -------------------------------------------------------------------------
 
-    def in_span(self, span: Span, after: bytes, limit: int) -> list[tuple[DocumentId, bytes]]:
+    def records_in_span(
+        self, span: Span, after: bytes, limit: int
+    ) -> list[tuple[DocumentId, bytes]]:
         """Return a page of the durable records under a Merkle tree node, after the id ``after``.
 
         Records are in key order, and unreadable ones are skipped. A page is also limited in bytes,
         so a short page need not be the last: check with ``is_last_page``, or read until a page is
         empty.
         """
-        start = tail_key(span.first) if not after else record_key(after) + b"\x00"
-        stop = tail_key(span.first + span.width)
+        start = first_key_of_leaf(span.first) if not after else record_key(after) + b"\x00"
+        stop = first_key_of_leaf(span.first + span.width)
         page, _ = self._engine.salvage(start, stop, limit, PAGE_BYTES)
         return [(document_id_of(key), encoded) for key, encoded in page]
 
-    def in_bucket(self, bucket: Bucket, after: bytes, limit: int) -> list[tuple[DocumentId, int]]:
+    def entries_in_bucket(
+        self, bucket: Bucket, after: bytes, limit: int
+    ) -> list[tuple[DocumentId, int]]:
         """Return a page of (id, deleted_at_ms) for a bucket's records, after the id ``after``."""
         prefix = expiry_index_prefix(bucket)
         start = expiry_index_key(bucket, after) + b"\x00" if after else prefix
         page, _ = self._engine.salvage(start, prefix_end_key(prefix), limit)
         return [(document_id_of(key), _DELETED_AT.unpack(value)[0]) for key, value in page]
 
-    def indexed(self, document_id: bytes) -> Bucket | None:
+    def find_bucket_in_index(self, document_id: bytes) -> Bucket | None:
         """Look up a record's bucket in the expiry index. This works for corrupt records too."""
         partition = partition_of(document_id, self.forest.partitions)
         for family in (EXPIRING, DELETED):
@@ -323,11 +327,11 @@ class RecordStore:
                         return bucket
         return None
 
-    def first_page_of(self, partition: int, limit: int) -> list[tuple[DocumentId, bytes]]:
+    def first_page_of_partition(self, partition: int, limit: int) -> list[tuple[DocumentId, bytes]]:
         """Return some of a partition's durable records, in no particular order."""
-        return self.in_span(self.forest.span_of(partition), b"", limit)
+        return self.records_in_span(self.forest.span_of(partition), b"", limit)
 
-    def forget(self, ids: Iterable[DocumentId]) -> None:
+    def remove_handed_over(self, ids: Iterable[DocumentId]) -> None:
         """Delete records that have been handed over to other nodes."""
         for document_id in ids:
             stored = self.latest(document_id)
@@ -336,7 +340,7 @@ class RecordStore:
             try:
                 verify(document_id, stored)
             except CorruptRecord:
-                self.remove_corrupt(document_id, self.indexed(document_id))
+                self.remove_corrupt(document_id, self.find_bucket_in_index(document_id))
             except UnsupportedFormat:
                 # Anti-entropy skips records of a later release, so this may be the only copy.
                 continue
@@ -372,7 +376,8 @@ class RecordStore:
         if bucket_ms != self.forest.bucket_ms:
             raise CannotStart(
                 f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, and was "
-                f"{bucket_ms / 1000:g} when this database was written; it can't be changed"
+                f"{bucket_ms / 1000:g} when this database was written; it can't be changed, "
+                "so restore the old value"
             )
         self._presence = Presence(newest_ms)
         for key, value in salvage_prefix(self._engine, TREE_PREFIX):

@@ -228,14 +228,14 @@ class Replica:
         CorruptRecord.
         """
         held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
-        hint = self.hints.merged(document_id, held_after_ms)
+        hint = self.hints.merged_record(document_id, held_after_ms)
         if hint is None:
             return None
         verify(document_id, hint)
         admission = self.lifecycle.admit(partition, lifetime_of(hint), vouched=False)
-        return None if admission is Admission.LATE else hint
+        return None if admission is Admission.MAYBE_PURGED else hint
 
-    def admit(self) -> None:
+    def require_write_capacity(self) -> None:
         """Raise Overloaded if too many writes are waiting for the disk."""
         if self._engine.full():
             self.require_space()
@@ -266,7 +266,7 @@ class Replica:
         Raises:
             Overloaded: Nothing was merged.
         """
-        self.admit()
+        self.require_write_capacity()
         exceptions: Exceptions = {}
         others = self._merge_fast_path(
             pairs, is_verified=checked, vouched=sender_purged is not None
@@ -323,7 +323,7 @@ class Replica:
         # A sender that vouches for a tombstone needs the merged record back, so use a bucket number
         # that excludes all tombstones from the fast path.
         first_bucket = BUCKETS if vouched else self.lifecycle.max_agreed_purge_bucket
-        return self.records.merge_plain(
+        return self.records.merge_fast_path(
             pairs,
             self._accepts_writes,
             self.lifecycle.maybe_purged_before_ms,
@@ -338,9 +338,10 @@ class Replica:
     def merge_verified(
         self, document_id: bytes, encoded: bytes, *, vouched: bool = False
     ) -> bytes | None:
-        """Merge a verified record into the stored one. The caller must have called ``admit``.
+        """Merge a verified record into the stored one.
 
-        The result must not leave this node before ``when_durable`` has called back.
+        The caller must have called ``require_write_capacity``. The result must not leave this node
+        before ``when_durable`` has called back.
 
         Args:
             vouched: Whether the record comes from an owner that has compared this partition with
@@ -359,7 +360,7 @@ class Replica:
             StaleCopy: The record was quarantined.
             UpgradeNotFinalized: The record needs a later format than this database has.
         """
-        self.format.admit(encoded)
+        self.format.require_supported(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
             raise NotOwner("this node is not a replica of the partition")
@@ -384,7 +385,9 @@ class Replica:
         if ours.create is not None and theirs.create is not None:
             if self.lifecycle.replaces_expired(theirs, ours):
                 self.records.remove(document_id, stored)
-                self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(stored)))
+                self._votes.delete_vote(
+                    document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(stored))
+                )
                 self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
             if self.lifecycle.replaces_expired(ours, theirs):
@@ -404,14 +407,16 @@ class Replica:
         if ours.create is not None and merged.create is not ours.create:
             dropped_ms = None
             if merged.create is None and merged.tombstone is not None:
-                dropped_ms = self.lifecycle.erased_ms(ours.create, merged.tombstone)
+                dropped_ms = self.lifecycle.estimate_erasure_time_ms(ours.create, merged.tombstone)
             self.residue.mark_record(document_id, dropped_ms)
         self._delete_vote_if_erased(document_id, held)
         return held
 
     def _delete_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
         if is_erased(encoded):
-            self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(encoded)))
+            self._votes.delete_vote(
+                document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(encoded))
+            )
 
     def _merge_records(
         self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
@@ -419,15 +424,19 @@ class Replica:
         """Merge two records, handling idempotency key conflicts and tombstones that arrive late."""
         merged = merge(ours, theirs)
         if ours.create is not None and theirs.create is not None:
-            self._note_conflict(document_id, merged, ours.create, theirs.create)
+            self._record_conflict(document_id, merged, ours.create, theirs.create)
         if merged.tombstone is not None:
             if ours.tombstone is None:
                 return self.lifecycle.resolve_late_tombstone(partition, ours, merged)
-            if vouched and theirs.tombstone is None and self.lifecycle.purged(partition, ours):
+            if (
+                vouched
+                and theirs.tombstone is None
+                and self.lifecycle.is_tombstone_purged(partition, ours)
+            ):
                 return self.lifecycle.resolve_late_tombstone(partition, theirs, merged)
         return merged
 
-    def _note_conflict(
+    def _record_conflict(
         self, document_id: bytes, merged: Record, ours: Create, theirs: Create
     ) -> None:
         """Record a conflict if two creates for one idempotency key have different bodies."""
@@ -448,12 +457,12 @@ class Replica:
         if admission is Admission.STORE:
             self.records.put(document_id, encoded, lifetime, None)
             self._delete_vote_if_erased(document_id, encoded)
-        elif admission is Admission.LATE:
-            self.quarantine.hold(document_id, encoded)
+        elif admission is Admission.MAYBE_PURGED:
+            self.quarantine.add(document_id, encoded)
             raise StaleCopy("the document may have been purged, so this copy was quarantined")
         else:
             # This replica may have voted on the document and then missed the write.
-            self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
+            self._votes.delete_vote(document_id, self.lifecycle.vote_cutoff_ms(lifetime))
 
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
         """Erase a document for an operator, even if its partition is fenced or has moved away.
@@ -464,13 +473,17 @@ class Replica:
         """
         encoded = encode(document_id, Record(tombstone=tombstone))
         is_owner = self._owns_partition(partition_of(document_id, self._partitions))
-        had_vote = self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(encoded)))
+        had_vote = self._votes.delete_vote(
+            document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(encoded))
+        )
         try:
             had_content = self.erase_stored(document_id, tombstone)
         except CorruptRecord:
             had_content = True
             if not is_owner:
-                self.records.remove_corrupt(document_id, self.records.indexed(document_id))
+                self.records.remove_corrupt(
+                    document_id, self.records.find_bucket_in_index(document_id)
+                )
         if is_owner:
             self.merge_verified(document_id, encoded, vouched=True)
         conflicts = self.conflicts.erase_fingerprints(
@@ -498,7 +511,7 @@ class Replica:
 
         Returns whether any were deleted.
         """
-        return self._votes.drop_moved(self._partitions, self._owns_partition)
+        return self._votes.drop_for_unowned_partitions(self._partitions, self._owns_partition)
 
     async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
@@ -509,17 +522,17 @@ class Replica:
         """
         if LEAVES_PREFIX in slots:
             self.records.drop_digest_history()
-        self.residue.claim(slots)
+        self.residue.start_rewrite(slots)
         size_bytes = await self._engine.expunge(slots[0], stop)
-        self.residue.clear(slots)
+        self.residue.finish_rewrite(slots)
         return size_bytes
 
     def size_bytes(self, start: bytes, stop: bytes) -> int:
         return self._engine.size_bytes(start, stop)
 
-    def set_aside(self) -> list[str]:
+    def old_database_directories(self) -> list[str]:
         """Return the directories that hold this node's earlier databases. Raises OSError."""
-        return self._engine.set_aside()
+        return self._engine.old_database_directories()
 
     def remove_obsolete(
         self, document_id: bytes, bucket: Bucket, *, expiring: int, deleted: int
@@ -543,7 +556,7 @@ class Replica:
                 verify(document_id, stored)
         except CorruptRecord:
             self.records.remove_corrupt(document_id, bucket)
-            self._votes.end(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
+            self._votes.delete_vote(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
             return True
         except UnsupportedFormat:
             stored = None
@@ -557,7 +570,7 @@ class Replica:
         )
         if is_obsolete:
             self.records.remove(document_id, stored)
-            self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
+            self._votes.delete_vote(document_id, self.lifecycle.vote_cutoff_ms(lifetime))
         return is_obsolete
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -581,7 +594,7 @@ class Replica:
         state = self.lifecycle.purge_state(partition)
         self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
 
-    def purges(self) -> list[list[int]]:
+    def purge_progress(self) -> list[list[int]]:
         """Return [partition, purged_up_to, newest_deleted_ms] for each partition that was purged.
 
         Purges that have only been agreed to, but not carried out, are omitted.
@@ -599,7 +612,7 @@ class Replica:
         check_bucket(bucket)
         check_time(newest_deleted_ms)
         lifecycle = self.lifecycle
-        theirs = lifecycle.rewound(PurgeState(bucket, bucket, newest_deleted_ms))
+        theirs = lifecycle.without_future_progress(PurgeState(bucket, bucket, newest_deleted_ms))
         ours = lifecycle.purge_state(partition)
         self.set_purge_state(
             partition, ours.merge_peer_purge(theirs.purged_up_to, theirs.newest_deleted_ms)
@@ -611,10 +624,10 @@ class Replica:
         Returns how many partitions were changed.
         """
         lifecycle, repaired = self.lifecycle, 0
-        if lifecycle.is_future(lifecycle.max_agreed_purge_bucket):
+        if lifecycle.is_future_bucket(lifecycle.max_agreed_purge_bucket):
             for partition in range(self._partitions):
                 state = lifecycle.purge_state(partition)
-                rewound = lifecycle.rewound(state)
+                rewound = lifecycle.without_future_progress(state)
                 repaired += rewound != state
                 self.set_purge_state(partition, rewound)
         return repaired
@@ -647,7 +660,7 @@ class Replica:
         if not self.lifecycle.may_be_purged(partition, lifetime_of(stored)):
             return False
         self.records.remove(document_id, stored)
-        self.quarantine.hold(document_id, stored)
+        self.quarantine.add(document_id, stored)
         return True
 
     def _apply_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -670,12 +683,14 @@ class Replica:
         Raises:
             Overloaded, NotOwner, CorruptRecord, Fenced: See ``merge_verified``. No vote was cast.
         """
-        self.admit()
+        self.require_write_capacity()
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
             raise NotOwner("this node is not a replica of the partition")
         if not self.is_readable(partition):
-            raise Fenced("this replica is fenced or has no lease")
+            raise Fenced(
+                "this replica is being rebuilt, or its peers have not confirmed that it is current"
+            )
         stored = self.records.latest(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
@@ -693,7 +708,7 @@ class Replica:
         document already exists. The votes must not leave this node before they are durable. If this
         raises Overloaded, no vote was cast.
         """
-        self.admit()
+        self.require_write_capacity()
         contested = []
         for position, (document_id, encoded) in enumerate(pairs):
             fingerprint = fingerprint_of(encoded)
@@ -725,7 +740,10 @@ class Replica:
         if not contested:
             self.merge_all(pairs, done, checked=True)
             return
-        error = Contested("this replica has a record or another vote for the key, or can't vote")
+        error = Contested(
+            "this replica did not vote for the record: it already has a record or another vote "
+            "for the idempotency key, or cannot vote now"
+        )
         exceptions: Exceptions = dict.fromkeys(contested, error)
         elected = [position for position in range(len(pairs)) if position not in exceptions]
 
@@ -742,7 +760,7 @@ class Replica:
     def require_space(self) -> None:
         """Raise Overloaded if the disk is full, so that requests do not queue up behind it."""
         if self.out_of_space:
-            raise Overloaded("the disk of this replica is full: free space on it")
+            raise Overloaded("the disk of this replica is full: free up some space")
 
     @property
     def commit_s(self) -> float:

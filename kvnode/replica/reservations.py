@@ -42,7 +42,7 @@ RESERVATIONS_MAX: Final = 65_536
 class _Reservation(NamedTuple):
     token: bytes
     #: A reading of ``Clock.elapsed_s``.
-    until_s: float
+    expires_at_s: float
 
 
 class Reservations:
@@ -60,7 +60,7 @@ class Reservations:
         self._reservations: dict[bytes, _Reservation] = {}
 
     def reserve(
-        self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, for_s: float
+        self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, duration_s: float
     ) -> tuple[Reserved, bytes | None]:
         """Try to reserve a document for a take (read-once request).
 
@@ -77,7 +77,10 @@ class Reservations:
             raise NotOwner("this node is not a replica of the partition")
         result, encoded = replica.fetch(document_id, header)
         if result is FetchResult.UNKNOWN:
-            raise Fenced("this replica is fenced or has no lease")
+            raise Fenced(
+                "this replica cannot read the document reliably: it is being rebuilt, is not "
+                "confirmed as current by its peers, or has an unreadable record"
+            )
         found = header if result is FetchResult.SAME else encoded
         if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
             return Reserved.REFUSED, encoded
@@ -85,8 +88,10 @@ class Reservations:
             return Reserved.BUSY, None
         # A replica that could not store the tombstone must fail now, before anything is lost.
         replica.require_space()
-        replica.admit()
-        self._add(document_id, _Reservation(token, self._now_s() + min(for_s, TAKE_TIMEOUT_MAX_S)))
+        replica.require_write_capacity()
+        self._add(
+            document_id, _Reservation(token, self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S))
+        )
         return Reserved.GRANTED, encoded
 
     def consume(
@@ -99,14 +104,14 @@ class Reservations:
         Raises:
             Overloaded: nothing was stored.
         """
-        stored = partial(self._vote, document_id, token, done)
+        stored = partial(self._report_vote, document_id, token, done)
         self._replica.merge_all([(document_id, tombstone)], stored)
 
     def release(self, document_id: bytes, token: bytes) -> None:
         if self._reservation_token(document_id) == token:
             del self._reservations[document_id]
 
-    def _vote(
+    def _report_vote(
         self, document_id: bytes, token: bytes, done: Callable[[bool], None], _: object
     ) -> None:
         is_held = self._reservation_token(document_id) == token
@@ -134,7 +139,7 @@ class Reservations:
 
     def _reservation_token(self, document_id: bytes) -> bytes | None:
         held = self._reservations.get(document_id)
-        return held.token if held is not None and self._now_s() < held.until_s else None
+        return held.token if held is not None and self._now_s() < held.expires_at_s else None
 
     def _add(self, document_id: bytes, reservation: _Reservation) -> None:
         held = self._reservations
@@ -142,7 +147,9 @@ class Reservations:
         while held and self._reservation_token(oldest := next(iter(held))) is None:
             del held[oldest]
         if len(held) >= RESERVATIONS_MAX:
-            raise Overloaded(f"{RESERVATIONS_MAX} takes are in flight: try again in a moment")
+            raise Overloaded(
+                f"the limit of {RESERVATIONS_MAX} concurrent takes was reached: retry shortly"
+            )
         held[document_id] = reservation
 
     # RPC handlers -------------------------------------------------------------------------------
@@ -159,7 +166,9 @@ class Reservations:
     ) -> None:
         document_id, token, epoch, header = fields
         if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
-            raise TypeError("RESERVE needs an integer epoch, and a record header or None")
+            raise TypeError(
+                "in a RESERVE request, the epoch must be an integer, and the header bytes or None"
+            )
         state, encoded = self.reserve(
             check_id(document_id), _check_token(token), epoch, header, timeout_s
         )

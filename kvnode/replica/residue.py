@@ -38,9 +38,9 @@ from kvnode.storage.keys import (
     RESIDUE_PREFIX,
     TREE_PREFIX,
     VOTE_PREFIX,
+    first_key_of_leaf,
     prefix_end_key,
     salvage_prefix,
-    tail_key,
 )
 
 #: The slots for rows other than records. Like all slots, each is named by its first key.
@@ -64,7 +64,7 @@ class Residue:
         self._engine = engine
         self._clock = clock
         self._leaves_per_slot = max(1, LEAVES // partitions // _SLOTS_PER_PARTITION)
-        self._backdated_max_ms = round(deadline_s * 500)
+        self._backdating_max_ms = round(deadline_s * 500)
         #: By slot, the time of its oldest drop that no rewrite in progress covers.
         self._dirty_since_ms: dict[bytes, int] = {}
         #: The marks of the slots that are being rewritten.
@@ -80,7 +80,7 @@ class Residue:
             return
         since_ms = now_ms = self._clock.wall_ms()
         if dropped_ms is not None:
-            since_ms = max(now_ms - self._backdated_max_ms, min(dropped_ms, now_ms), 0)
+            since_ms = max(now_ms - self._backdating_max_ms, min(dropped_ms, now_ms), 0)
         if marked_ms is None or since_ms < marked_ms:
             self._dirty_since_ms[slot] = since_ms
             self._store_mark(slot)
@@ -92,7 +92,7 @@ class Residue:
         content (rule 3).
         """
         tail = int.from_bytes(document_id[14:], "big")
-        self.mark(tail_key(tail - tail % self._leaves_per_slot), dropped_ms)
+        self.mark(first_key_of_leaf(tail - tail % self._leaves_per_slot), dropped_ms)
         self.mark(LEAVES_PREFIX, dropped_ms)
         self.mark(TREE_PREFIX, dropped_ms)
 
@@ -112,11 +112,11 @@ class Residue:
     def slot_end_key(self, slot: bytes) -> bytes:
         """Return the exclusive end of a slot's key range."""
         if slot.startswith(RECORD_PREFIX):
-            return tail_key(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
+            return first_key_of_leaf(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
         # The leaves, their changes and their total are under neighbouring prefixes.
         return prefix_end_key(RECORD_TOTALS_KEY if slot == LEAVES_PREFIX else slot)
 
-    def claim(self, slots: Iterable[bytes]) -> None:
+    def start_rewrite(self, slots: Iterable[bytes]) -> None:
         """Record that a rewrite of these key ranges is starting. It may be a retry."""
         for slot in slots:
             since_ms = self._oldest_deletion_ms(slot)
@@ -124,7 +124,7 @@ class Residue:
                 self._rewriting_since_ms[slot] = since_ms
                 self._dirty_since_ms.pop(slot, None)
 
-    def clear(self, slots: Iterable[bytes]) -> None:
+    def finish_rewrite(self, slots: Iterable[bytes]) -> None:
         """Unmark key ranges after their rewrite, unless more was deleted from them meanwhile."""
         for slot in slots:
             if self._rewriting_since_ms.pop(slot, None) is not None:
@@ -150,7 +150,7 @@ class Residue:
         if gaps or (incarnation > 1 and previous != incarnation - 1):
             for slot in (
                 *NON_RECORD_SLOTS,
-                *map(tail_key, range(0, LEAVES, self._leaves_per_slot)),
+                *map(first_key_of_leaf, range(0, LEAVES, self._leaves_per_slot)),
             ):
                 self.mark(slot)
         self._engine.put(RESIDUE_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))

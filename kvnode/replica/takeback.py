@@ -92,7 +92,7 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
     for aside in sorted(directory.glob(f"{ASIDE_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
             inspection = inspect_files(aside, synced=synced)
-            if inspection.damage is None and inspection.cuts:
+            if inspection.corruption is None and inspection.truncations:
                 found.append(aside)
     return found
 
@@ -113,18 +113,18 @@ def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> 
                     "space on its disk"
                 )
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
-            shutil.copytree(aside, copy, copy_function=_copy, ignore=ignored)
+            shutil.copytree(aside, copy, copy_function=_link_or_copy, ignore=ignored)
             truncate_torn(copy, synced=synced)
-            asyncio.run(_merge_files(copy, directory, settings, own))
+            asyncio.run(_open_and_merge(copy, directory, settings, own))
             (aside / RECOVERED_MARKER_NAME).touch()
             sync_directory(aside)
     except (OSError, CorruptRecord) as error:
-        raise CannotStart(f"cannot take back the database in {directory}: {error}") from error
+        raise CannotStart(f"cannot recover the old database in {directory}: {error}") from error
     finally:
         shutil.rmtree(copy, ignore_errors=True)
 
 
-def _copy(source: str, target: str) -> None:
+def _link_or_copy(source: str, target: str) -> None:
     if source.endswith((".ldb", ".sst")):
         # Not every file system supports hard links.
         with suppress(OSError):
@@ -133,7 +133,7 @@ def _copy(source: str, target: str) -> None:
     shutil.copyfile(source, target)
 
 
-async def _merge_files(
+async def _open_and_merge(
     old: Path, directory: Path, settings: ClusterSettings, own: NodeSettings
 ) -> None:
     loop, merging = asyncio.get_running_loop(), asyncio.current_task()
@@ -172,7 +172,7 @@ async def merge_databases(
     regions = rings.other_regions(own.node_id)
     replica = Replica(new, clock, settings, lambda _: True, region=own.region, regions=regions)
     # Otherwise the old database's version 2 records would be rejected.
-    replica.format.raise_to(known.format)
+    replica.format.upgrade_to(known.format)
     if not replica.restore():
         await replica.rebuild_trees()
     is_empty, owned = new.get(REPLACED_KEY) is not None, rings.partitions_of(own.node_id)
@@ -185,7 +185,7 @@ async def merge_databases(
         state = current.advance(before.purged_up_to, before.newest_deleted_ms)
         fenced = stays_fenced or partition not in owned
         states.append(replace(state.promise(before.promised), fenced=fenced))
-    _merge_rows(old, new, replica.hints)
+    _merge_non_record_rows(old, new, replica.hints)
     # Delete the replacement marker in the same batch as the fencing flags that supersede it.
     new.delete(REPLACED_KEY)
     for partition, state in enumerate(states):
@@ -193,7 +193,7 @@ async def merge_databases(
     for layout in rings.layouts.values():
         if layout.epoch > 1:
             replica.put_layout(layout)
-    replica.outbox.restore(is_new=False, gone=replica.region_states.gone)
+    replica.outbox.restore(is_new=False, gone=replica.region_states.gone_regions)
     replica.outbox.schedule_full_repair()
     incarnation = max(known.incarnation, identity.incarnation)
     identity = replace(identity, incarnation=incarnation, format=replica.format.number)
@@ -224,14 +224,14 @@ async def _merge_records(
                 await replica.durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:
-            raise CannotStart(f"the old database can't be taken back: a {error}") from error
+            raise CannotStart(f"cannot recover the old database: a {error}") from error
         except StoreError:
             # The record is corrupt, or has been quarantined.
             continue
     return purged
 
 
-def _merge_rows(old: Engine, new: Engine, hints: Hints) -> None:
+def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
     for key, row in scan_prefix(old, HINT_PREFIX):
         if new.latest(key) is None:
             new.put(key, row)
@@ -239,7 +239,7 @@ def _merge_rows(old: Engine, new: Engine, hints: Hints) -> None:
             hint = hint_target_of(key), document_id_of(key), decode_hint(row)[1]
             # A corrupt hint is skipped.
             with suppress(StoreError):
-                hints.hold(*hint, lambda _: None, capped=False)
+                hints.store_hint(*hint, lambda _: None, capped=False)
     for prefix, resolve in _ROW_RESOLVERS.items():
         for key, row in scan_prefix(old, prefix):
             new.put(key, resolve(new.latest(key) or row, row))

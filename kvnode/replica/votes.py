@@ -58,7 +58,7 @@ class Votes:
             )
         return voted
 
-    def drop_moved(self, partitions: int, owned: Callable[[int], bool]) -> bool:
+    def drop_for_unowned_partitions(self, partitions: int, owned: Callable[[int], bool]) -> bool:
         """Delete a batch of votes from partitions that this node no longer owns.
 
         Returns whether any were deleted.
@@ -78,7 +78,7 @@ class Votes:
             start = partition_stop
         return False
 
-    def end(self, document_id: bytes, until_ms: int) -> bool:
+    def delete_vote(self, document_id: bytes, until_ms: int) -> bool:
         """Delete the vote for a removed or erased document, and return whether one was deleted.
 
         A vote that an election used after ``until_ms`` is kept, because it belongs to the next

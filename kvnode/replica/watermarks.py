@@ -32,26 +32,26 @@ class Watermarks:
         #: The combined watermark that each region has reported.
         self._region_watermarks: dict[str, RegionWatermark] = {}
 
-    def review(self) -> None:
+    def update_members(self) -> None:
         """Update the tracked nodes after the members of another region have changed.
 
         A new member starts at its region's watermark, because it has coordinated no earlier writes
         (``kvnode.services.layout.phases``, rule 5). Departed members are dropped, because all their
         writes have arrived.
         """
-        for region, told_ms in self._reported_ms.items():
+        for region, reported_ms in self._reported_ms.items():
             since_ms = self.of(region)
             nodes = self._rings.nodes_of(region)
-            self._reported_ms[region] = {node: told_ms.get(node, since_ms) for node in nodes}
+            self._reported_ms[region] = {node: reported_ms.get(node, since_ms) for node in nodes}
 
-    def take(self, node: NodeId, watermark_ms: int) -> None:
+    def update_node(self, node: NodeId, watermark_ms: int) -> None:
         """Record the watermark that a node of another region has reported."""
-        told_ms = self._reported_ms.get(self._region_of.get(node, ""))
-        if told_ms is None:
+        reported_ms = self._reported_ms.get(self._region_of.get(node, ""))
+        if reported_ms is None:
             raise ValueError(f"{node} sent a watermark, but is not a known node of another region")
         # Ignore a node that is not, or not yet, a member.
-        if node in told_ms:
-            told_ms[node] = max(told_ms[node], watermark_ms)
+        if node in reported_ms:
+            reported_ms[node] = max(reported_ms[node], watermark_ms)
 
     def update_region(self, reported: RegionWatermark) -> None:
         """Record the watermark that another region has computed over all of its nodes.
@@ -75,8 +75,8 @@ class Watermarks:
 
     def rewind(self, limit_ms: int) -> None:
         """Discard watermarks later than ``limit_ms``, which only a fast clock can have produced."""
-        for told_ms in self._reported_ms.values():
-            told_ms.update({node: 0 for node, ms in told_ms.items() if ms > limit_ms})
+        for reported_ms in self._reported_ms.values():
+            reported_ms.update({node: 0 for node, ms in reported_ms.items() if ms > limit_ms})
         self._region_watermarks = {
             name: combined
             for name, combined in self._region_watermarks.items()
@@ -88,21 +88,23 @@ class Watermarks:
 
     def of(self, region: str) -> int:
         """Return a region's watermark in Unix milliseconds."""
-        return max(min(self._reported_ms[region].values()), self._region_watermark_ms(region))
+        return max(min(self._reported_ms[region].values()), self._combined_watermark_ms(region))
 
-    def _region_watermark_ms(self, region: str) -> int:
+    def _combined_watermark_ms(self, region: str) -> int:
         known = self._region_watermarks.get(region)
         return known.until_ms if known is not None else 0
 
-    def told_ms(self, node: NodeId) -> int:
+    def node_watermark_ms(self, node: NodeId) -> int:
         """Return a remote node's watermark in Unix milliseconds; 0 if it has reported none."""
         region = self._region_of[node]
-        told_ms = self._reported_ms[region].get(node)
-        return max(told_ms, self._region_watermark_ms(region)) if told_ms is not None else 0
+        reported_ms = self._reported_ms[region].get(node)
+        return (
+            max(reported_ms, self._combined_watermark_ms(region)) if reported_ms is not None else 0
+        )
 
-    def slowest(self, region: str) -> NodeId:
-        told_ms, known = self._reported_ms[region], self._region_watermarks.get(region)
-        slowest = min(told_ms, key=told_ms.__getitem__)
-        if known is not None and known.until_ms > told_ms[slowest]:
+    def slowest_node(self, region: str) -> NodeId:
+        reported_ms, known = self._reported_ms[region], self._region_watermarks.get(region)
+        slowest = min(reported_ms, key=reported_ms.__getitem__)
+        if known is not None and known.until_ms > reported_ms[slowest]:
             return known.slowest
         return slowest

@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.replica.access import PAGE, AccessRegistry, Entry
+from kvnode.replica.access import ENTRIES_PER_PAGE, AccessRegistry, Entry
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
@@ -53,7 +53,7 @@ class AccessSync(Component):
         #: For each replaced node, its former host and the time when that host was last rejected.
         self._rejected_former_hosts: dict[NodeId, tuple[str, float]] = {}
         context.transport.outdated = self.reject_replaced_host
-        registry.changed.append(context.transport.reject_replaced_hosts)
+        registry.change_callbacks.append(context.transport.reject_replaced_hosts)
 
     @property
     def now_s(self) -> int:
@@ -76,9 +76,11 @@ class AccessSync(Component):
 
         Raises ValueError or TypeError if the entries are invalid.
         """
-        if len(entries) > PAGE:
-            raise ValueError(f"too many entries: {len(entries)}; send at most {PAGE} per request")
-        new_entries = self._registry.take(entries, self.now_s)
+        if len(entries) > ENTRIES_PER_PAGE:
+            raise ValueError(
+                f"too many entries: {len(entries)}; send at most {ENTRIES_PER_PAGE} per request"
+            )
+        new_entries = self._registry.merge(entries, self.now_s)
         if new_entries:
             self._broadcast(new_entries)
         return len(new_entries)
@@ -110,7 +112,7 @@ class AccessSync(Component):
         """
         if (place := place_of(connection.certificate)) is None:
             return ""
-        if (successor := self._registry.successor(peer, place)) is None:
+        if (successor := self._registry.address_if_moved(peer, place)) is None:
             return ""
         self._rejected_former_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
@@ -140,7 +142,7 @@ class AccessSync(Component):
         peer, entries, peer_is_synced = fields
         if peer.startswith(CLIENT_PREFIX):
             raise ValueError("a document service may read access entries, but not send them")
-        new_entries = self._registry.take(entries, self.now_s)
+        new_entries = self._registry.merge(entries, self.now_s)
         connection.reply(request_id, [], 0)
         if new_entries:
             self._broadcast(new_entries)
@@ -162,7 +164,7 @@ class AccessSync(Component):
         The page is empty if the document service already has the current entries.
         """
         digest, after = fields
-        self._registry.forget(self.now_s)
+        self._registry.drop_expired(self.now_s)
         page = self._registry.page(after) if digest != self._registry.digest else []
         connection.reply(request_id, [page], _entries_size_bytes(page))
 

@@ -105,7 +105,7 @@ class Component:
         """
         if is_corrupt(document_id, encoded):
             return True
-        ring, hold = self._rings.by_region[self._region], self._replica.hints.hold
+        ring, hold = self._rings.by_region[self._region], self._replica.hints.store_hint
         owners = ring.voters(partition_of(document_id, ring.partitions))
         # Skip a replica if its existing hint for the document can't be read or merged.
         for owner in sorted(owners, key=self._is_up, reverse=True):
@@ -124,7 +124,7 @@ class Component:
         the response: it may predate a purge, or come from a region that has since been declared
         gone.
         """
-        return self._replica.region_states.changes, self._replica.purged_up_to(document_id)
+        return self._replica.region_states.change_count, self._replica.purged_up_to(document_id)
 
     def _deadline_s(self) -> float:
         return self._clock.monotonic_s() + BACKGROUND_TIMEOUT_S

@@ -115,7 +115,7 @@ class Drain(Component):
         hints = sum(held.count for target, held in replica.hints.targets() if self._is_up(target))
         regions = [
             region
-            for region in replica.region_states.others
+            for region in replica.region_states.other_active_regions
             if any(map(self._is_up, self._rings.nodes_of(region)))
         ]
-        return hints + sum(map(replica.outbox.waiting, regions))
+        return hints + sum(map(replica.outbox.backlog_count, regions))

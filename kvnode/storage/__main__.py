@@ -22,10 +22,13 @@ from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
 
 
-def _arguments(argv: list[str]) -> argparse.Namespace:
+def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m kvnode.storage", description=__doc__)
     parser.add_argument(
-        "--cluster-file", type=Path, required=True, help="Cluster file or node file."
+        "--cluster-file",
+        type=Path,
+        required=True,
+        help="Path of the cluster file or the node's own file.",
     )
     parser.add_argument(
         "--node",
@@ -46,17 +49,18 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     mode.add_argument(
         "--find-aside",
         action="store_const",
-        const=_find_aside,
+        const=_list_recoverable_databases,
         dest="act",
-        help="Do not create a database. List, as JSON, the databases that were set aside as "
-        "corrupt and that --take-back can recover.",
+        help="List, as JSON, the old databases that were wrongly replaced as corrupt. "
+        "--take-back can recover them. No database is created.",
     )
     mode.add_argument(
         "--take-back",
         action="store_const",
-        const=_take_back,
+        const=_recover_databases,
         dest="act",
-        help="Instead of creating a database, merge the set-aside ones into the current one.",
+        help="Recover the databases that were wrongly replaced as corrupt, by merging their data "
+        "into the current database. The node must be stopped.",
     )
     mode.add_argument(
         "--replace",
@@ -65,7 +69,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     )
     arguments = parser.parse_args(argv)
     if len(arguments.nodes) != len(arguments.directories):
-        parser.error("each --node needs its --directory")
+        parser.error("give one --directory for each --node")
     arguments.node, arguments.directory = arguments.nodes[0], arguments.directories[0]
     if len(arguments.nodes) > 1 and arguments.act:
         parser.error("--find-aside and --take-back accept only one --node")
@@ -84,7 +88,7 @@ def _create(arguments: argparse.Namespace) -> None:
         create_database(directory, rows)
 
 
-def _find_aside(arguments: argparse.Namespace) -> None:
+def _list_recoverable_databases(arguments: argparse.Namespace) -> None:
     from kvnode.replica.takeback import find  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
@@ -92,7 +96,7 @@ def _find_aside(arguments: argparse.Namespace) -> None:
     sys.stdout.write(json.dumps([str(aside) for aside in found]) + "\n")
 
 
-def _take_back(arguments: argparse.Namespace) -> None:
+def _recover_databases(arguments: argparse.Namespace) -> None:
     """Recover the databases that were wrongly replaced as corrupt, by merging their data.
 
     If the current database is corrupt, it is replaced first, as it would be at start-up.
@@ -111,7 +115,7 @@ def _take_back(arguments: argparse.Namespace) -> None:
 def main() -> int:
     """Run the command, and return the exit code: 0, or 1 after logging the error."""
     protect_standard_streams()
-    arguments = _arguments(sys.argv[1:])
+    arguments = _parse_arguments(sys.argv[1:])
     try:
         (arguments.act or _create)(arguments)
     except (CannotStart, ConfigError, OSError) as error:

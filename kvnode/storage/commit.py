@@ -57,9 +57,9 @@ _IMMEDIATE_COMMIT_KEYS: Final = 8
 #: Pending bytes beyond which the engine reports itself full.
 PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
-_AVERAGE_WEIGHT: Final = 0.1
+_MOVING_AVERAGE_WEIGHT: Final = 0.1
 #: After this long without a commit, the average is considered out of date.
-_AVERAGE_VALID_S: Final = 60.0
+_MOVING_AVERAGE_TTL_S: Final = 60.0
 
 
 class NotExpunged(Exception):
@@ -153,7 +153,7 @@ class Engine(ABC):
         """Return the native core's database handle, or None if this engine does not use it."""
         return None
 
-    def set_aside(self) -> list[str]:
+    def old_database_directories(self) -> list[str]:
         """Return the directories of this node's replaced databases. Erasure does not cover them."""
         return []
 
@@ -201,7 +201,7 @@ class Engine(ABC):
                 return changes[key]
         return self.get(key)
 
-    def settled(self) -> bool:
+    def is_all_durable(self) -> bool:
         """Return whether all changes so far are durable."""
         return not (self._pending or self.batch_in_flight)
 
@@ -218,7 +218,7 @@ class Engine(ABC):
         """Return the recent average duration of a commit; 0 if there was none recently."""
         return (
             self._average_commit_s
-            if self._loop.time() - self._commit_ended_s < _AVERAGE_VALID_S
+            if self._loop.time() - self._commit_ended_s < _MOVING_AVERAGE_TTL_S
             else 0.0
         )
 
@@ -296,7 +296,7 @@ class Engine(ABC):
             self._on_failure(error)
             return
         self._commit_ended_s = self._loop.time()
-        self._average_commit_s += _AVERAGE_WEIGHT * (
+        self._average_commit_s += _MOVING_AVERAGE_WEIGHT * (
             self._commit_ended_s - self._began_s - self._average_commit_s
         )
         had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable

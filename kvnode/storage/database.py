@@ -39,7 +39,7 @@ _WRITE_BUFFER_BYTES: Final = 64 * 1024 * 1024
 #: equal buffers they would all flush at the same time, and every quorum would be slow.
 _BUFFER_JITTER_BYTES: Final = _WRITE_BUFFER_BYTES // 4
 _CACHE_BYTES: Final = 64 * 1024 * 1024
-_BLOOM_BITS: Final = 10
+_BLOOM_BITS_PER_KEY: Final = 10
 #: The size of one table. With 2 MiB, LevelDB's default, a node with 100 GB would have as many
 #: tables as LevelDB can keep open. Larger tables are no faster to read or to write, and a partition
 #: is compacted in whole tables.
@@ -67,7 +67,7 @@ def _open(directory: Path, **mode: bool) -> leveldb.DB:
     return leveldb.DB(
         str(directory),
         paranoid_checks=True,
-        bloom_filter_bits=_BLOOM_BITS,
+        bloom_filter_bits=_BLOOM_BITS_PER_KEY,
         write_buffer_size=_WRITE_BUFFER_BYTES - _BUFFER_JITTER_BYTES * os.urandom(1)[0] // 256,
         lru_cache_size=_CACHE_BYTES,
         max_open_files=_OPEN_TABLES_MAX,
@@ -99,7 +99,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
             corruption: str | None = "its CURRENT file is missing"
         else:
             with locked(directory):
-                corruption = inspect_files(directory).damage
+                corruption = inspect_files(directory).corruption
         if corruption is None and read_only:
             _sync_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)
@@ -183,7 +183,7 @@ def create_database(directory: Path, first: Changes) -> None:
         raise CannotStart(msg) from error
 
 
-def check_key(directory: Path, key: bytes) -> None:
+def check_key_readable(directory: Path, key: bytes) -> None:
     """Check that a database opens and that ``key`` can be read.
 
     Raises DatabaseCorrupt or CannotStart.

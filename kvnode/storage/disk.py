@@ -62,7 +62,7 @@ class DiskGuard:
         self.free_bytes = 0
         self.low = False
         #: Whether the database is waiting for free space (rule 4).
-        self.exhausted = False
+        self.is_out_of_space = False
 
     def check(self) -> None:
         """Measure the free space, update ``low``, and create or delete the reserve file (ballast).
@@ -72,7 +72,7 @@ class DiskGuard:
         try:
             self.free_bytes = self._measure_free_bytes()
             has_ballast = self._ballast.exists()
-            spare_bytes = 0 if self.exhausted else self.free_bytes - self._ballast_bytes
+            spare_bytes = 0 if self.is_out_of_space else self.free_bytes - self._ballast_bytes
             if has_ballast and self.free_bytes < self._ballast_bytes // 2:
                 self._ballast.unlink()
                 self.free_bytes = self._measure_free_bytes()
@@ -85,15 +85,15 @@ class DiskGuard:
             msg = f"cannot check the free space for {self._directory}: {error}"
             raise CannotStart(msg) from error
         enough_bytes = self._min_free_bytes + (self._min_free_bytes // 4 if self.low else 0)
-        self.low = self.exhausted or self.free_bytes < enough_bytes
+        self.low = self.is_out_of_space or self.free_bytes < enough_bytes
 
-    def place(self) -> bytes:
+    def file_identity(self) -> bytes:
         """Return an identifier that changes when the files are copied. Raises CannotStart."""
         try:
             # Some tools restore only files whose size or mtime differs from the backup. ``LOCK`` is
             # always empty, so each start updates its mtime.
             os.utime(self._directory / "LOCK")
-            return place_of(self._directory)
+            return file_identity_of(self._directory)
         except OSError as error:
             msg = f"cannot check whether the files of {self._directory} are a copy: {error}"
             raise CannotStart(msg) from error
@@ -139,7 +139,7 @@ def has_free_space(directory: Path, size_bytes: int) -> bool:
     return True
 
 
-def place_of(directory: Path) -> bytes:
+def file_identity_of(directory: Path) -> bytes:
     """Return an identifier that changes when a database's files are copied. Raises OSError.
 
     It consists of the inode number and the birth time of the ``LOCK`` file, which LevelDB creates

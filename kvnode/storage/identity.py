@@ -118,7 +118,7 @@ def begin_incarnation(
 
     engine.replay_notes(_START_NOTE_KIND, replay_start)
     started = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
-    _put(engine, started, incarnation_id)
+    _put_identity(engine, started, incarnation_id)
     engine.barrier_or_note(
         Note(_START_NOTE_KIND, started.incarnation.to_bytes(8) + incarnation_id), done
     )
@@ -137,7 +137,7 @@ def pop_replacement_marker(engine: Engine) -> Replaced | None:
     return decode_replaced(encoded)
 
 
-def raise_incarnation(
+def increase_incarnation(
     engine: Engine, identity: Identity, incarnation_id: bytes, count: int
 ) -> None:
     """Increase the node's start count to ``count``.
@@ -146,7 +146,7 @@ def raise_incarnation(
     """
     # The format may have been raised since ``identity`` was read.
     raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
-    _put(engine, raised, incarnation_id)
+    _put_identity(engine, raised, incarnation_id)
 
 
 def stored_format(engine: Engine) -> int:
@@ -161,6 +161,6 @@ def store_format(engine: Engine, number: int) -> None:
     engine.put(IDENTITY_KEY, msgspec.structs.replace(identity, format=number).encode())
 
 
-def _put(engine: Engine, identity: Identity, incarnation_id: bytes) -> None:
+def _put_identity(engine: Engine, identity: Identity, incarnation_id: bytes) -> None:
     engine.put(IDENTITY_KEY, identity.encode())
     engine.put(own_incarnation_key(identity.incarnation, incarnation_id), b"")

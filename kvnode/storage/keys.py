@@ -78,7 +78,7 @@ def document_id_of(record_key: bytes) -> DocumentId:
 def partition_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
     """Return the key range (start, stop) of a partition's records."""
     width = LEAVES // partitions
-    return tail_key(partition * width), tail_key((partition + 1) * width)
+    return first_key_of_leaf(partition * width), first_key_of_leaf((partition + 1) * width)
 
 
 def hint_prefix(target: NodeId) -> bytes:
@@ -98,7 +98,7 @@ def hint_target_of(hint_key: bytes) -> NodeId:
     return NodeId(hint_key[2 : 2 + hint_key[1]].decode())
 
 
-def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
+def hint_id_tails_between(target: NodeId, start: bytes, stop: bytes) -> range:
     """Return the range of id tails that hints for ``target`` can have between two keys.
 
     A tail is the last 16 bits of a document id, which determine its partition.
@@ -131,7 +131,7 @@ def quarantine_key(document_id: bytes) -> bytes:
     return QUARANTINE_PREFIX + document_id[14:] + document_id[:14]
 
 
-def tail_key(tail: int) -> bytes:
+def first_key_of_leaf(tail: int) -> bytes:
     """Return the first key of the records whose ids end in the 16 bits ``tail``.
 
     For ``tail == LEAVES`` it returns the key after all records.

@@ -48,12 +48,12 @@ _M_MMAP_THRESHOLD: Final = -3
 #: The number of attempts for each step of ``expunge``. It exceeds LevelDB's number of levels.
 _EXPUNGE_ATTEMPTS: Final = 10
 #: A key after all others. Compacting it only flushes the write buffer and removes obsolete files.
-_PAST_ALL_KEYS: Final = b"\xff" * 64
+_KEY_AFTER_ALL_OTHERS: Final = b"\xff" * 64
 
 _T = TypeVar("_T")
 
 
-class ClosedWhileFull(Exception):
+class ClosedWhileDiskFull(Exception):
     """The engine was closed while the disk was full, and dropped unacknowledged writes."""
 
 
@@ -85,7 +85,7 @@ class LevelDBEngine(Engine):
         self._directory = directory
         self._release_space = make_room
         #: Whether the batch in flight has already failed once because the disk was full.
-        self._retried_when_full = False
+        self._has_retried_on_full_disk = False
         self._on_space_changed = space_changed
         self._space_check_timer: asyncio.TimerHandle | None = None
         #: The calls of ``barrier_or_note`` that are still waiting, each under a unique key.
@@ -224,13 +224,13 @@ class LevelDBEngine(Engine):
     async def _flush_logs(self) -> None:
         logs = file_numbers(self._directory, ".log")
         for _ in range(_EXPUNGE_ATTEMPTS):
-            await self._compact_range(_PAST_ALL_KEYS, _PAST_ALL_KEYS)
+            await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
             if not logs & file_numbers(self._directory, ".log"):
                 return
         raise NotExpunged("LevelDB did not flush its log: check the disk's free space")
 
     async def _rewrite_tables(self, start: bytes, stop: bytes) -> None:
-        tables = old = await self._tables_in(start, stop)
+        tables = old = await self._tables_in_range(start, stop)
         for _ in range(_EXPUNGE_ATTEMPTS):
             if not tables:
                 return
@@ -239,7 +239,7 @@ class LevelDBEngine(Engine):
             await self._wait_for_commits()
             deepest = max(table.level for table in tables)
             await self._compact_range(start, stop)
-            tables = await self._tables_in(start, stop)
+            tables = await self._tables_in_range(start, stop)
             numbers = {table.number for table in old}
             old = [table for table in tables if table.number in numbers]
             if not old and all(table.level <= deepest for table in tables):
@@ -254,8 +254,8 @@ class LevelDBEngine(Engine):
             files &= file_numbers(self._directory, ".ldb") - {table.number for table in live}
             if not files:
                 return
-            await self._compact_range(_PAST_ALL_KEYS, _PAST_ALL_KEYS)
-        raise NotExpunged(f"LevelDB did not remove its table {min(files):06}.ldb")
+            await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
+        raise NotExpunged(f"LevelDB did not remove its obsolete table {min(files):06}.ldb")
 
     def _rewrite_key(self, key: bytes) -> None:
         value = self.latest(key)
@@ -264,7 +264,7 @@ class LevelDBEngine(Engine):
         else:
             self.put(key, value)
 
-    async def _tables_in(self, start: bytes, stop: bytes) -> list[Table]:
+    async def _tables_in_range(self, start: bytes, stop: bytes) -> list[Table]:
         tables = await self._run_in_compactor(partial(live_tables, self._database))
         return [table for table in tables if table.first_key < stop and table.last_key >= start]
 
@@ -280,7 +280,7 @@ class LevelDBEngine(Engine):
         if self._is_closing or self.broken:
             raise NotExpunged("the node is stopping")
         if self.out_of_space or not self._is_writable:
-            raise NotExpunged("the disk is full: free space on it")
+            raise NotExpunged("the disk is full: free up some space")
 
     async def _run_in_compactor(self, call: Callable[[], _T]) -> _T:
         self._compaction = future = self._compactor.submit(call)
@@ -289,7 +289,7 @@ class LevelDBEngine(Engine):
     def size_bytes(self, start: bytes, stop: bytes) -> int:
         return int(self._database.approximate_size(start, stop))
 
-    def set_aside(self) -> list[str]:
+    def old_database_directories(self) -> list[str]:
         paths = sorted(self._directory.iterdir())
         return [
             str(path) for path in paths if path.name.startswith((ASIDE_PREFIX, RECOVERY_COPY_NAME))
@@ -309,7 +309,7 @@ class LevelDBEngine(Engine):
         self._is_closing = True
         self._unthrottle()
         if self.out_of_space:
-            super().finished(ClosedWhileFull())
+            super().finished(ClosedWhileDiskFull())
 
     def _unthrottle(self) -> None:
         if leveldb is core and not self._database.closed:
@@ -358,16 +358,16 @@ class LevelDBEngine(Engine):
     def finished(self, error: BaseException | None) -> None:
         """Handle a completed write in the event loop. On a full disk, reopen and retry."""
         if error is None or not is_full(error):
-            self._retried_when_full = False
+            self._has_retried_on_full_disk = False
             if self.out_of_space and error is None:
                 self._set_out_of_space(False)
             super().finished(error)
             return
         self._is_writable = False
-        if self._retried_when_full:
+        if self._has_retried_on_full_disk:
             self._wait_for_space(error)
         else:
-            self._retried_when_full = True
+            self._has_retried_on_full_disk = True
             self._reopen(error)
 
     # Handling a full disk
@@ -410,7 +410,7 @@ class LevelDBEngine(Engine):
         if self._on_space_changed is None:
             super().finished(error)
         elif self._is_closing:
-            super().finished(ClosedWhileFull())
+            super().finished(ClosedWhileDiskFull())
         else:
             self._set_out_of_space(True)
             self._space_check_timer = self._loop.call_later(

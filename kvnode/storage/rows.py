@@ -19,17 +19,17 @@ class Row:
         try:
             return self._struct.unpack(row)
         except struct.error as error:
-            raise CorruptBlock(f"a row is corrupt: {error}") from error
+            raise CorruptBlock(f"a database row is corrupt: {error}") from error
 
     def unpack_from(self, row: bytes) -> tuple[Any, ...]:
         """Unpack the fields at the start of a longer row. Raises CorruptBlock."""
         try:
             return self._struct.unpack_from(row)
         except struct.error as error:
-            raise CorruptBlock(f"a row is corrupt: {error}") from error
+            raise CorruptBlock(f"a database row is corrupt: {error}") from error
 
     def iter_unpack(self, rows: bytes) -> Iterator[tuple[Any, ...]]:
         try:
             return self._struct.iter_unpack(rows)
         except struct.error as error:
-            raise CorruptBlock(f"a row is corrupt: {error}") from error
+            raise CorruptBlock(f"a database row is corrupt: {error}") from error

@@ -128,9 +128,9 @@ def test_table_listing_parses_keys_that_contain_any_bytes(bench):
 
 
 def test_engine_lists_the_directories_of_corrupt_database_copies(bench):
-    assert bench.engine.set_aside() == []
+    assert bench.engine.old_database_directories() == []
     aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
-    assert bench.engine.set_aside() == [str(aside)]
+    assert bench.engine.old_database_directories() == [str(aside)]
 
 
 @pytest.mark.parametrize("seed", range(4))

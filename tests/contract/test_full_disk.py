@@ -16,7 +16,7 @@ from kvnode.storage.database import create_database, open_database
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import begin_incarnation
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
-from kvnode.storage.leveldb import ClosedWhileFull, LevelDBEngine
+from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import StorageSettings
@@ -250,13 +250,13 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
             incarnations.when_stored(peer, remembered.set)
             await asyncio.wait_for(remembered.wait(), PATIENCE_S)
             await writer.engine.close()
-            assert isinstance(writer.failed.result(), ClosedWhileFull)
+            assert isinstance(writer.failed.result(), ClosedWhileDiskFull)
     writer, number = await started(tmp_path, b"third id")
     incarnations = Incarnations(writer.engine)
     incarnations.restore()
     await writer.engine.durable()
-    assert incarnations.knows(Incarnation(number - 2, b"first id"))
-    assert incarnations.knows(Incarnation(number - 1, b"secondid"))
+    assert incarnations.has_own_incarnation(Incarnation(number - 2, b"first id"))
+    assert incarnations.has_own_incarnation(Incarnation(number - 1, b"secondid"))
     assert incarnations.newest_peer_incarnations() == [(peer, met)]
     assert list(tmp_path.glob("note-*")) == []
     await writer.engine.close()

@@ -25,7 +25,12 @@ from kvnode.storage.identity import Identity, decode_identity, decode_replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
-from kvnode.storage.recovery.mapped import BUS_ERROR, is_unreadable, last_fault, unreadable_table
+from kvnode.storage.recovery.mapped import (
+    BUS_ERROR,
+    describe_unreadable_table,
+    is_unreadable,
+    last_fault,
+)
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in, write
 
@@ -361,13 +366,13 @@ for number in range(300):
 def test_sigbus_is_recorded_and_the_unreadable_table_is_found(tmp_path):
     """Else each start would end like the last one, and no log say why."""
     build(tmp_path, [300, 1], 1)
-    assert (last_fault(tmp_path), unreadable_table(tmp_path)) == ("", None)
+    assert (last_fault(tmp_path), describe_unreadable_table(tmp_path)) == ("", None)
 
     done = subprocess.run([sys.executable, "-c", READS_WHAT_IS_GONE, str(tmp_path)], check=False)
 
     assert done.returncode == -signal.SIGBUS
     assert last_fault(tmp_path) == BUS_ERROR
-    damage = unreadable_table(tmp_path)
+    damage = describe_unreadable_table(tmp_path)
     assert damage is not None
     assert damage.endswith("is truncated")
 
@@ -395,11 +400,11 @@ def test_io_error_counts_as_corruption_only_if_the_table_is_still_unreadable(tmp
     table.unlink()
     table.symlink_to(UNREADABLE)
     assert is_corruption(error)
-    assert unreadable_table(tmp_path) == f"{table.name} can't be read: Input/output error"
+    assert describe_unreadable_table(tmp_path) == f"{table.name} can't be read: Input/output error"
 
 
 def test_partially_written_table_is_not_corruption(tmp_path):
     """Compactions read most, so the signal often ends a process that has written half a table."""
     build(tmp_path, [300, 1], 1)
     (tmp_path / "000099.ldb").write_bytes(bytes(5000))
-    assert unreadable_table(tmp_path) is None
+    assert describe_unreadable_table(tmp_path) is None

@@ -52,7 +52,9 @@ def check_taken_back(aside, before):
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find(directory, synced=True) == []
     assert not (directory / replacement.RECOVERY_COPY_NAME).exists()
-    assert not replacement.has_set_aside(directory), "so a damaged database is set aside at once"
+    assert not replacement.has_unrecovered_database(directory), (
+        "so a damaged database is set aside at once"
+    )
 
 
 @pytest.mark.parametrize("links", [True, False])
@@ -78,7 +80,7 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
     before = files_of(aside)
     with monkeypatch.context() as patched:
         patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
-        with pytest.raises(CannotStart, match=r"^cannot take back .*No space left"):
+        with pytest.raises(CannotStart, match=r"^cannot recover .*No space left"):
             take_back(aside.parent, SETTINGS, A1)
     assert not (aside.parent / replacement.RECOVERY_COPY_NAME).exists()
     (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)

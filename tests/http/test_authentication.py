@@ -251,7 +251,7 @@ async def test_cached_token_is_rejected_after_expiry_or_revocation(secure, book)
 
 async def test_verification_of_invalid_tokens_is_rate_limited(secure, book, monkeypatch):
     """Known tokens are served meanwhile; new ones are asked to come again."""
-    monkeypatch.setattr(tokenchecks, "INVALID_PER_ADDRESS_PER_S", 3)
+    monkeypatch.setattr(tokenchecks, "INVALID_TOKENS_PER_ADDRESS_PER_S", 3)
     known, new = bearer(), bearer(name="new")
     assert (await secure.call("GET", TARGET, **known)).status == 404
     now_s = secure.clock.monotonic_s()

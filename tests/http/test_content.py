@@ -77,11 +77,11 @@ async def test_maximum_size_text_fits_the_body_limit_even_if_every_character_is_
 async def test_large_creates_count_towards_the_memory_limit():
     http = HttpSettings(memory_bytes_max=32 * 1024 * 1024)
     async with serving(documents=LARGE, http=http) as served:
-        assert served.capacity.take(30 * 1024 * 1024)
+        assert served.capacity.reserve_memory(30 * 1024 * 1024)
         head = request("POST", "/documents", b"", Content_Length="1000000")
         assert (await served.ask(head)).problem.code == "short-of-memory"
         assert (await create(served, {"content": "small"})).status == 201
-        served.capacity.release(30 * 1024 * 1024)
+        served.capacity.release_memory(30 * 1024 * 1024)
 
 
 async def test_retried_create_may_change_its_encoding_but_not_its_attributes(served):

@@ -161,7 +161,7 @@ async def test_invalid_token_is_rejected_with_its_reason(listening, case):
 
 async def test_verification_of_invalid_tokens_is_rate_limited(listening, monkeypatch):
     """Operators who are known are served meanwhile, and so are certificates."""
-    monkeypatch.setattr(tokenchecks, "INVALID_PER_ADDRESS_PER_S", 3)
+    monkeypatch.setattr(tokenchecks, "INVALID_TOKENS_PER_ADDRESS_PER_S", 3)
     now_s = listening.clock.monotonic_s()
     monkeypatch.setattr(listening.clock, "monotonic_s", lambda: now_s)
     known, new = ({"Authorization": f"Bearer {token(name=name)}"} for name in ("known", "new"))

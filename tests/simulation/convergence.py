@@ -269,7 +269,7 @@ def unshipped(cluster):
             continue
         outbox = machine.serving.replica.outbox
         for region in outbox.regions:
-            waiting, owed = outbox.waiting(region), len(outbox.pending_repairs(region))
+            waiting, owed = outbox.backlog_count(region), len(outbox.pending_repairs(region))
             if waiting or owed:
                 found.append(f"{machine.name}: {waiting} for {region}, {owed} comparisons owed")
     return found

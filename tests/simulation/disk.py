@@ -85,7 +85,7 @@ class SimSpace:
         #: The device and path of the files, as the file system reports them.
         self.where = b""
 
-    def place(self):
+    def file_identity(self):
         return self.where
 
     def check(self):

@@ -255,7 +255,7 @@ class LevelDBMachine(NodeMachine):
     def write(self, write_batch, *, sync):
         """Write the batch that the engine has in flight, or a part of it. Raises IOError."""
         # There is room at first when the ballast is gone.
-        is_first = self.full_one_in is not None and not self.engine._retried_when_full
+        is_first = self.full_one_in is not None and not self.engine._has_retried_on_full_disk
         if is_first and self._fullness.randrange(self.full_one_in) == 0:
             self.mounted.overflow(write_batch, self._fullness)
         self.mounted.write(write_batch, sync=sync)

@@ -71,9 +71,9 @@ def met_in_history(cluster):
         coordinator, replica = machine.serving.coordinator, machine.serving.replica
         met["damaged frame refused"] += machine.serving.transport.protocol_errors
         met["commit failed"] += machine.failed_commits
-        met["hint delivered"] += replica.hints.delivered
-        met["hint superseded"] += replica.hints.superseded
-        met["hint over the cap"] += replica.hints.dropped["overflow"]
+        met["hint delivered"] += replica.hints.delivered_count
+        met["hint superseded"] += replica.hints.superseded_count
+        met["hint over the cap"] += replica.hints.dropped_counts["overflow"]
         met["read repaired"] += coordinator.counts.read_repairs
         met["read hedged"] += coordinator.counts.hedged_reads
         met["key replayed"] += coordinator.counts.replays

@@ -223,7 +223,7 @@ async def test_forward_jump_of_all_clocks_removes_no_data(cluster, restarts):
     assert (unready(cluster), codes(cluster, "a1")) == ([], [])
     await cluster.read("a2", expiring.document_id, read=3)
     await is_deleted(cluster, deleted.document_id)
-    assert cluster.nodes["a1"].serving.replica.purges() == []
+    assert cluster.nodes["a1"].serving.replica.purge_progress() == []
 
 
 @simulated(brief())
@@ -293,7 +293,7 @@ async def test_forward_clock_jump_does_not_expire_token_revocations(cluster):
     node.access.revoke("stolen", node.access_sync.now_s, 0)
     jump(cluster, 100 * YEAR_S)
     await asyncio.sleep(NOTICED_S)
-    node.access.forget(node.access_sync.now_s)
+    node.access.drop_expired(node.access_sync.now_s)
     assert "stolen" in node.access.revoked
 
 

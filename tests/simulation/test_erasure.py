@@ -258,7 +258,7 @@ async def test_shortened_recovery_window_applies_to_earlier_deletes_once_the_upg
         await on(cluster, "a1", lambda node: erase(node, request, ""))
 
     async def finalize(node):
-        node.replica.format.raise_to(5)
+        node.replica.format.upgrade_to(5)
 
     for name in cluster.nodes:
         await on(cluster, name, finalize)

@@ -33,12 +33,12 @@ async def test_hints_are_delivered_when_the_target_returns(cluster):
     """The hints are gone once it has the writes, and counted as delivered (scenario 1)."""
     missed = await create_while_down(cluster, "a3", count=3)
     book = cluster.nodes["a1"].serving.replica.hints
-    assert book.held == len(missed)
+    assert book.stored_count == len(missed)
     await cluster.restart("a3")
     await settle(cluster)
     for document_id in missed:
         assert cluster.nodes["a3"].stored(document_id) is not None
-    assert (book.created, book.delivered, book.held) == (3, 3, 0)
+    assert (book.created_count, book.delivered_count, book.stored_count) == (3, 3, 0)
     # Their removal is durable by then.
     await asyncio.sleep(0.1)
     logged = cluster.nodes["a1"].events("hint.delivered")
@@ -75,7 +75,7 @@ async def test_hints_survive_a_restart_of_their_holder(cluster):
     missed = await create_while_down(cluster, "a3", count=2)
     cluster.kill("a1")
     await cluster.restart("a1")
-    assert cluster.nodes["a1"].serving.replica.hints.held == len(missed)
+    assert cluster.nodes["a1"].serving.replica.hints.stored_count == len(missed)
     await cluster.restart("a3")
     await settle(cluster)
     for document_id in missed:
@@ -91,9 +91,9 @@ async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
     await asyncio.sleep(WINDOW_S - 1.0)
     young = [await cluster.create("a1", f"young {n}", write=2) for n in range(9)]
     book = cluster.nodes["a1"].serving.replica.hints
-    assert book.held == len(old) + len(young)
+    assert book.stored_count == len(old) + len(young)
     await asyncio.sleep(2.0)
-    assert (book.dropped["expired"], book.held) == (len(old), len(young))
+    assert (book.dropped_counts["expired"], book.stored_count) == (len(old), len(young))
     assert not any(cluster.hints_of("a1", "a3", document_id) for document_id in old)
     assert cluster.nodes["a1"].events("hint.dropped")
     rows = [
@@ -105,7 +105,7 @@ async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
     ]
     await cluster.restart("a3")
     await cluster.until_none(lambda: hints(cluster), 10.0)
-    assert book.delivered == len(young)
+    assert book.delivered_count == len(young)
 
 
 @pytest.mark.long  # the ablations need it
@@ -121,7 +121,9 @@ async def test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire(c
     await asyncio.sleep(2 * WINDOW_S)
     await cluster.restart(*owners)
     await cluster.until(
-        lambda: not cluster.nodes["a4"].serving.replica.hints.held, 2 * WINDOW_S, "held still"
+        lambda: not cluster.nodes["a4"].serving.replica.hints.stored_count,
+        2 * WINDOW_S,
+        "held still",
     )
     found = await cluster.read("a1", created.document_id, read=3)
     assert found.create.content == b"on hints alone"
@@ -142,8 +144,10 @@ async def test_rejected_hints_do_not_block_other_hints(cluster):
         cluster.nodes["a3"].damage(document_id)
     await cluster.restart("a3")
     book = cluster.nodes["a1"].serving.replica.hints
-    await cluster.until(lambda: book.held == 2, 5.0, lambda: f"{book.held} are held")
-    assert book.delivered == len(accepted)
+    await cluster.until(
+        lambda: book.stored_count == 2, 5.0, lambda: f"{book.stored_count} are held"
+    )
+    assert book.delivered_count == len(accepted)
     assert all(cluster.hints_of("a1", "a3", document_id) for document_id in refused)
     for document_id in refused:
         # The damage was healed before.
@@ -170,7 +174,7 @@ async def test_stopping_node_hands_off_its_hints_first(cluster, monkeypatch):
     monkeypatch.setattr(handoff.Handoff, "interval_s", 1000.0)
     missed = await create_while_down(cluster, "a3", count=3)
     await cluster.restart("a3")
-    assert cluster.nodes["a1"].serving.replica.hints.held == len(missed)
+    assert cluster.nodes["a1"].serving.replica.hints.stored_count == len(missed)
     await stop(cluster, "a1")
     for document_id in missed:
         assert cluster.nodes["a3"].stored(document_id) is not None

@@ -190,9 +190,9 @@ async def test_losing_a_drained_node_loses_no_data(cluster):
     await cluster.until(lambda: cluster.agree("a1", "a3"), 10.0, "a1 does not hold a3 for up")
     serving = cluster.nodes["a1"].serving
     replica, job = serving.replica, serving.background.drain.begin()
-    assert replica.hints.held > 0
-    assert replica.outbox.waiting("b") > 0
-    assert job.total == replica.hints.held + replica.outbox.waiting("b")
+    assert replica.hints.stored_count > 0
+    assert replica.outbox.backlog_count("b") > 0
+    assert job.total == replica.hints.stored_count + replica.outbox.backlog_count("b")
     assert unready_reasons(serving) == ["an operator is draining it"]
     await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job)
     assert (job.done, job.detail["writes"]) == (job.total, 0)
@@ -236,7 +236,7 @@ async def test_counters_never_decrease_while_a_node_runs(cluster):
             seen[id(machine.serving)] = found
 
     quarantine = cluster.nodes["a1"].serving.replica.quarantine
-    quarantine.hold(bytes(16), b"late")
+    quarantine.add(bytes(16), b"late")
     await asyncio.sleep(1.0)
     (copy,) = quarantine.copies(b"", 1)
     if copy.state is State.ASKED:
@@ -254,7 +254,7 @@ async def test_counters_never_decrease_while_a_node_runs(cluster):
             await asyncio.sleep(1.0)
             (copy,) = quarantine.copies(b"", 1)
             # This happens when its partition moves to another node.
-            quarantine.release(copy)
+            quarantine.remove(copy)
         await asyncio.sleep(1.0)
     look()
 

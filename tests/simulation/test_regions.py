@@ -60,7 +60,7 @@ async def test_watermark_is_durable_before_it_is_sent(cluster):
             row = cluster.nodes[name].disk.values.get(cursor_key("b"), bytes(CURSOR.size))
             kept_ms = CURSOR.unpack(row)[-1]
             for peer in B:
-                heard_ms = cluster.nodes[peer].serving.watermarks.told_ms(NodeId(name))
+                heard_ms = cluster.nodes[peer].serving.watermarks.node_watermark_ms(NodeId(name))
                 assert heard_ms <= kept_ms, f"{name} has told {peer} what is not on its disk"
                 told[heard_ms] = None
     assert len(told) > len(A)
@@ -97,7 +97,7 @@ async def test_batch_is_resent_if_its_receiver_crashes(cluster):
     for number in range(10):
         await cluster.create("a2", f"another {number}")
     await cluster.until(
-        lambda: not cluster.nodes["a1"].serving.replica.outbox.waiting("b"), 20, "not shipped"
+        lambda: not cluster.nodes["a1"].serving.replica.outbox.backlog_count("b"), 20, "not shipped"
     )
     await cluster.restart("b1")
     await level(cluster)
@@ -148,7 +148,7 @@ async def test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows(clu
         await cluster.create(holder, key, key=key)
     outbox = cluster.nodes[holder].serving.replica.outbox
     await asyncio.sleep(5)
-    assert outbox.waiting("b") == len(keys)
+    assert outbox.backlog_count("b") == len(keys)
     assert outbox.overflowing
     await cluster.heal()
     await level(cluster)

@@ -276,7 +276,7 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
     assert cluster.rings.layouts[REGION].phase is Phase.FILL
     # The repair that ends a probation would bring the writes too, if it came late enough.
     probation = cluster.nodes["a4"].serving.replica.probation
-    for partition in list(probation.since_s):
+    for partition in list(probation.started_at_s):
         probation.end(partition)
     old = next(node for node in layout.old[layout.gained_by(NodeId("a4"))[0]] if node == "a1")
     for name in _ALL:

@@ -78,7 +78,7 @@ def intercept(cluster, name, op, action):
 
 
 def is_on_probation(cluster, name):
-    return bool(cluster.nodes[name].serving.replica.probation.since_s)
+    return bool(cluster.nodes[name].serving.replica.probation.started_at_s)
 
 
 def cluster_of(seed):

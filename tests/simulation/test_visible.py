@@ -226,7 +226,8 @@ def tell(name):
         await cluster.until(
             lambda: (
                 not any(
-                    machine.serving.replica.clock_guard.far for machine in cluster.nodes.values()
+                    machine.serving.replica.clock_guard.skewed_peers
+                    for machine in cluster.nodes.values()
                 )
             ),
             60.0,

@@ -23,7 +23,7 @@ import msgspec
 from kvnode.storage.database import build_write_batch, create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
-from kvnode.storage.recovery.logcheck import find_broken_batch
+from kvnode.storage.recovery.logcheck import find_invalid_batch
 from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes
 
 #: The files that hold a database, by name.
@@ -45,7 +45,7 @@ _STEPS = 5
 
 def torn_at(log):
     """Where the torn last batch of a log begins; None if the log is whole or damaged."""
-    found = find_broken_batch(BytesIO(log))
+    found = find_invalid_batch(BytesIO(log))
     return found.at if found is not None and not found.is_corruption else None
 
 

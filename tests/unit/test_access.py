@@ -73,7 +73,7 @@ entries = st.lists(revocations | quotas | addresses | issues, max_size=8)
 def book_of(*told):
     book = AccessRegistry()
     for message in told:
-        book.take(message, NOW_S)
+        book.merge(message, NOW_S)
     return book
 
 
@@ -84,11 +84,11 @@ def content(book):
 def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
     book, heard = AccessRegistry(), AccessRegistry()
     told = []
-    book.changed.append(lambda: told.append("changed"))
+    book.change_callbacks.append(lambda: told.append("changed"))
     long = Grant("shop", "t1", frozenset({Scope.CREATE}), NOW_S, NOW_S + 90 * DAY_S)
     short = Grant("shop", "t1", frozenset({Scope.METRICS}), NOW_S, NOW_S + DAY_S)
-    heard.take(book.record_issued_token(long, NOW_S), NOW_S)
-    heard.take(book.record_issued_token(short, NOW_S), NOW_S)
+    heard.merge(book.record_issued_token(long, NOW_S), NOW_S)
+    heard.merge(book.record_issued_token(short, NOW_S), NOW_S)
     both = Grant("shop", "t1", long.scopes | short.scopes, NOW_S + 1, long.expires_s)
     assert book.issued == heard.issued == {("shop", "t1"): both}
     assert not told, "what a token is worth has not changed"
@@ -97,7 +97,7 @@ def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
     after = Grant("shop", "t1", short.scopes, NOW_S + 20, NOW_S + 2 * DAY_S)
     book.record_issued_token(after, NOW_S + 20)
     assert book.issued == {("shop", "t1"): after}
-    book.forget(after.expires_s)
+    book.drop_expired(after.expires_s)
     assert not book.issued
 
     monkeypatch.setattr(access, "ISSUED_NAMES_MAX", 1)
@@ -119,13 +119,13 @@ def test_registry_merge_is_commutative_associative_and_idempotent(one, other, th
 def test_merge_returns_only_new_entries_for_forwarding_to_peers(one, other):
     """Otherwise nodes would tell one another the same for ever."""
     book, calls = book_of(one), []
-    book.changed.append(lambda: calls.append(book.digest))
+    book.change_callbacks.append(lambda: calls.append(book.digest))
     before = book.digest
-    news = book.take(other, NOW_S)
+    news = book.merge(other, NOW_S)
     assert bool(news) == (book.digest != before)
     # A new token changes nothing of what others are worth.
     assert bool(calls) == any(not key.startswith(b"i") for key, _ in news)
-    assert book.take(other, NOW_S) == []
+    assert book.merge(other, NOW_S) == []
     assert len(calls) <= 1
 
 
@@ -156,13 +156,13 @@ def test_revocation_is_kept_until_its_last_token_expires():
     book.set_quota("bounded", Quota(bytes_per_s=1), NOW_S)
     assert [*book.quotas] == ["bounded"]
     told, digest = book.page(), book.digest
-    book.forget(NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S - 1)
+    book.drop_expired(NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S - 1)
     assert book.is_revoked("shop", NOW_S)
     assert book.digest != digest, "the lifted quota is forgotten"
     late_s = NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S
     # A peer that has not forgotten them yet neither brings them back nor hides what is new.
     news = b"tnew", struct.pack(">Q", late_s)
-    assert book.take([*told, news], late_s) == [news]
+    assert book.merge([*told, news], late_s) == [news]
     kept = [entry for entry in told if entry[0] in (b"qbounded", b"na1")]
     assert book.page() == [*kept, news]
     assert not book.is_revoked("shop", NOW_S)
@@ -184,7 +184,7 @@ def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(m
     book.set_address("a1", Address("10.0.0.1", 1, 2, 3), NOW_S)
     with pytest.raises(Refused, match="1 node addresses"):
         book.set_address("a2", Address("10.0.0.2", 1, 2, 3), NOW_S)
-    book.take([(b"tc", struct.pack(">Q", NOW_S))], NOW_S)
+    book.merge([(b"tc", struct.pack(">Q", NOW_S))], NOW_S)
     assert book.is_revoked("c", NOW_S)
     book.revoke("d", NOW_S + (TOKEN_LIFETIME_MAX_S + SKEW_S), SKEW_S)
     assert list(book.revoked) == ["a", "d"]
@@ -202,7 +202,7 @@ def test_accepts_entries_of_maximum_size():
         (b"na1", struct.pack(">QHHH", NOW_S, 1, 2, 3) + b"x" * 253),
         (b"t" + b"x" * NAME_BYTES_MAX, struct.pack(">Q", 1 << 40)),
     ]
-    assert AccessRegistry().take(told, NOW_S) == told
+    assert AccessRegistry().merge(told, NOW_S) == told
 
 
 @pytest.mark.parametrize(
@@ -231,13 +231,13 @@ def test_malformed_entry_rejects_the_whole_message(entry):
     """Such a peer has a bug. The connection ends, and nothing of the message is kept."""
     book = AccessRegistry()
     with pytest.raises((ValueError, TypeError)):
-        book.take([(b"tgood", struct.pack(">Q", NOW_S)), entry], NOW_S)
+        book.merge([(b"tgood", struct.pack(">Q", NOW_S)), entry], NOW_S)
     assert book.page() == []
 
 
 def test_pagination_returns_every_entry_once(monkeypatch):
     """In the order of their keys, so that one can go on behind the last."""
-    monkeypatch.setattr(access, "PAGE", 3)
+    monkeypatch.setattr(access, "ENTRIES_PER_PAGE", 3)
     book, found, after = AccessRegistry(), [], b""
     for number in range(7):
         book.revoke(f"token {number}", NOW_S, SKEW_S)
@@ -259,12 +259,12 @@ def started(disk, now_s=NOW_S):
 def test_unknown_entries_from_a_newer_release_stay_on_disk():
     later = b"\xeeshop", b"something new"
     book = AccessRegistry()
-    assert book.take([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page()
+    assert book.merge([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page()
     assert [key for key, _ in book.page()] == [b"tshop"]
     disk = MemoryDisk()
     disk.apply({ACCESS_PREFIX + later[0]: later[1]})
     restored, commit = started(disk)
-    restored.forget(NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
+    restored.drop_expired(NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
     assert restored.page() == []
     assert disk.values == {ACCESS_PREFIX + later[0]: later[1]}
@@ -273,9 +273,9 @@ def test_unknown_entries_from_a_newer_release_stay_on_disk():
 def test_registry_survives_restarts_and_deletes_expired_rows():
     disk = MemoryDisk()
     book, commit = started(disk)
-    assert book.backed_up_s == 0
+    assert book.backup_complete_until_s == 0
     for complete_to_s in (NOW_S - 5, NOW_S - 9):
-        book.take([backup_entry(complete_to_s * 1000 + 999)], NOW_S)
+        book.merge([backup_entry(complete_to_s * 1000 + 999)], NOW_S)
     assert book.entries_for_restore() == []
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_quota("", Quota(2, 3), NOW_S)
@@ -283,7 +283,7 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
     assert {key[:1] for key in disk.values} == {ACCESS_PREFIX}
     restored, commit = started(disk)
     assert content(restored) == content(book)
-    assert restored.backed_up_s == NOW_S - 5
+    assert restored.backup_complete_until_s == NOW_S - 5
     assert restored.next_issue_time_s("shop", NOW_S) == NOW_S + SKEW_S + 1
     _, commit = started(disk, NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
@@ -363,7 +363,7 @@ class Nodes:
 @pytest.mark.parametrize("shape", SHAPES)
 def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
     """Each tells it on once, so that two nodes need no link with each other."""
-    monkeypatch.setattr(access_news, "PAGE", 1)
+    monkeypatch.setattr(access_news, "ENTRIES_PER_PAGE", 1)
     nodes = Nodes()
     for link in SHAPES[shape]:
         nodes.link(*link)
@@ -382,7 +382,7 @@ def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
 
 
 def test_newly_connected_peer_receives_all_earlier_entries(monkeypatch):
-    monkeypatch.setattr(access, "PAGE", 2)
+    monkeypatch.setattr(access, "ENTRIES_PER_PAGE", 2)
     nodes = Nodes()
     for link in (LINE[0], LINE[2]):
         nodes.link(*link)
@@ -464,7 +464,7 @@ def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_ch
     """The node may have been replaced once more."""
     book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
-    assert book.successor("a1", Place((host,), since_s)) == (now if was_replaced else None)
+    assert book.address_if_moved("a1", Place((host,), since_s)) == (now if was_replaced else None)
 
 
 def test_document_service_cannot_revoke_tokens():

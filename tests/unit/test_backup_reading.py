@@ -80,7 +80,7 @@ class Cluster:
     async def hint(self, target, document_id, record):
         kept = []
         store = self.asked.replica.hints
-        store.hold(target, document_id, encode(document_id, record), kept.append)
+        store.store_hint(target, document_id, encode(document_id, record), kept.append)
         await self.asked.replica.durable()
         assert kept == [True]
 
@@ -160,7 +160,7 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
     answer = await cluster.reading.query(HintedRequest(0))
     for one, value in store.page_after(A2, b"", 9):
-        assert store.release(A2, one, value, "delivered")
+        assert store.remove_hint(A2, one, value, "delivered")
     await cluster.asked.replica.durable()
     then = await cluster.reading.query(HintedRequest(0, answer.target, answer.after))
     assert [row.id for row in then.rows] == [DOCUMENTS[0]]
@@ -240,7 +240,7 @@ async def test_region_declared_gone_is_not_asked_to_confirm_that_a_document_is_a
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN
     if is_gone:
-        cluster.asked.replica.region_states.take({"b": 1})
+        cluster.asked.replica.region_states.merge({"b": 1})
     answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1]))
     assert answer.absent == DOCUMENTS[:is_gone]
 

@@ -38,25 +38,25 @@ def test_total_client_memory_never_exceeds_the_limit(steps):
     holdings = [MemoryReservation(capacity) for _ in range(4)]
     for client, size in steps:
         before = [holding.size for holding in holdings]
-        held = holdings[client].hold(size)
+        held = holdings[client].resize(size)
         assert held == (sum(before) - before[client] + size <= 20 or size <= before[client])
         assert holdings[client].size == (size if held else before[client])
         assert capacity.held_bytes == sum(holding.size for holding in holdings) <= 20
     for holding in holdings:
-        holding.hold(0)
+        holding.resize(0)
     assert capacity.held_bytes == 0
 
 
 def test_rejecting_a_client_for_lack_of_capacity_raises_a_temporary_warning():
     now_s = [100.0]
     capacity = Capacity(HttpSettings(connections_max=7), lambda: now_s[0])
-    assert capacity.troubles == {}
-    capacity.refuse(Resource.CONNECTIONS)
-    ((missing, why),) = capacity.troubles.items()
+    assert capacity.shortage_warnings == {}
+    capacity.count_rejection(Resource.CONNECTIONS)
+    ((missing, why),) = capacity.shortage_warnings.items()
     assert why == "recently rejected new clients: all 7 connections were in use"
     assert "connections_max" in describe(make_finding(missing.value, "a1", why=why)).do
     now_s[0] += WARNING_TTL_S
-    assert capacity.trouble == ""
+    assert capacity.warning_text == ""
     assert capacity.view().refused == {"connections": 1, "memory": 0}
 
 
@@ -64,16 +64,16 @@ def test_low_memory_is_reported_until_it_clears():
     left = [MEMORY_HEADROOM_BYTES + MIB]
     capacity = Capacity(HttpSettings(), lambda: 0.0, lambda: left[0])
     capacity.measure_memory()
-    assert capacity.take(MIB)
+    assert capacity.reserve_memory(MIB)
     left[0] = MEMORY_HEADROOM_BYTES - 1
     capacity.measure_memory()
-    assert "only 63 MiB of memory are left" in capacity.trouble
+    assert "only 63 MiB of memory are left" in capacity.warning_text
     assert capacity.view().short_of == ["memory"]
-    assert not capacity.take(MIB)
-    assert capacity.take(1024)
+    assert not capacity.reserve_memory(MIB)
+    assert capacity.reserve_memory(1024)
     left[0] = MEMORY_HEADROOM_BYTES
     capacity.measure_memory()
-    assert capacity.trouble == ""
+    assert capacity.warning_text == ""
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_memory_monitor_uses_the_tightest_cgroup_limit(tmp_path, line, folder, l
     (proc / "self").mkdir(parents=True)
     (proc / "meminfo").write_text(f"MemTotal: 9 kB\nMemAvailable:   {900 * 1024} kB\n")
     (proc / "self/cgroup").write_text(f"{line}\n")
-    assert MemoryMonitor(proc, groups).left() == 900 * MIB
+    assert MemoryMonitor(proc, groups).available_bytes() == 900 * MIB
     for name in ("pod/node", "memory/pod/node"):
         if "elsewhere" not in line:
             (groups / name).mkdir(parents=True)
@@ -103,11 +103,11 @@ def test_memory_monitor_uses_the_tightest_cgroup_limit(tmp_path, line, folder, l
     (groups / folder).mkdir(parents=True, exist_ok=True)
     (groups / folder / limit).write_text(f"{512 * MIB}\n")
     (groups / folder / "memory.stat").write_text(stat.format(500 * MIB))
-    assert MemoryMonitor(proc, groups).left() == 12 * MIB
+    assert MemoryMonitor(proc, groups).available_bytes() == 12 * MIB
 
 
 def test_free_memory_is_unknown_without_proc_or_cgroup_files(tmp_path):
-    assert MemoryMonitor(tmp_path, tmp_path).left() is None
+    assert MemoryMonitor(tmp_path, tmp_path).available_bytes() is None
 
 
 PLAN = plan_cluster(cluster_id="0" * 32, nodes=3, regions=2, port_base=20_000, config=None)

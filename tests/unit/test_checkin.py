@@ -49,7 +49,7 @@ class Node:
             owned=lambda one: A1 in self.rings.owners(one),
         )
         self.incarnations = Incarnations(engine)
-        self.incarnations.learn(OWN)
+        self.incarnations.record_own_incarnation(OWN)
         self.up = set()
         self.sent = []
         self.counts = []
@@ -64,7 +64,7 @@ class Node:
                 clock=self.clock,
                 log=SimpleNamespace(warning=lambda *said, **more: self._note(*said, more)),
             ),
-            raise_incarnation=self.counts.append,
+            increase_incarnation=self.counts.append,
             lease_s=LEASE_S,
             grace_s=GRACE_S,
         )
@@ -191,7 +191,7 @@ def test_node_fences_itself_if_a_peer_saw_an_incarnation_that_its_disk_does_not_
     node = Node()
     node.up.add(A2)
     if is_known:
-        node.incarnations.learn(OTHER)
+        node.incarnations.record_own_incarnation(OTHER)
     node.checkin.peer_connected(A2)
     assert node.sent.pop(0)[1] == [OWN, ()]
     node.checkin._send_checkin(A2)
@@ -200,7 +200,7 @@ def test_node_fences_itself_if_a_peer_saw_an_incarnation_that_its_disk_does_not_
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
     others = [["a3", [4, b"the 4th."]]]
     later = Incarnation(7, b"the 7th.")
-    node.incarnations.learn(later) if is_known else None
+    node.incarnations.record_own_incarnation(later) if is_known else None
     told = [list(OTHER), list(later)]
     node.sent.pop(0)[2]([told, [], others])
     assert vouched == [], "a peer in doubt says nothing of this node's incarnations"
@@ -217,7 +217,7 @@ def test_node_fences_itself_if_a_peer_saw_an_incarnation_that_its_disk_does_not_
     assert node.replica.fenced == ([False] * 4 if is_known else [True, True, True, False])
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
-    assert node.incarnations.knows(OTHER)
+    assert node.incarnations.has_own_incarnation(OTHER)
     assert node.checkin.peers_awaiting_checkin == [A2]
 
 
@@ -235,7 +235,7 @@ def test_partition_is_fenced_if_peers_purged_it_without_this_node():
     node.checkin.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
     assert node.replica.fenced == [False, True, False, False]
-    assert node.replica.purges() == [[1, 5, 100]]
+    assert node.replica.purge_progress() == [[1, 5, 100]]
     ((event, fields),) = node.events
     assert (event, fields["partitions"]) == ("node.fenced", 1)
     node.checkin.peer_connected(A2)
@@ -268,7 +268,7 @@ def test_checkin_reply_in_a_large_cluster_lists_all_incarnations_only_for_some_p
     node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
     node.checkin.layout_changed()
     for one in (A2, A3, B1, stranger):
-        node.replica.incarnations.store_reported(one, OTHER)
+        node.replica.incarnations.store_gossiped_incarnation(one, OTHER)
     node.clock.run_all()
     for nodes_max in (0, 33):
         monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", nodes_max)

@@ -129,7 +129,7 @@ def test_slow_drift_is_not_treated_as_a_jump():
 def test_a_clock_is_wrong_when_most_peers_disagree(peers_ahead_ms, is_wrong):
     machine = Machine()
     machine.hear(*peers_ahead_ms)
-    assert (machine.guard.is_wrong, bool(machine.guard.trouble)) == (is_wrong, is_wrong)
+    assert (machine.guard.is_wrong, bool(machine.guard.wrong_clock_message)) == (is_wrong, is_wrong)
     assert machine.guard.certainly_passed_ms() == (0 if is_wrong else machine.true_ms)
 
 
@@ -138,7 +138,7 @@ def test_clock_jump_on_one_node_is_detected_at_once_and_not_trusted():
     machine.hear(0, 0)
     machine.ahead_ms = 20_000
     assert machine.guard.certainly_passed_ms() == 0
-    assert machine.guard.trouble == "its clock is 20 s ahead of those of most peers"
+    assert machine.guard.wrong_clock_message == "its clock is 20 s ahead of those of most peers"
     machine.run(SKEW_MEASUREMENT_TTL_MS - 1000)
     assert (machine.guard.is_wrong, machine.guard.jump_ms) == (True, 20_000)
     machine.run(1000)
@@ -148,7 +148,7 @@ def test_clock_jump_on_one_node_is_detected_at_once_and_not_trusted():
 def test_zero_skew_limit_does_not_take_the_node_out_of_service():
     machine = Machine(clock_skew_max_s=0)
     machine.hear(500, 500)
-    assert (len(machine.guard.far), machine.guard.is_wrong) == (2, False)
+    assert (len(machine.guard.skewed_peers), machine.guard.is_wrong) == (2, False)
 
 
 def test_node_adopts_the_smaller_clock_jump_of_a_peer_whose_clock_agrees():

@@ -482,7 +482,9 @@ async def test_sloppy_read_counts_a_fallback_nodes_copy_but_not_its_not_found(he
                 region.nodes[target.node].join(region.id, LIVE)
             elif has_it:
                 store = region.nodes[target.node].replica.hints
-                store.hold(target.hint_for, region.id, encode(region.id, LIVE), lambda _: None)
+                store.store_hint(
+                    target.hint_for, region.id, encode(region.id, LIVE), lambda _: None
+                )
         await asyncio.sleep(0.1)
         shown, failed, took_s = await region.read(quorum, sloppy=True)
         if found:
@@ -507,7 +509,7 @@ async def test_a_write_for_other_regions_is_in_the_outbox_before_it_is_acknowled
         region.begin()
         stored, _, took_s = await region.create(quorum, sloppy=False)
         assert (stored.acked, stored.required, took_s < SOON_S) == (3, quorum, True)
-        assert outbox.waiting("b") == number
+        assert outbox.backlog_count("b") == number
         *_, entry = outbox.read(0, 1000)
         record = None if here in OWNERS else encode(region.id, LIVE)
         assert (entry.document_id, entry.record) == (region.id, record)
@@ -523,7 +525,7 @@ async def test_a_write_for_other_regions_is_in_the_outbox_before_it_is_acknowled
     region.begin(a1=Fate.DOWN, a2=Fate.DOWN, a3=Fate.DOWN)
     _, failed, _ = await region.create(3, sloppy=False)
     assert type(failed) is Unavailable
-    assert outbox.waiting("b") == 5
+    assert outbox.backlog_count("b") == 5
 
 
 @heres
@@ -542,7 +544,7 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
     else:
         with pytest.raises(WriteTimeout):
             single_result_or_raise(await taken)
-    assert region.nodes[here].replica.outbox.waiting("b") == 0
+    assert region.nodes[here].replica.outbox.backlog_count("b") == 0
     damaged, until_s = encode(region.id, LIVE)[:-1] + b"?", region._deadline_s
     with pytest.raises(CorruptRecord):
         single_result_or_raise(
@@ -802,7 +804,7 @@ async def test_read_is_hedged_when_a_replica_is_slow():
     region.begin(a2=Fate.HANGS, a3=Fate.DOWN)
     await region.hold(LIVE, LIVE, None)
     hints = region.nodes[A4].replica.hints
-    hints.hold(A3, region.id, encode(region.id, LIVE), lambda _: None)
+    hints.store_hint(A3, region.id, encode(region.id, LIVE), lambda _: None)
     await asyncio.sleep(0.1)
     found, _, _ = await region.read(2, sloppy=True)
     assert found.record == LIVE
@@ -961,9 +963,9 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
     region.coordinator.writes.is_member = False
     assert await error_of_create() is NotMember
     region.coordinator.writes.is_member = True
-    here.region_states.take({here.region_states.own: 1})
+    here.region_states.merge({here.region_states.own_region: 1})
     assert await error_of_create() is Unavailable
-    here.region_states.take({here.region_states.own: 2})
+    here.region_states.merge({here.region_states.own_region: 2})
 
     region.begin(a2=Fate.HANGS)
     assert (await region.create(1, sloppy=True))[1] is None

@@ -79,7 +79,7 @@ class Region:
         for _ in range(count):
             self._count += 1
             ids.append(DocumentId(self._count.to_bytes(14, "big") + tail))
-            self.replica.hints.hold(target, ids[-1], encode(ids[-1], MISSED), lambda _: None)
+            self.replica.hints.store_hint(target, ids[-1], encode(ids[-1], MISSED), lambda _: None)
         await self.replica.durable()
         return ids
 
@@ -107,7 +107,7 @@ async def test_unresponsive_target_is_retried_with_growing_backoff():
     assert set(waits[8:]) == {60.0}
     assert 0 < region.handoff.backoff_remaining_s(A2) <= 60.0
     assert region.handoff.backoff_remaining_s(A3) == 0.0
-    assert region.book.held == 5
+    assert region.book.stored_count == 5
 
     region.wire.fates = {}
     region.handoff.peer_connected(A2)
@@ -127,12 +127,12 @@ async def test_expired_hint_is_kept_until_some_replica_has_the_document(owner_is
     await asyncio.sleep(0.9 * window_s)
     for _ in range(3):
         await region.run(1.0)
-    assert region.book.held == 3
+    assert region.book.stored_count == 3
     await asyncio.sleep(0.2 * window_s)
     await region.run(10.0)
     assert region.having(A3, ids) == (3 if owner_is_up else 0)
-    assert region.book.held == (0 if owner_is_up else 3)
-    assert region.book.dropped["expired"] == (3 if owner_is_up else 0)
+    assert region.book.stored_count == (0 if owner_is_up else 3)
+    assert region.book.dropped_counts["expired"] == (3 if owner_is_up else 0)
     assert ("hint.kept" in dict(region.events)) is not owner_is_up
     region.wire.fates = {A2: Fate.DOWN}
     await asyncio.sleep(0.1 * window_s)
@@ -151,14 +151,14 @@ async def test_hint_age_is_not_reset_when_the_target_briefly_returns():
     await asyncio.sleep(0.6 * window_s)
     region.wire.fates = {}
     await region.run(0.5)
-    left = region.book.held
+    left = region.book.stored_count
     assert 0 < left < 50
     region.wire.fates = {A2: Fate.DOWN}
     await region.run(1.0)
     await asyncio.sleep(0.5 * window_s)
     await region.run(60.0)
     assert region.having(A3, ids) == left
-    assert region.book.held == 0
+    assert region.book.stored_count == 0
 
 
 @virtually
@@ -174,7 +174,7 @@ async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeyp
     region.wire.fates = {A4: Fate.DOWN}
     await region.handoff.flush(3.0)
     assert region.having(A2, moved) + region.having(A3, moved) == 3
-    assert (region.book.held, region.book.delivered) == (0, 11)
+    assert (region.book.stored_count, region.book.delivered_count) == (0, 11)
     assert (region.having(A3, here), region.having(A3, lost)) == (0, 3)
 
 
@@ -196,8 +196,8 @@ async def test_corrupt_hint_is_dropped_and_the_others_are_delivered(target, is_o
     await asyncio.sleep(1.1 * HintSettings().window_s * is_old)
     await region.run(10.0)
     assert region.having(A3, ids) + region.having(A2, ids) * (target is A4 or not is_old) >= 3
-    assert region.book.held == 0
-    assert region.book.dropped["corrupt"] == 2
+    assert region.book.stored_count == 0
+    assert region.book.dropped_counts["corrupt"] == 2
     told = [fields for event, fields in region.events if fields.get("reason") == "corrupt"]
     assert [fields["hints"] for fields in told] == [2]
 
@@ -214,7 +214,7 @@ async def test_rejected_hints_do_not_block_the_others(rate, batch, monkeypatch):
     others = await region.miss(A2, 5)
     await region.run(20.0)
     assert region.having(A2, others) == 5
-    assert region.book.held == 5
+    assert region.book.stored_count == 5
 
 
 @virtually
@@ -226,7 +226,7 @@ async def test_hint_counts_as_delivered_when_the_target_quarantines_it():
     await region.miss(A2, 3)
     await region.run(1.0)
     assert target.quarantine.counts[State.ASKED] == 3
-    assert (region.book.held, region.book.delivered) == (0, 3)
+    assert (region.book.stored_count, region.book.delivered_count) == (0, 3)
 
 
 @virtually
@@ -250,7 +250,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
     await region.handoff.flush(2.0)
     assert region.clock.monotonic_s() - began_s <= 3.1
     assert (region.having(A3, others), region.having(A2, stuck)) == (3, 0)
-    assert region.book.held == 3
+    assert region.book.stored_count == 3
     region.wire.fates = {A2: Fate.DOWN}
     began_s = region.clock.monotonic_s()
     await region.handoff.flush(100.0)
@@ -297,7 +297,7 @@ async def test_all_hints_are_eventually_removed_without_losing_a_document(seed, 
             await region.run(random.choice([0.5, 5.0]))
         gone = ids.keys() - left()
         assert all(map(is_safe, gone))
-        assert region.book.held == len(left())
+        assert region.book.stored_count == len(left())
         for one in gone:
             del ids[one]
     region.wire.fates = {}
@@ -315,10 +315,10 @@ async def test_layout_change_redirects_hints_of_a_down_node():
     region.wire.fates = {A2: Fate.DOWN}
     ids = await region.miss(A2, 3)
     await region.run(10.0)
-    assert region.book.held == 3
+    assert region.book.stored_count == 3
     region.move(0, A3, A4)
     await region.run(1.0)
-    assert (region.having(A3, ids), region.book.held) == (3, 0)
+    assert (region.having(A3, ids), region.book.stored_count) == (3, 0)
 
 
 @virtually
@@ -341,7 +341,7 @@ async def test_every_hint_is_delivered_to_its_target(count):
     assert region.clock.monotonic_s() < 1.0
     assert (region.having(A2, to_a2), region.having(A3, to_a3)) == (count, 5)
     assert (region.having(A3, to_a2), region.having(A2, to_a3)) == (0, 0)
-    assert (region.book.held, region.book.delivered) == (0, count + 5)
+    assert (region.book.stored_count, region.book.delivered_count) == (0, count + 5)
     told = [fields["hints"] for event, fields in region.events if event == "hint.delivered"]
     assert (sum(told), max(told)) == (count + 5, min(count, 128))
     assert {event for event, _ in region.events} == {"hint.delivered"}
@@ -359,7 +359,7 @@ async def test_delivery_at_shutdown_respects_the_rate_limit():
         await region.miss(node, 1, SHARES[node])
     region.handoff._budget = SimpleNamespace(allowed_bytes=lambda *_: 1, spend=lambda *_: None)
     await region.handoff.flush(9.0)
-    assert region.book.held == 0, "each target gets one at a time at least"
+    assert region.book.stored_count == 0, "each target gets one at a time at least"
 
 
 CREATE = Create(b"x", 1, 0, b"c" * 32, b"f" * 16)
@@ -405,10 +405,10 @@ async def test_expired_hints_are_dropped_once_another_replica_accepts_them():
     await region.handoff.run_once()
     await region.run(1.0)
     assert region.having(A3, [ids[0], *ids[3:]]) == 4
-    assert (region.book.held, region.book.dropped["expired"]) == (2, 4)
+    assert (region.book.stored_count, region.book.dropped_counts["expired"]) == (2, 4)
     told = {event: one["hints"] for event, one in region.events if "hints" in one}
     assert told == {"hint.dropped": 4, "hint.kept": 2}
-    assert region.replica._engine.settled()
+    assert region.replica._engine.is_all_durable()
 
 
 @virtually
@@ -438,7 +438,7 @@ async def test_redirected_hints_back_off_while_no_replica_is_available():
     await asyncio.sleep(HintSettings().window_s)
     await region.run(70.0)
     assert region.having(A2, ids) + region.having(A3, ids) == 3
-    assert (region.book.held, region.book.delivered) == (0, 3)
+    assert (region.book.stored_count, region.book.delivered_count) == (0, 3)
 
 
 @virtually
@@ -449,7 +449,10 @@ async def test_hints_for_a_removed_node_go_to_the_current_replicas():
     for count in (2, 3, 1):
         ids = await region.miss(left, count)
         await region.run(1.0)
-        assert (region.having(A2, ids) + region.having(A3, ids), region.book.held) == (count, 0)
+        assert (region.having(A2, ids) + region.having(A3, ids), region.book.stored_count) == (
+            count,
+            0,
+        )
 
 
 @pytest.mark.parametrize("fate", [Fate.DOWN, Fate.GONE])
@@ -464,10 +467,10 @@ async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
     await asyncio.sleep(1.1 * HintSettings().window_s)
     moved = await region.miss(A2, 1, SHARES[A4])
     await region.run(5.0)
-    assert region.book.held == 2
+    assert region.book.stored_count == 2
     region.wire.fates = {A2: Fate.DOWN, A3: Fate.DOWN}
     await region.run(10.0)
-    assert (region.having(A4, moved), region.book.held) == (1, 1)
+    assert (region.having(A4, moved), region.book.stored_count) == (1, 1)
 
 
 def test_fetched_record_is_used_only_if_its_status_is_found():

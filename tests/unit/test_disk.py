@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from kvnode.errors import CannotStart
 from kvnode.storage.database import create_database
-from kvnode.storage.disk import BALLAST_NAME, DiskGuard, place_of
+from kvnode.storage.disk import BALLAST_NAME, DiskGuard, file_identity_of
 from kvnode.storage.identity import Identity, begin_incarnation, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, own_incarnation_key
 from kvnode.topology.formats import NEWEST_FORMAT
@@ -127,7 +127,7 @@ def test_ballast_is_skipped_when_allocation_fails(tmp_path, monkeypatch, number)
 def test_disk_over_its_quota_counts_as_low_on_space_and_gets_no_ballast(tmp_path):
     """A quota may be used up while the file system reports free space."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=0)
-    disk.exhausted = True
+    disk.is_out_of_space = True
     disk.check()
     assert (disk.ballast_held_bytes, disk.low) == (0, True)
 
@@ -148,7 +148,7 @@ def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
     """A copy in the same place too, whose files often get the numbers of those that were there."""
     node, backup = tmp_path / "a1", tmp_path / "backup"
     create_database(node, {})
-    place = place_of(node)
+    place = file_identity_of(node)
     if not place:
         pytest.skip("this file system does not say when a file was born")
     shutil.copytree(node, backup)
@@ -156,12 +156,12 @@ def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
     node.rename(tmp_path / "moved").chmod(0o700)
     (tmp_path / "moved" / "LOCK").chmod(0o600)
     (tmp_path / "moved").rename(node)
-    assert place_of(node) == place, "renamed, and with other rights, it is the same"
+    assert file_identity_of(node) == place, "renamed, and with other rights, it is the same"
     shutil.rmtree(node)
     shutil.copytree(backup, node)
-    assert place_of(node) not in {place, place_of(backup)}
+    assert file_identity_of(node) not in {place, file_identity_of(backup)}
     with pytest.raises(FileNotFoundError):
-        place_of(tmp_path / "nowhere")
+        file_identity_of(tmp_path / "nowhere")
 
 
 def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_path):
@@ -169,8 +169,8 @@ def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_pat
     create_database(tmp_path, {})
     lock = tmp_path / "LOCK"
     os.utime(lock, (1, 1))
-    place = place_of(tmp_path)
-    assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).place() == place
+    place = file_identity_of(tmp_path)
+    assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).file_identity() == place
     assert lock.stat().st_mtime > 1, "a backup from before this start has another time"
 
 
@@ -183,7 +183,7 @@ def test_file_identity_is_empty_when_statx_is_forbidden(tmp_path, monkeypatch):
         return -1
 
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(statx=refuse))
-    assert place_of(tmp_path) == b""
+    assert file_identity_of(tmp_path) == b""
 
 
 IDENTITY = Identity("0" * 32, "a1", 256, incarnation=4)

@@ -149,7 +149,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         gossip = Gossip(context, lambda: None, lambda *_: None)
         gossip.membership.review([A1, A2], clock.monotonic_s())
         region_links = RegionLinks(context, fence_all=lambda: None)
-        checkin = CheckIn(context, raise_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0)
+        checkin = CheckIn(context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0)
         layouts = LayoutProtocol(
             context,
             adopted=lambda *_: None,

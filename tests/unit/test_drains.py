@@ -71,8 +71,8 @@ class Node:
             hints=SimpleNamespace(
                 targets=lambda: [(one, SimpleNamespace(count=n)) for one, n in self.hints.items()]
             ),
-            region_states=SimpleNamespace(others=["b"]),
-            outbox=SimpleNamespace(waiting=lambda _: self.waiting),
+            region_states=SimpleNamespace(other_active_regions=["b"]),
+            outbox=SimpleNamespace(backlog_count=lambda _: self.waiting),
         )
         self.rings = rings_with({"a": [(A1, A2, A3)], "b": [(B1, NodeId("b2"))]})
         self.drain = Drain(

@@ -76,7 +76,7 @@ class Node:
         await self.replica.durable()
 
     async def hint(self, create=None, tombstone=None):
-        self.replica.hints.hold(A2, ID, encode(ID, Record(create, tombstone)), lambda _: None)
+        self.replica.hints.store_hint(A2, ID, encode(ID, Record(create, tombstone)), lambda _: None)
         await self.replica.durable()
 
     async def vote(self):
@@ -143,7 +143,7 @@ async def test_idempotency_votes_are_erased_when_their_partition_moves_away():
 async def test_records_of_a_moved_partition_are_erased_from_disk():
     node = Node()
     await node.merge(SECRET)
-    node.replica.records.forget([ID])
+    node.replica.records.remove_handed_over([ID])
     await node.work(DAY_S / 4)
     assert node.holds(SECRET.content) == "r"
     await node.work(DAY_S / 4)
@@ -177,7 +177,7 @@ async def test_old_tombstone_does_not_erase_the_hint_of_a_reused_key():
     await node.merge(tombstone=Tombstone(NOW_MS - 2000, NOW_MS - 1000, erased=True))
     await node.hint(SECRET)
     await node.work()
-    assert node.replica.hints.merged(ID, 0) == encode(ID, Record(SECRET))
+    assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(SECRET))
 
 
 async def test_clock_jump_does_not_end_a_recovery_window():
@@ -188,7 +188,7 @@ async def test_clock_jump_does_not_end_a_recovery_window():
     node.jumped_s = 3 * DAY_S
     await node.work(1)
     assert node.replica.get(ID)[0].create == SECRET
-    assert node.replica.hints.merged(ID, 0) == encode(ID, Record(SECRET, deleted))
+    assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(SECRET, deleted))
     node.replica.clock_guard.confirm()
     await node.work()
     assert node.replica.get(ID)[0] == Record(tombstone=ERASED)
@@ -199,12 +199,12 @@ async def test_ranges_marked_for_erasure_survive_concurrent_marks_and_crashes():
     node = Node()
     residue = node.replica.residue
     residue.mark(HINT_PREFIX)
-    residue.claim([HINT_PREFIX])
+    residue.start_rewrite([HINT_PREFIX])
     node.passed_s = 5
     residue.mark(HINT_PREFIX)
     await node.replica.durable()
     crashed = dict(node.disk.values)
-    residue.clear([HINT_PREFIX])
+    residue.finish_rewrite([HINT_PREFIX])
     await node.replica.durable()
     node.start(2)
     assert node.replica.residue.oldest_ms() == NOW_MS + 5000
@@ -238,7 +238,7 @@ async def test_erase_removes_every_local_copy_even_in_a_fenced_or_moved_partitio
     for create in (OTHER, SECRET):
         await node.merge(create)
     await node.hint(SECRET)
-    node.replica.quarantine.hold(ID, encode(ID, Record(SECRET)))
+    node.replica.quarantine.add(ID, encode(ID, Record(SECRET)))
     node.replica.set_fenced(0, True)
     await node.replica.durable()
     node.disk.values[record_key(ID)] += b"!" * is_corrupt
@@ -248,7 +248,7 @@ async def test_erase_removes_every_local_copy_even_in_a_fenced_or_moved_partitio
     assert progress.removed_from == ["record", "vote", "conflict", "hint", "quarantine"]
     assert (progress.failure, node.holds(SECRET.fingerprint[:8])) == ("", "")
     assert node.replica.quarantine.counts[State.ASKED] == 0
-    assert node.replica.hints.merged(ID, 0) == encode(ID, Record(tombstone=ERASED))
+    assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(tombstone=ERASED))
 
 
 async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():

@@ -107,7 +107,7 @@ async def test_one_exchange_makes_both_replicas_equal(seed, page):
     documents = drawn(Random(seed), 300)
     two = Two(documents)
     first = await two.compare()
-    assert two.here.replica._engine.settled(), "what counts is on the disk"
+    assert two.here.replica._engine.is_all_durable(), "what counts is on the disk"
     assert two.wrong() == []
     assert first.complete == [0, 1]
     assert first.outcomes.compared == PARTITIONS
@@ -198,7 +198,7 @@ async def test_received_records_are_durable_when_the_exchange_completes(deleted_
     mine, other = (Record(tombstone=Tombstone(ms, LATER_MS)) for ms in (2, deleted_ms or 2))
     two = Two({ID: (mine, other) if deleted_ms else (None, ALONE)})
     assert (await two.compare()).complete == [0, 1]
-    assert two.here.replica._engine.settled()
+    assert two.here.replica._engine.is_all_durable()
     assert two.wrong() == []
 
 

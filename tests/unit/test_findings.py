@@ -36,20 +36,20 @@ def node():
         uptime_s=1e6,
         clock=Fake(wall_ms=lambda: NOW_MS),
         settings=ClusterSettings(cluster_id="ab" * 16, node=()),
-        capacity=Fake(troubles={}),
+        capacity=Fake(shortage_warnings={}),
         certificates=None,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
         replica=Fake(
             clock_guard=Fake(
-                far={}, skews=[1, 2], is_wrong=False, jump_ms=0, seconds_until_confirmed=0
+                skewed_peers={}, skews=[1, 2], is_wrong=False, jump_ms=0, seconds_until_confirmed=0
             ),
             disk_low=False,
             commit_s=0.1,
             conflicts=[],
             quarantine=Fake(counts=dict.fromkeys(State, 0)),
             hints=Fake(pending_repairs=list),
-            incarnations=Fake(copied_ms=0),
+            incarnations=Fake(copy_detected_ms=0),
         ),
         background=Fake(
             budget=Fake(lag_s=0.0),
@@ -77,10 +77,10 @@ def test_healthy_node_has_no_findings():
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
         ({"replica.commit_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
-        ({"replica.incarnations.copied_ms": 7}, "copy", "warning", {"at_ms": 7}),
+        ({"replica.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
         ({"background.budget.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
-        ({"capacity.troubles": {Resource.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
+        ({"capacity.shortage_warnings": {Resource.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
         ({"background.verification.surviving_copy_count": 1}, "removals", "critical", {"count": 1}),
         (
             {"background.scrub": Fake(corrupt_count=2, healed_count=1)},
@@ -96,7 +96,7 @@ def test_healthy_node_has_no_findings():
         ),
         (
             {
-                "replica.clock_guard.far": {
+                "replica.clock_guard.skewed_peers": {
                     "a2": Fake(min_offset_s=3.0),
                     "a3": Fake(min_offset_s=3.1),
                 }
@@ -105,12 +105,12 @@ def test_healthy_node_has_no_findings():
         ),
         (
             {
-                "replica.clock_guard.far": {"a2": Fake(min_offset_s=60.0)},
+                "replica.clock_guard.skewed_peers": {"a2": Fake(min_offset_s=60.0)},
                 "replica.clock_guard.skews": [1],
             },
             *("clock", "critical", {"apart_s": 60.0, "others": ["a2"], "most_s": 5.0}),
         ),
-        ({"replica.clock_guard.far": {"a2": Fake(min_offset_s=60.0)}}, None, None, None),
+        ({"replica.clock_guard.skewed_peers": {"a2": Fake(min_offset_s=60.0)}}, None, None, None),
     ],
 )
 def test_each_fault_produces_the_expected_finding_code(changes, code, severity, values):

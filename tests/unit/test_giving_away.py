@@ -128,7 +128,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
     assert leaver.transfer.peers == [A3, A2, A4]
     assert leaver.left([one for some in ids.values() for one in some]) == kept
     assert leaver.removed == Counter(dict.fromkeys([*LOST, fenced[1]], 5))
-    assert replica.hints.held == len(doubted), "what was compared is there already"
+    assert replica.hints.stored_count == len(doubted), "what was compared is there already"
     assert leaver.events == ["partition.handed_over"] * len(LOST)
     assert await leaver.transfer.run_once() is Work.IDLE
 
@@ -142,7 +142,7 @@ async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypat
     for number in range(12):
         partition = (0, 7, 6, 1)[number % 4]
         held.append(DocumentId(number.to_bytes(14, "big") + bytes([partition << 5, 0])))
-        quarantine.hold(held[-1], encode(held[-1], Record(CREATE)))
+        quarantine.add(held[-1], encode(held[-1], Record(CREATE)))
     await leaver.replica.durable()
     decided = [one for one in quarantine.copies(b"", 99) if one.document_id in held[1:4]]
     for copy in decided:
@@ -170,7 +170,7 @@ async def test_leaving_node_keeps_a_record_until_it_is_stored_as_a_hint():
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]
     leaver.replica.set_fenced(partition, True)
-    hold, values = leaver.replica.hints.hold, leaver.owner.disk.values
+    hold, values = leaver.replica.hints.store_hint, leaver.owner.disk.values
     for one, owners in zip(ids, ((A2, A3), (A2,), (A2,)), strict=True):
         for owner in owners:
             hold(owner, one, encode(one, Record(CREATE)), lambda _: None)
@@ -195,10 +195,10 @@ async def test_leaving_node_waits_until_its_hints_and_outbox_are_delivered():
     leaver = Leaver()
     leaver.settled = True
     layout = msgspec.structs.replace(leaver.rings.layouts["a"], old=NEW, leaving=(A1,))
-    leaver.replica.hints.hold(A2, DocumentId(bytes(16)), b"x", lambda _: None)
+    leaver.replica.hints.store_hint(A2, DocumentId(bytes(16)), b"x", lambda _: None)
     outbox = leaver.replica.outbox
     outbox.regions = tuple(outbox.cursors | {"b": outbox.cursors.get("b")})
-    outbox.waiting = {"b": 3}.__getitem__
+    outbox.backlog_count = {"b": 3}.__getitem__
     outbox.pending_repairs = {"b": [1, 2]}.__getitem__
     assert leaver.transfer.pending_handover() == []
     leaver.rings.adopt(layout)

@@ -107,11 +107,11 @@ def test_merkle_tree_digests_match_the_stored_records(told):
                 if (digest := held.get(Bucket(family, partition, number), 0))
             }
             numbers[family] = of_family
-            assert forest.oldest(family, partition) == min(of_family, default=None)
+            assert forest.oldest_bucket_number(family, partition) == min(of_family, default=None)
             for first in range(4):
                 counted = [(one, digest) for one, digest in of_family.items() if one >= first]
                 assert [*forest.buckets(family, partition, first)] == counted
-                assert forest.before(family, partition, first) == [
+                assert forest.bucket_numbers_before(family, partition, first) == [
                     one for one in of_family if one < first
                 ]
         for firsts in ((0, 0), (1, 2), (2, 1), (3, 3)):
@@ -132,7 +132,7 @@ def test_merkle_tree_digests_match_the_stored_records(told):
     assert forest.differing_leaves(WIDTH - 1, others) == []
     others[1] ^= 1
     assert forest.differing_leaves(WIDTH - 1, others) == [WIDTH]
-    with pytest.raises(ValueError, match="whole number"):
+    with pytest.raises(ValueError, match="not a multiple of 8"):
         digests_from_bytes(packed[1:])
 
 

@@ -14,9 +14,9 @@ from kvnode.storage.keys import (
     HINT_PREFIX,
     PENDING_REPAIR_PREFIX,
     RESIDUE_PREFIX,
+    hint_id_tails_between,
     hint_key,
     hint_prefix,
-    hint_tails,
     parse_pending_repair_key,
     pending_repair_key,
     prefix_end_key,
@@ -63,7 +63,7 @@ class Disk:
     def hold(self, target, document_id, record=LIVE):
         """What ``done`` was called with, once everything is durable."""
         calls = []
-        self.store.hold(target, document_id, encode(document_id, record), calls.append)
+        self.store.store_hint(target, document_id, encode(document_id, record), calls.append)
         self.loop.run_all()
         return calls
 
@@ -87,7 +87,7 @@ def test_overwritten_corrupt_hint_is_counted_as_lost_once():
     assert disk.owed() == [(A2, 0)]
     ((_, value),) = disk.store.page_after(A2, b"", 10)
     assert disk.store.held_bytes == len(value)
-    assert disk.store.dropped["corrupt"] == 1
+    assert disk.store.dropped_counts["corrupt"] == 1
 
 
 @given(st.lists(st.integers(0, 65_535), max_size=40, unique=True), st.integers(1, 50))
@@ -95,7 +95,9 @@ def test_paging_returns_each_hint_once_in_order(tails, limit):
     disk = Disk()
     for tail in tails:
         for target in (A2, A3):
-            disk.store.hold(target, document(tail), encode(document(tail), LIVE), lambda _: None)
+            disk.store.store_hint(
+                target, document(tail), encode(document(tail), LIVE), lambda _: None
+            )
     disk.loop.run_all()
     read = []
     while page := disk.store.page_after(A2, read[-1] if read else b"", limit):
@@ -118,7 +120,7 @@ def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
         begin(changes)
 
     disk.engine._begin = watched
-    assert disk.store.release(A2, document_id, value, loss)
+    assert disk.store.remove_hint(A2, document_id, value, loss)
     disk.loop.run_all()
     keys = [hint_key(A2, document_id), RESIDUE_PREFIX + HINT_PREFIX, pending_repair_key(A2, 0)]
     assert [list(batch) for batch in batches] == [keys]
@@ -159,12 +161,12 @@ def test_delivered_hint_leaves_no_pending_repair():
     disk.hold(A2, document(0))
     ((document_id, before),) = disk.store.page_after(A2, b"", 10)
     disk.hold(A2, document_id, DELETED)
-    assert not disk.store.release(A2, document_id, before, "delivered")
+    assert not disk.store.remove_hint(A2, document_id, before, "delivered")
     ((_, value),) = disk.store.page_after(A2, b"", 10)
-    assert disk.store.release(A2, document_id, value, "delivered")
-    assert not disk.store.release(A2, document_id, value, "delivered"), "it was gone already"
+    assert disk.store.remove_hint(A2, document_id, value, "delivered")
+    assert not disk.store.remove_hint(A2, document_id, value, "delivered"), "it was gone already"
     disk.loop.run_all()
-    assert (disk.debts(), disk.store.delivered) == ([], 1)
+    assert (disk.debts(), disk.store.delivered_count) == ([], 1)
 
 
 def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
@@ -176,11 +178,11 @@ def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
     for _ in range(3):
         found = [document_id for document_id, _ in disk.store.page_after(A2, b"", 10)]
         assert found == [document(0), document(40_000)]
-    assert (disk.owed(), disk.store.dropped["corrupt"]) == ([(A2, 0)], 1)
+    assert (disk.owed(), disk.store.dropped_counts["corrupt"]) == ([(A2, 0)], 1)
     disk.loop.run_all()
     disk.restart()
     book = disk.store
-    assert (disk.owed(), book.dropped["corrupt"], book.held) == ([(A2, 0)], 1, 2)
+    assert (disk.owed(), book.dropped_counts["corrupt"], book.stored_count) == ([(A2, 0)], 1, 2)
     gap = hint_key(A2, document(0)), hint_key(A2, document(65_535))
     disk.engine.salvage = lambda *_: Salvage([], [gap])
     assert disk.store.page_after(A2, b"", 10) == []
@@ -199,8 +201,8 @@ def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
     disk.restart()
     young = [record for at_ms, record in kept.values() if at_ms >= after_ms]
     merged = encode(document(0), reduce(merge, young)) if young else None
-    assert disk.store.merged(document(0), after_ms) == merged
-    assert disk.store.merged(document(1), after_ms) is None
+    assert disk.store.merged_record(document(0), after_ms) == merged
+    assert disk.store.merged_record(document(1), after_ms) is None
     assert {*disk.store.targets_with_hint(document(0))} == {*kept}
     assert disk.store.targets_with_hint(document(1)) == []
 
@@ -213,7 +215,7 @@ def test_write_to_an_unreadable_hint_schedules_a_repair():
     assert disk.store.has_hints_in_partition(0), "nothing may be purged that it is about"
     assert disk.hold(A2, document(0), DELETED) == [False]
     assert disk.debts() == [(A2, 0)]
-    assert disk.store.dropped["corrupt"] == 1
+    assert disk.store.dropped_counts["corrupt"] == 1
 
 
 steps = st.sampled_from(["create", "delete", "damage", "deliver", "expire", "restart"])
@@ -229,7 +231,7 @@ def test_hint_counters_match_the_disk(happens):
         elif step in ("deliver", "expire"):
             for document_id, value in disk.store.page_after(target, b"", number):
                 fate = "delivered" if step == "deliver" else "expired"
-                gone = [disk.store.release(target, document_id, value, fate) for _ in "12"]
+                gone = [disk.store.remove_hint(target, document_id, value, fate) for _ in "12"]
                 assert gone == [True, False]
         elif step == "restart":
             disk.restart()
@@ -245,10 +247,10 @@ def test_hint_counters_match_the_disk(happens):
             assert told.oldest_ms <= min(decode_hint(row)[0] for row in held)
         held_bytes = sum(len(row) for key, row in values.items() if key[:1] == b"h")
         assert store.held_bytes == held_bytes
-        assert store.held == sum(key[:1] == b"h" for key in values)
-        gone = store.delivered + store.superseded + sum(store.dropped.values())
-        assert store.created == gone + store.held
-        assert disk.debts() or not any(store.dropped.values())
+        assert store.stored_count == sum(key[:1] == b"h" for key in values)
+        gone = store.delivered_count + store.superseded_count + sum(store.dropped_counts.values())
+        assert store.created_count == gone + store.stored_count
+        assert disk.debts() or not any(store.dropped_counts.values())
 
 
 def test_per_target_size_limit_leaves_space_for_hints_to_other_targets():
@@ -257,26 +259,30 @@ def test_per_target_size_limit_leaves_space_for_hints_to_other_targets():
     disk = Disk(2 * size_bytes, 3 * size_bytes)
     kept = [disk.hold(target, document(tail))[0] for target in (A2, A3) for tail in range(3)]
     assert kept == [True, True, False, True, False, False]
-    assert disk.store.dropped["overflow"] == 3
+    assert disk.store.dropped_counts["overflow"] == 3
     assert [target for target, _ in disk.store.targets()] == [A2, A3]
     hint = A2, document(3), encode(document(3), LIVE), lambda _: None
-    assert disk.store.hold(*hint, capped=False), "its record is removed for it"
+    assert disk.store.store_hint(*hint, capped=False), "its record is removed for it"
 
 
 def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
     disk = Disk()
     disk.hold(A2, document(0))
     store = disk.store
-    assert [store.expired(5, 5 + age_ms) for age_ms in (10_000, 10_001, -5)] == [False, True, False]
+    assert [store.is_expired(5, 5 + age_ms) for age_ms in (10_000, 10_001, -5)] == [
+        False,
+        True,
+        False,
+    ]
     # A sixteenth of the window later than it may be.
     ((_, told),) = store.targets()
     due_ms = told.oldest_ms + 10_626
     assert [store.is_age_check_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
     store.start_age_check(A2, 50_000)
-    store.postpone(A2, 50_000)
+    store.schedule_age_check(A2, 50_000)
     assert [store.is_age_check_due(A2, at_ms) for at_ms in (50_625, 50_626)] == [False, True]
     ((document_id, value),) = store.page_after(A2, b"", 10)
-    store.release(A2, document_id, value, "delivered")
+    store.remove_hint(A2, document_id, value, "delivered")
     assert not store.is_age_check_due(A2, 70_000), "there is none left"
     disk.loop.now_s = 69.0
     disk.hold(A2, document(1))
@@ -291,11 +297,15 @@ def test_hint_key_range_maps_to_an_id_range_that_covers_all_its_hints(target, fi
     for start in bounds:
         for stop in bounds:
             if start <= key < stop:
-                assert tail in hint_tails(target, start, stop)
-    inside = hint_tails(target, hint_key(target, document(first)), hint_key(target, document(last)))
+                assert tail in hint_id_tails_between(target, start, stop)
+    inside = hint_id_tails_between(
+        target, hint_key(target, document(first)), hint_key(target, document(last))
+    )
     assert inside == range(first, last + 1)
     other = A3 if target is A2 else A2
-    assert not hint_tails(other, hint_prefix(target), prefix_end_key(hint_prefix(target)))
+    assert not hint_id_tails_between(
+        other, hint_prefix(target), prefix_end_key(hint_prefix(target))
+    )
 
 
 def test_fallback_node_records_no_pending_repair_for_a_dropped_hint():
@@ -304,6 +314,6 @@ def test_fallback_node_records_no_pending_repair_for_a_dropped_hint():
     for tail in (0, 65_535):
         assert disk.hold(A2, document(tail)) == [False]
     assert disk.owed() == disk.debts() == [(A2, 1)]
-    assert disk.store.dropped["overflow"] == 2
+    assert disk.store.dropped_counts["overflow"] == 2
     disk.restart()
     assert disk.owed() == [(A2, 1)]

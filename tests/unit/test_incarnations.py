@@ -23,7 +23,7 @@ from kvnode.replica.cluster_state import (
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.checkin import CheckIn
-from kvnode.storage.identity import Identity, begin_incarnation, raise_incarnation
+from kvnode.storage.identity import Identity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import Ring
@@ -101,7 +101,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
                 clock=clock,
                 log=structlog.wrap_logger(None, processors=[_say_nothing]),
             ),
-            raise_incarnation=partial(raise_incarnation, engine, identity, incarnation_id),
+            increase_incarnation=partial(increase_incarnation, engine, identity, incarnation_id),
             lease_s=1e9,
             grace_s=0.0,
         )
@@ -111,7 +111,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         listener = self.peers[PEERS[1 - PEERS.index(teller)]]
         for node, remembered in Incarnations(self.peers[teller].engine).newest_peer_incarnations():
             assert node == NODE
-            Incarnations(listener.engine).store_reported(node, remembered)
+            Incarnations(listener.engine).store_gossiped_incarnation(node, remembered)
         listener.loop.run_all()
 
     @rule(
@@ -228,17 +228,17 @@ def test_incarnation_reported_by_a_third_node_does_not_replace_one_seen_directly
         Incarnation(5, b"the 5th."),
     )
     incarnations.check_in(NODE, met, [])
-    incarnations.store_reported(NODE, older)
+    incarnations.store_gossiped_incarnation(NODE, older)
     assert incarnations.check_in(NODE, heard, []) == [met]
     disk.loop.run_all()
     assert incarnations.newest_peer_incarnations() == [(NODE, met)]
-    incarnations.store_reported(NODE, heard)
-    incarnations.store_reported(NODE, Incarnation(8, b"a third."))
+    incarnations.store_gossiped_incarnation(NODE, heard)
+    incarnations.store_gossiped_incarnation(NODE, Incarnation(8, b"a third."))
     disk.loop.run_all()
     assert incarnations.newest_peer_incarnations() == [(NODE, heard)], "the newest"
     assert incarnations.check_in(NODE, heard, []) == [met]
     assert incarnations.check_in(NODE, Incarnation(9, b"the 9th."), []) == [met, heard]
-    incarnations.store_reported(NODE, later := Incarnation(10, b"the 10th"))
+    incarnations.store_gossiped_incarnation(NODE, later := Incarnation(10, b"the 10th"))
     assert incarnations.check_in(NODE, Incarnation(11, b"the 11th"), []) == [met, later]
 
 
@@ -252,39 +252,39 @@ def test_copied_disk_is_suspect_until_a_peer_confirms_its_history():
         disk.die()
         incarnations = Incarnations(disk.engine)
         incarnations.detect_copy(place, now_ms, number)
-        incarnations.learn(known[number])
+        incarnations.record_own_incarnation(known[number])
         disk.loop.run_all()
         return incarnations
 
-    assert started(0, b"", 10).copied_ms == 0, "this file system can't tell"
+    assert started(0, b"", 10).copy_detected_ms == 0, "this file system can't tell"
     for number in (1, 2):
-        assert started(number, b"here", 10 + number).copied_ms == 0
+        assert started(number, b"here", 10 + number).copy_detected_ms == 0
     for number in (3, 4):
-        assert started(number, b"there", 20).copied_ms == 20
+        assert started(number, b"there", 20).copy_detected_ms == 20
     incarnations = started(5, b"elsewhere", 30)
-    assert incarnations.copied_ms == 30
-    incarnations.store_reported(PEERS[0], known[1])
-    incarnations.store_reported(PEERS[1], known[1])
+    assert incarnations.copy_detected_ms == 30
+    incarnations.store_gossiped_incarnation(PEERS[0], known[1])
+    incarnations.store_gossiped_incarnation(PEERS[1], known[1])
     disk.loop.run_all()
     assert incarnations.newest_peer_incarnations(PEERS[0]) == [(PEERS[1], known[1])], (
         "it may have forgotten a later one"
     )
     for number in (3, 4, 5):
         incarnations.verify_disk_from_peer([known[number]])
-        assert incarnations.copied_ms == 30, "that is an incarnation of the copy"
+        assert incarnations.copy_detected_ms == 30, "that is an incarnation of the copy"
     incarnations.verify_disk_from_peer([])
     incarnations = started(6, b"elsewhere", 40)
-    assert incarnations.copied_ms == 30
+    assert incarnations.copy_detected_ms == 30
 
     incarnations.verify_disk_from_peer([known[5], known[2]])
-    assert incarnations.copied_ms == 0
+    assert incarnations.copy_detected_ms == 0
     assert [node for node, _ in incarnations.newest_peer_incarnations(PEERS[0])] == [*PEERS]
     assert (
         incarnations.newest_peer_incarnations(PEERS[0], PEERS[:1])
         == incarnations.newest_peer_incarnations()[:1]
     )
     incarnations = started(6, b"elsewhere", 50)
-    assert incarnations.copied_ms == 0
+    assert incarnations.copy_detected_ms == 0
     incarnations = started(6, b"again", 60)
     incarnations.verify_disk_from_peer([Incarnation(9, b"unknown.")])
-    assert incarnations.copied_ms == 0, "it is untrusted for that"
+    assert incarnations.copy_detected_ms == 0, "it is untrusted for that"

@@ -49,9 +49,9 @@ async def test_a_record_is_shown_without_its_content():
 async def test_inspection_shows_hints_and_quarantined_copies():
     """Also by one that is no owner: a fallback node."""
     replica, _ = await replica_with(None, owner=False)
-    replica.hints.hold(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
-    replica.hints.hold(NodeId("a2"), OTHER, encode(ID, LIVE), lambda _: None)
-    replica.quarantine.hold(ID, encode(ID, LIVE))
+    replica.hints.store_hint(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
+    replica.hints.store_hint(NodeId("a2"), OTHER, encode(ID, LIVE), lambda _: None)
+    replica.quarantine.add(ID, encode(ID, LIVE))
     await replica.durable()
     seen = inspect(replica, ID, 0)
     assert (seen.owner, seen.record, seen.hints_for) == (False, None, ("a3",))

@@ -35,7 +35,9 @@ class Voter:
         return self.replica.merge_verified(ID, encode(ID, record))
 
     async def sweep(self):
-        self.replica.remove_obsolete(ID, self.replica.records.indexed(ID), expiring=1, deleted=0)
+        self.replica.remove_obsolete(
+            ID, self.replica.records.find_bucket_in_index(ID), expiring=1, deleted=0
+        )
         await self.replica.durable()
 
 

@@ -165,7 +165,7 @@ async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
     monkeypatch.setattr(test_delivery, "MISSED", large())
     region, target = test_delivery.Region(), test_delivery.A2
     missed, scans = await region.miss(target, 8), watch_scans(region.replica)
-    assert region.book.ids_in(target, 0, b"", 100) == missed
+    assert region.book.ids_in_partition(target, 0, b"", 100) == missed
     assert len([*salvage_prefix(region.replica._engine, HINT_PREFIX)]) == len(missed)
     await region.run(0.05)
     assert region.having(target, missed) == len(missed)

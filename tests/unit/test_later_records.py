@@ -41,9 +41,11 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
     assert replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
     (bucket,) = replica.records.forest.all_buckets()
     assert not replica.remove_obsolete(ID, bucket, expiring=1 << 40, deleted=1 << 40)
-    replica.records.forget([ID])
+    replica.records.remove_handed_over([ID])
     await replica.durable()
-    assert replica.records.in_bucket(bucket, b"", 9) == [], "or the sweep would never get past it"
+    assert replica.records.entries_in_bucket(bucket, b"", 9) == [], (
+        "or the sweep would never get past it"
+    )
     await replica.rebuild_trees()
     assert is_kept()
 
@@ -73,9 +75,9 @@ async def test_anti_entropy_skips_an_unsupported_record(side):
 @virtually
 async def test_unsupported_hint_is_kept_and_the_others_are_delivered():
     region, target = test_delivery.Region(), test_delivery.A2
-    assert region.book.hold(target, ID, later(ID), lambda _: None)
+    assert region.book.store_hint(target, ID, later(ID), lambda _: None)
     missed = await region.miss(target, 3)
-    assert not region.book.hold(target, ID, encode(ID, LIVE), lambda _: None)
+    assert not region.book.store_hint(target, ID, encode(ID, LIVE), lambda _: None)
     await region.run(5.0)
     assert region.having(target, missed) == len(missed)
     assert region.nodes[test_delivery.A1].disk.values[hint_key(target, ID)].endswith(later(ID))

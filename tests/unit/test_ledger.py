@@ -59,7 +59,7 @@ def test_fenced_partition_is_not_prioritised_or_marked_complete(replica):
 def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(A2)
-    replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
+    replica.hints.store_hint(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert (ledger.requested(A2), ledger.requested(B1), ledger.has_priority_work) == ([P], [], True)
     ledger.finish_attempt(early, [P])
     ledger.finish_attempt(ledger.start_attempt(B1), [P])
@@ -72,10 +72,10 @@ def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replic
 def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
     """It would refuse what it lacks, again and again."""
     ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
-    replica.hints.hold(former, DocumentId(bytes(16)), b"too large", lambda _: None)
+    replica.hints.store_hint(former, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert [debt.target for debt in replica.hints.pending_repairs()] == [former]
     assert ledger.requested(former) == []
-    replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
+    replica.hints.store_hint(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert ledger.requested(A2) == [P]
     ledger.layout_changed()
     assert [debt.target for debt in replica.hints.pending_repairs()] == [A2], (
@@ -208,12 +208,12 @@ def test_operator_can_unfence_a_node_unless_its_region_is_gone(replica):
     ledger = RepairLedger(context_of(A1, replica=replica, rings=TWO, jobs=Jobs(HandCrankedLoop())))
     ledger.fence_all()
     states, trusted = replica.region_states, []
-    replica.incarnations.trust = lambda: trusted.append(1)
-    states.take({states.own: 1})
+    replica.incarnations.mark_disk_verified = lambda: trusted.append(1)
+    states.merge({states.own_region: 1})
     with pytest.raises(Refused, match="is declared gone; run `stele region back`"):
         ledger.unfence_all()
     assert ledger.fenced_partitions() == [P]
-    states.take({states.own: 2})
+    states.merge({states.own_region: 2})
     job = ledger.unfence_all()
     assert (job.state, job.done, job.total) == (JobState.DONE, 1, 1)
     assert (ledger.fenced_partitions(), trusted) == ([], [1])

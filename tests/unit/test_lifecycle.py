@@ -112,7 +112,7 @@ def test_new_record_is_stored_unless_expired_or_older_than_the_last_purge(
         # By every clock it is at least this late.
         over = family is Family.EXPIRING and ends_at_ms < NOW_S * 1000 - SKEW_MS
     late = family is not Family.DELETED and after_ms <= 0 and not vouched
-    expected = Admission.OVER if over else Admission.LATE if late else Admission.STORE
+    expected = Admission.OBSOLETE if over else Admission.MAYBE_PURGED if late else Admission.STORE
     assert lifecycle.admit(0, lifetime, vouched=vouched) is expected
     assert lifecycle.cannot_have_been_purged(0, created_at_ms) == (after_ms > 0)
     assert lifecycle.cannot_have_been_purged(2, 0), "nothing was purged there"

@@ -300,9 +300,9 @@ class Lives(RuleBasedStateMachine):
             replica.lifecycle.purge_state(0).purged_up_to,
         )
         for family, first in ((Family.EXPIRING, expiring), (Family.DELETED, deleted)):
-            for number in replica.records.forest.before(family, 0, first):
+            for number in replica.records.forest.bucket_numbers_before(family, 0, first):
                 bucket = Bucket(family, 0, number)
-                for document_id, _ in replica.records.in_bucket(bucket, b"", len(IDS)):
+                for document_id, _ in replica.records.entries_in_bucket(bucket, b"", len(IDS)):
                     replica.remove_obsolete(document_id, bucket, expiring=expiring, deleted=deleted)
 
     # What always holds --------------------------------------------------------------------

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.native import leveldb
-from kvnode.storage.recovery.logcheck import find_broken_batch, read_tables
+from kvnode.storage.recovery.logcheck import find_invalid_batch, parse_manifest
 from tests.support.torn import PAGE_BYTES, SECTOR_BYTES, memory_directory, torn_at, write
 from tests.unit.test_parsers import log_of
 
@@ -20,7 +20,7 @@ def record(payload):
 
 
 def is_damaged(log):
-    found = find_broken_batch(BytesIO(log))
+    found = find_invalid_batch(BytesIO(log))
     return found is not None and found.is_corruption
 
 
@@ -60,12 +60,12 @@ def test_manifest_parser_agrees_with_leveldb(batches):
         database.close()
         directory = Path(path)
         for log in (*directory.glob("*.log"), *directory.glob("MANIFEST-*")):
-            assert find_broken_batch(BytesIO(log.read_bytes())) is None
+            assert find_invalid_batch(BytesIO(log.read_bytes())) is None
         (manifest,) = directory.glob("MANIFEST-*")
         logs = [int(log.stem) for log in directory.glob("*.log")]
-        tables = read_tables(manifest.read_bytes())
+        tables = parse_manifest(manifest.read_bytes())
         assert tables.log_number in logs
-        assert tables.live <= {int(table.stem) for table in directory.glob("*.ldb")}
+        assert tables.table_numbers <= {int(table.stem) for table in directory.glob("*.ldb")}
 
 
 #: Sizes that leave a batch within a page, over several, and over several blocks of 32 KiB.
@@ -119,7 +119,7 @@ def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
         if torn[ends[-2] :].strip(b"\0"):
             assert torn_at(torn) == ends[-2]
             torn = torn[: ends[-2]]
-        assert find_broken_batch(BytesIO(torn)) is None
+        assert find_invalid_batch(BytesIO(torn)) is None
         log.write_bytes(torn)
         assert opened(log) == b"%d" % (len(sizes) - 1)
 
@@ -209,14 +209,14 @@ def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
     log = synced + record(b"x" * 1500) + PREALLOCATED
     for sector in range(synced_bytes // SECTOR_BYTES, 4):
         torn = without_sector(log, sector, synced_bytes)
-        assert find_broken_batch(BytesIO(torn)) == (synced_bytes, False, True)
+        assert find_invalid_batch(BytesIO(torn)) == (synced_bytes, False, True)
 
 
 def test_lost_sector_before_the_last_commit_is_reported_as_having_later_commits():
     synced = log_ending_at(100)
     log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
     for sector in range(3):
-        assert find_broken_batch(BytesIO(without_sector(log, sector, 100))) == (100, True, True)
+        assert find_invalid_batch(BytesIO(without_sector(log, sector, 100))) == (100, True, True)
 
 
 def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruption():
@@ -224,7 +224,7 @@ def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruptio
     synced, last = log_ending_at(SECTOR_BYTES - 20), record(b"an acknowledged commit")
     for bit in range(8 * len(last)):
         flipped = (int.from_bytes(last) ^ 1 << bit).to_bytes(len(last))
-        assert find_broken_batch(BytesIO(synced + flipped + PREALLOCATED)) == (
+        assert find_invalid_batch(BytesIO(synced + flipped + PREALLOCATED)) == (
             len(synced),
             True,
             False,
@@ -234,4 +234,4 @@ def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruptio
 @pytest.mark.parametrize("zeros", range(1, 9))
 def test_log_with_little_preallocated_space_left_is_not_reported_as_corrupt(zeros):
     """Otherwise the older of two logs would count as corrupt."""
-    assert find_broken_batch(BytesIO(record(b"one") + bytes(zeros))) is None
+    assert find_invalid_batch(BytesIO(record(b"one") + bytes(zeros))) is None

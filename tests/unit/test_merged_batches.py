@@ -254,7 +254,7 @@ def test_corrupt_expired_record_is_removed_using_the_expiry_index(was):
     ends = lifetime_of(encode(IDS[0], was)).family is not Family.LASTING
     assert bool(life.indexed()) == ends
     for bucket in list(life.replica.records.forest.all_buckets()):
-        for document_id, _ in life.replica.records.in_bucket(bucket, b"", len(IDS)):
+        for document_id, _ in life.replica.records.entries_in_bucket(bucket, b"", len(IDS)):
             assert life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
     life.loop.run_all()
     assert (record_key(IDS[0]) in life.disk.values) != ends
@@ -280,7 +280,7 @@ def test_counts_and_expiry_index_stay_correct_after_corruption(was, becomes, oth
     lifetime = sorted(one for one, family in families.items() if family is not Family.LASTING)
     assert life.indexed() == lifetime
     for bucket in list(life.replica.records.forest.all_buckets()):
-        for document_id, _ in life.replica.records.in_bucket(bucket, b"", len(IDS)):
+        for document_id, _ in life.replica.records.entries_in_bucket(bucket, b"", len(IDS)):
             life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
     life.loop.run_all()
     assert (life.replica.records.deleted_count, life.indexed()) == (0, [])

@@ -52,7 +52,7 @@ class World:
             rings=RINGS,
             clock=self.clock,
             peers=self,
-            replica=SimpleNamespace(region_states=SimpleNamespace(others=["b", "c"])),
+            replica=SimpleNamespace(region_states=SimpleNamespace(other_active_regions=["b", "c"])),
         )
         self.watermarks = Watermarks(RINGS, A1)
         self.others = OtherRegions(self.context, self.watermarks, slack_ms=10)
@@ -249,7 +249,7 @@ async def test_remote_region_is_queried_only_if_its_watermark_is_older_than_the_
     """Rule 4. An id without a time says nothing of it."""
     world = World()
     for node in ("b1", "b2", "b3"):
-        world.watermarks.take(NodeId(node), 1000 + 10 + 1 - before_ms)
+        world.watermarks.update_node(NodeId(node), 1000 + 10 + 1 - before_ms)
     assert world.others.regions_that_may_have_created(ID) == (["b", "c"] if before_ms else ["c"])
     assert world.others.regions_that_may_have_created(uuid8_of_key(bytes(16), "", "key")) == []
 

@@ -54,7 +54,7 @@ class OutboxModel(RuleBasedStateMachine):
         self.outbox = Outbox(
             self.engine, residue_of(self.engine), self.wall, REGIONS, PARTITIONS, BYTES_MAX
         )
-        self.outbox.restore(is_new=is_new, gone=self.region_states.gone)
+        self.outbox.restore(is_new=is_new, gone=self.region_states.gone_regions)
         self.gathered.clear()
         self.commit()
 
@@ -77,7 +77,7 @@ class OutboxModel(RuleBasedStateMachine):
     @rule(region=regions, by=st.integers(1, 2))
     def speak(self, region, by):
         """An operator says that a region is gone, or back, or both one after the other."""
-        self.region_states.take({region: self.region_states.state_counter_of(region) + by})
+        self.region_states.merge({region: self.region_states.state_counter_of(region) + by})
         if self.region_states.is_gone(region):
             self.outbox.remove_region(region)
         else:
@@ -104,7 +104,7 @@ class OutboxModel(RuleBasedStateMachine):
     @precondition(lambda self: self.outbox.overflowing)
     @rule()
     def shed(self):
-        if entries := self.outbox.oldest(200):
+        if entries := self.outbox.oldest_entries(200):
             self.outbox.drop(entries)
 
     @rule()
@@ -130,7 +130,7 @@ class OutboxModel(RuleBasedStateMachine):
         self.commit()
         self.told[region] = told_ms
         assert self.outbox.publish_watermark(region) == told_ms
-        assert self.engine.settled(), "it is written once"
+        assert self.engine.is_all_durable(), "it is written once"
 
     @invariant()
     def nothing_lacks_that_was_told_to_be_there(self):
@@ -151,19 +151,19 @@ class OutboxModel(RuleBasedStateMachine):
             for document_id, time_ms in lacks.items():
                 partition = partition_of(document_id, PARTITIONS)
                 assert document_id in waiting or owed[partition] <= time_ms
-            if self.engine.settled():
+            if self.engine.is_all_durable():
                 first_ms = behind[0].coordinated_ms if behind else self.outbox._now_ms()
                 assert self.outbox.watermark_ms(region) == min(first_ms, *owed.values(), first_ms)
 
     @invariant()
     def it_knows_its_size(self):
-        if not self.engine.settled():
+        if not self.engine.is_all_durable():
             return
         rows = {
             key: len(value) for key, value in self.disk.values.items() if key[:1] == OUTBOX_PREFIX
         }
         assert self.outbox.held_bytes == sum(len(key) + size for key, size in rows.items())
-        assert len(rows) == max(map(self.outbox.waiting, self.outbox.regions), default=0)
+        assert len(rows) == max(map(self.outbox.backlog_count, self.outbox.regions), default=0)
 
 
 TestOutbox = OutboxModel.TestCase
@@ -183,7 +183,11 @@ def test_new_region_gets_a_pending_repair_for_every_partition():
     after.restore(is_new=False)
 
     assert (len(after.pending_repairs("b")), len(after.pending_repairs("c"))) == (0, PARTITIONS)
-    assert (after.waiting("b"), after.waiting("c"), after.watermark_ms("c")) == (1, 0, 0)
+    assert (after.backlog_count("b"), after.backlog_count("c"), after.watermark_ms("c")) == (
+        1,
+        0,
+        0,
+    )
     others = Outbox(engine, residue_of(engine), wall, ["d"], PARTITIONS, BYTES_MAX)
     others.restore(is_new=False)
     others.trim()
@@ -204,7 +208,7 @@ def test_single_region_cluster_writes_no_outbox_rows():
     without_room = Outbox(engine, residue_of(engine), Wall(), ["b"], 4, bytes_max=0)
     without_room.restore(is_new=True)
     without_room.append(bytes(16), None)
-    assert without_room.fullness("b") == without_room.held_bytes > 0
+    assert without_room.backlog_fraction("b") == without_room.held_bytes > 0
 
 
 def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
@@ -225,12 +229,12 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     assert numbers(0, 3 * ENTRY.size) == [1, 2, 3]
     assert numbers(0, 1 << 20) == [1, 2, 3, 4]
     assert numbers(8, 1 << 20) == [9, 10]
-    assert outbox.fullness("b") == outbox.held_bytes / BYTES_MAX > 1
+    assert outbox.backlog_fraction("b") == outbox.held_bytes / BYTES_MAX > 1
     assert outbox.overflowing
 
     (last,) = outbox.read(9, 1)
     outbox.acknowledge("b", last)
-    assert (outbox.waiting("b"), outbox.waiting("c")) == (0, 10)
+    assert (outbox.backlog_count("b"), outbox.backlog_count("c")) == (0, 10)
     outbox.acknowledge("c", last)
     for left in (7, 4, 1, 0, 0):
         loop.run_all()
@@ -241,7 +245,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         outbox.trim()
     assert (outbox.held_bytes, outbox.overflowing) == (0, False)
     outbox.acknowledge("c", last)
-    assert engine.settled(), "that is known"
+    assert engine.is_all_durable(), "that is known"
 
 
 def test_dropped_writes_and_completed_repairs_are_counted():
@@ -257,7 +261,7 @@ def test_dropped_writes_and_completed_repairs_are_counted():
     assert [debt.partition for debt in outbox.pending_repairs("b")] == [0, 1]
     assert [debt.partition for debt in outbox.pending_repairs("c")] == [1]
     assert (outbox.dropped_count, outbox.completed_repair_count) == (3, 0)
-    assert (outbox.waiting("b"), outbox.waiting("c")) == (0, 0)
+    assert (outbox.backlog_count("b"), outbox.backlog_count("c")) == (0, 0)
     first, second = outbox.pending_repairs("b")
     outbox.schedule_repair("b", 0, first.since_ms)
     outbox.complete_repair(first)

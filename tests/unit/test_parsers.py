@@ -29,7 +29,7 @@ from kvnode.rpc.batches import PLAIN, RECORDS_MAX, ZLIB, parse_record_pairs, unp
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
 from kvnode.storage.identity import Identity, Replaced, decode_identity, decode_replaced
-from kvnode.storage.recovery.logcheck import find_broken_batch, read_tables
+from kvnode.storage.recovery.logcheck import find_invalid_batch, parse_manifest
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.layout import decode_layout
 from tests.support.mutations import EDGES, changed
@@ -186,10 +186,10 @@ PARSERS = {
         (ValueError,),
         [layout.encoded for layout in RINGS.layouts.values()],
     ),
-    "log": Parser(lambda log: find_broken_batch(BytesIO(log)), (), [log_of(BATCHES)]),
-    "list of tables": Parser(read_tables, (ValueError, LookupError), [log_of(MANIFEST)]),
+    "log": Parser(lambda log: find_invalid_batch(BytesIO(log)), (), [log_of(BATCHES)]),
+    "list of tables": Parser(parse_manifest, (ValueError, LookupError), [log_of(MANIFEST)]),
     "change of the tables": Parser(
-        lambda change: read_tables(log_of([change])), (ValueError, LookupError), MANIFEST
+        lambda change: parse_manifest(log_of([change])), (ValueError, LookupError), MANIFEST
     ),
     "id": Parser(
         lambda text: parse_document_id(text.decode("latin-1")),

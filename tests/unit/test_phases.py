@@ -320,7 +320,7 @@ async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     await net.run(7)
     assert [node.told for node in net.nodes.values()] == told, "nobody lacks any"
     first._peer_epochs.clear()
-    first._region_states.take({"b": 1})
+    first._region_states.merge({"b": 1})
     assert first.outdated_nodes() == []
     first._rings.adopt(msgspec.structs.replace(first._rings.layouts["b"], epoch=9))
     assert first._newer_layouts({}) == [first.own]

@@ -116,7 +116,9 @@ class Net:
         """See ``Transport``. What a node has promised is on its disk when it answers."""
         self.asked.append((node, op))
         if len(self.asked) == 1 or op is Op.PURGED:
-            assert self.first.replica._engine.settled(), "what it says of itself is on its disk"
+            assert self.first.replica._engine.is_all_durable(), (
+                "what it says of itself is on its disk"
+            )
         on_outcome = rest[-1]
         if op is Op.PROMISE:
             self.meanwhile()
@@ -127,7 +129,7 @@ class Net:
         def reply(_, answer, size_bytes):
             assert not size_bytes
             if op is Op.PROMISE:
-                assert self.nodes[node].replica._engine.settled()
+                assert self.nodes[node].replica._engine.is_all_durable()
             on_outcome(msgpack.unpackb(msgpack.packb(answer)))
 
         sent = msgpack.unpackb(msgpack.packb(rest[1]))
@@ -145,7 +147,7 @@ class Net:
 async def test_tombstones_are_purged_once_all_replicas_agree():
     net = Net()
     await net.fill()
-    net.first.replica.incarnations.learn(Incarnation(1, b"the 1st."))
+    net.first.replica.incarnations.record_own_incarnation(Incarnation(1, b"the 1st."))
     await net.one_pass()
     for name, node in net.nodes.items():
         reached = [DUE, DUE, 0, 0] if name != A4 else [0] * 4
@@ -188,7 +190,7 @@ async def test_rejects_an_invalid_purge_proposal(proposed):
 
 
 def _hint(net):
-    hold = net.nodes[A4].replica.hints.hold
+    hold = net.nodes[A4].replica.hints.store_hint
     return hold(A2, DocumentId(bytes(16)), b"x", lambda _: None)
 
 
@@ -238,7 +240,7 @@ REFUSALS = {
     ),
     "an operator speaks meanwhile": (
         lambda net: setattr(
-            net, "meanwhile", lambda: net.first.replica.region_states.take({"b": 2})
+            net, "meanwhile", lambda: net.first.replica.region_states.merge({"b": 2})
         ),
         (A1, "unaware"),
     ),
@@ -348,7 +350,7 @@ async def test_region_declared_gone_does_not_block_a_purge():
     net = Net()
     await net.fill()
     net.silent |= {B1, B2, B3}
-    net.first.replica.region_states.take({"b": 1})
+    net.first.replica.region_states.merge({"b": 1})
     net.first.replica.outbox.remove_region("b")
     await net.one_pass()
     assert net.first.purges() == [DUE, DUE, 0, 0]

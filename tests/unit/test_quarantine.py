@@ -41,13 +41,13 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
             if copy.document_id in held:
                 held[copy.document_id] = replace(copy, state=State.ORPHAN)
         elif deed == 1 and copy is not None:
-            quarantine.release(copy)
+            quarantine.remove(copy)
             held.pop(copy.document_id, None)
         elif deed > 1:
             at_ms = loop.wall_ms()
             held.setdefault(document_id, QuarantinedCopy(document_id, at_ms, State.ASKED, encoded))
-            quarantine.hold(document_id, encoded)
-            quarantine.hold(document_id, b"another")
+            quarantine.add(document_id, encoded)
+            quarantine.add(document_id, b"another")
         loop.run_all()
         loop.now_s += 1
 

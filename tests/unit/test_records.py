@@ -73,7 +73,7 @@ class Store:
     def forget(self):
         """Other nodes have these, whether or not they are here."""
         gone = self.random.sample(self.ids, 4)
-        self.records.forget(gone)
+        self.records.remove_handed_over(gone)
         for document_id in gone:
             self.held.pop(document_id, None)
 
@@ -96,7 +96,7 @@ class Store:
             else:
                 forgotten.append(document_id)
             self.restart()
-        self.records.forget(forgotten)
+        self.records.remove_handed_over(forgotten)
         self.restart()
         self.scrub()
 
@@ -150,20 +150,25 @@ class Store:
             encoded = self.held.get(document_id)
             assert records.durable(document_id) == records.latest(document_id) == encoded
             bucket = bucket_of(document_id, encoded) if encoded is not None else None
-            assert records.indexed(document_id) == bucket
+            assert records.find_bucket_in_index(document_id) == bucket
         in_order = sorted(self.held.items(), key=lambda one: record_key(one[0]))
         for span in (Span(0, 1 << 16), forest.span_of(0), forest.span_of(1), Span(1, 1)):
             inside = [
                 one for one in in_order if span.first <= tail_of(one[0]) < span.first + span.width
             ]
-            assert in_pages(lambda after, span=span: records.in_span(span, after, 2)) == inside
+            assert (
+                in_pages(lambda after, span=span: records.records_in_span(span, after, 2)) == inside
+            )
         for bucket in buckets:
             inside = [
                 (document_id, lifetime_of(encoded).deleted_at_ms)
                 for document_id, encoded in in_order
                 if bucket_of(document_id, encoded) == bucket
             ]
-            assert in_pages(lambda after, one=bucket: records.in_bucket(one, after, 2)) == inside
+            assert (
+                in_pages(lambda after, one=bucket: records.entries_in_bucket(one, after, 2))
+                == inside
+            )
         self.check_sizes()
 
     def check_sizes(self):
@@ -279,4 +284,4 @@ def test_tombstone_restored_after_corruption_is_indexed_again():
     store.disk.apply({record_key(document_id): b"damaged"})
     store.records.replace_corrupt(document_id, live)
     store.records.put(document_id, deleted, lifetime_of(deleted), live)
-    assert store.records.indexed(document_id) == Bucket(Family.DELETED, 0, 2)
+    assert store.records.find_bucket_in_index(document_id) == Bucket(Family.DELETED, 0, 2)

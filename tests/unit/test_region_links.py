@@ -98,7 +98,7 @@ def test_region_states_determine_which_peers_may_communicate(seed):
             changes = gone != bool(words.get(region, 0) % 2)
             expected = _expected(words, {region: words.get(region, 0) + 1}) if changes else []
             assert at.what_was_done() == expected + [("review",)] * changes
-        assert at.states.declared == words
+        assert at.states.state_counters == words
         for one in (A2, B1, B2, C1):
             regions = {"a", REGION_OF[one]}
             same = all(told.get(one, {}).get(it, 0) == words.get(it, 0) for it in regions)
@@ -136,9 +136,9 @@ def test_rejects_invalid_region_state(row):
     at = Links()
     with pytest.raises(ValueError, match="region"):
         hear(at, B1, ["c", 1], row)
-    assert at.states.declared == {}
+    assert at.states.state_counters == {}
     hear(at, B1, ["c", REGION_STATE_MAX])
-    assert at.states.declared == {"c": REGION_STATE_MAX}
+    assert at.states.state_counters == {"c": REGION_STATE_MAX}
 
 
 def test_state_of_an_unknown_region_is_stored_for_other_nodes():
@@ -146,8 +146,8 @@ def test_state_of_an_unknown_region_is_stored_for_other_nodes():
     at = Links()
     lost = "lost" * 8
     hear(at, A2, [lost, 1], ["c", 1])
-    assert at.states.declared == {lost: 1, "c": 1}
+    assert at.states.state_counters == {lost: 1, "c": 1}
     assert at.links.knows_region_states(A2)
     assert at.links.may_communicate(A2)
-    assert at.states.gone == ["c"]
+    assert at.states.gone_regions == ["c"]
     assert [one for one in at.what_was_done() if one[0] == "gone"] == [("gone", "c")]

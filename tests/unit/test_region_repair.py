@@ -86,7 +86,10 @@ class Regions:
     def ask(self, node, op, fields):
         assert (op, node != A1) == (Op.COMPARED_SINCE, True)
         engine = self.replica._engine
-        assert outbox_key(self.outbox.last) not in {**engine._pending, **engine.batch_in_flight}
+        assert outbox_key(self.outbox.last_sequence) not in {
+            **engine._pending,
+            **engine.batch_in_flight,
+        }
         region, rows = fields
         answer = asyncio.get_running_loop().create_future()
         said = [self.incarnations[node], *self.ledgers[node].repair_status(region, rows)]
@@ -240,14 +243,14 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
             first = 60
             continue
         assert work is Work.BUSY
-        assert regions.replica._engine.settled()
+        assert regions.replica._engine.is_all_durable()
         gone = list(written)[:dropped]
         taken = [one for _, one, _ in regions.entrusted]
         assert all(written[one] is None or one in taken for one in gone)
         owed = {one[-2] >> 6 for one in gone}
         for region in "bc":
             assert {debt.partition for debt in regions.outbox.pending_repairs(region)} == owed
-            assert regions.outbox.waiting(region) == 60 - dropped
+            assert regions.outbox.backlog_count(region) == 60 - dropped
     for owner, document_id, encoded in regions.entrusted:
         assert owner in OWNERS["a"][document_id[-2] >> 6]
         assert encoded == written[DocumentId(document_id)]
@@ -264,7 +267,7 @@ async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeyp
     for _ in range(9):
         regions.outbox.append(bytes(16), None)
     await regions.replica.durable()
-    newest = regions.outbox.oldest(1 << 20)[-1]
+    newest = regions.outbox.oldest_entries(1 << 20)[-1]
     left = []
     for region in "bc":
         regions.outbox.acknowledge(region, newest)

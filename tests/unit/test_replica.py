@@ -100,7 +100,9 @@ class Life:
 
     def hold(self, target, document_id, record):
         calls = []
-        self.replica.hints.hold(target, document_id, encode(document_id, record), calls.append)
+        self.replica.hints.store_hint(
+            target, document_id, encode(document_id, record), calls.append
+        )
         return calls
 
     def vote(self, document_id, body):
@@ -170,14 +172,14 @@ class ReplicaLife(RuleBasedStateMachine):
                 merged = record if earlier is None else merge(earlier, record)
                 self.hints_acked[node, document_id] = merged
 
-        self.life.replica.hints.hold(node, document_id, encode(document_id, record), answered)
+        self.life.replica.hints.store_hint(node, document_id, encode(document_id, record), answered)
 
     @rule(node=st.sampled_from([A2, A3]))
     def deliver(self, node):
         """Hand a target's durable hints over, as handoff does."""
         for document_id, value in self.life.replica.hints.page_after(node, b"", 10):
             self.delivered[node, document_id] = self.known_for(node, document_id)
-            self.life.replica.hints.release(node, document_id, value, "delivered")
+            self.life.replica.hints.remove_hint(node, document_id, value, "delivered")
 
     def known_for(self, node, document_id):
         """The merged record of a durable hint and what its target got before."""
@@ -231,9 +233,12 @@ class ReplicaLife(RuleBasedStateMachine):
             for document_id in IDS
             if (value := life.engine.latest(key := hint_key(target, document_id))) is not None
         }
-        assert (book.held, book.held_bytes) == (len(held), sum(map(len, held.values())))
-        dropped = sum(book.dropped.values())
-        assert book.created == book.delivered + book.superseded + dropped + book.held
+        assert (book.stored_count, book.held_bytes) == (len(held), sum(map(len, held.values())))
+        dropped = sum(book.dropped_counts.values())
+        assert (
+            book.created_count
+            == book.delivered_count + book.superseded_count + dropped + book.stored_count
+        )
 
     @invariant()
     def the_count_is_that_of_the_records(self):
@@ -500,7 +505,7 @@ def test_second_hint_for_a_document_merges_into_the_first_and_keeps_its_age(life
     life.loop.run_all()
     assert life.hint(A2, ID) == (1000, merge(LIVE, DELETED))
     book = life.replica.hints
-    assert (book.created, book.superseded, book.held) == (2, 1, 1)
+    assert (book.created_count, book.superseded_count, book.stored_count) == (2, 1, 1)
 
 
 def test_redundant_hint_is_acknowledged_without_a_write(life):
@@ -510,7 +515,7 @@ def test_redundant_hint_is_acknowledged_without_a_write(life):
     assert calls == []
     life.loop.run_all()
     assert calls == [True]
-    assert life.replica.hints.created == 1
+    assert life.replica.hints.created_count == 1
 
 
 def test_all_hints_are_recovered_after_a_restart():
@@ -523,7 +528,7 @@ def test_all_hints_are_recovered_after_a_restart():
     life.restart()
     assert dict(life.replica.hints.targets()) == before
     found = life.engine.scan(HINT_PREFIX, prefix_end_key(HINT_PREFIX), 10_000)
-    assert life.replica.hints.held == len(found) == 2100
+    assert life.replica.hints.stored_count == len(found) == 2100
 
 
 def test_vote_returns_the_stored_record_once_it_is_durable(life):

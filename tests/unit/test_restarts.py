@@ -37,7 +37,7 @@ def started(disk, clock):
         engine, clock, hints=CAPS, partitions=PARTITIONS, region="a", regions=REGIONS
     )
     assert replica.restore()
-    replica.outbox.restore(is_new=is_new, gone=replica.region_states.gone)
+    replica.outbox.restore(is_new=is_new, gone=replica.region_states.gone_regions)
     return replica
 
 
@@ -56,20 +56,22 @@ def known_to(replica):
     outbox, book = replica.outbox, replica.hints
     return records_of(replica) | {
         "hints": {one: (held.count, held.size_bytes) for one, held in book.targets()},
-        "hint bytes": (book.held, book.held_bytes),
+        "hint bytes": (book.stored_count, book.held_bytes),
         "debts": {(debt.target, debt.partition) for debt in book.pending_repairs()},
         "quarantine": replica.quarantine.counts,
         "conflicts": replica.conflicts.newest(1000),
         # While no region takes part, nothing refers to the numbers.
-        "outbox": outbox.regions and (outbox.last, outbox.regions),
-        "waiting": [(outbox.waiting(one), outbox.waiting_bytes(one)) for one in outbox.regions],
+        "outbox": outbox.regions and (outbox.last_sequence, outbox.regions),
+        "waiting": [
+            (outbox.backlog_count(one), outbox.backlog_bytes(one)) for one in outbox.regions
+        ],
         "owed": [
             sorted((debt.partition, debt.since_ms) for debt in outbox.pending_repairs(one))
             for one in REGIONS
         ],
-        "purges": replica.purges(),
+        "purges": replica.purge_progress(),
         "fenced": replica.fenced,
-        "gone": replica.region_states.gone,
+        "gone": replica.region_states.gone_regions,
     }
 
 
@@ -113,24 +115,24 @@ class Deeds:
         self.replica.merge_verified(*self.drawn(), vouched=self.random.random() < 0.3)
 
     def hold(self):
-        self.replica.hints.hold(self.random.choice(TARGETS), *self.drawn(), lambda _: None)
+        self.replica.hints.store_hint(self.random.choice(TARGETS), *self.drawn(), lambda _: None)
 
     def release(self):
         target = self.random.choice(TARGETS)
         fate = self.random.choice(["delivered", "expired", "corrupt"])
         for document_id, value in self.replica.hints.page_after(target, b"", 2):
-            assert self.replica.hints.release(target, document_id, value, fate)
+            assert self.replica.hints.remove_hint(target, document_id, value, fate)
 
     def quarantine(self):
-        self.replica.quarantine.hold(*self.drawn())
+        self.replica.quarantine.add(*self.drawn())
 
     def decide(self):
         quarantine = self.replica.quarantine
         for copy in quarantine.copies(b"", 1):
-            self.random.choice([quarantine.mark_orphan, quarantine.release])(copy)
+            self.random.choice([quarantine.mark_orphan, quarantine.remove])(copy)
 
     def forget(self):
-        self.replica.records.forget(self.random.sample(self.ids, 2))
+        self.replica.records.remove_handed_over(self.random.sample(self.ids, 2))
 
     def fence(self):
         self.replica.set_fenced(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
@@ -151,7 +153,7 @@ class Deeds:
                 outbox.acknowledge(region, self.random.choice(entries))
 
     def overflow(self):
-        if entries := self.replica.outbox.oldest(100):
+        if entries := self.replica.outbox.oldest_entries(100):
             self.replica.outbox.drop(entries)
 
     def schedule_repair(self):
@@ -164,7 +166,7 @@ class Deeds:
 
     def say(self):
         states, region = self.replica.region_states, self.random.choice(REGIONS)
-        states.take({region: states.state_counter_of(region) + 1})
+        states.merge({region: states.state_counter_of(region) + 1})
         if states.is_gone(region):
             self.replica.outbox.remove_region(region)
         else:
@@ -199,7 +201,7 @@ async def test_restart_restores_the_same_in_memory_state(seed):
             assert replica.hints.has_hints_in_partition(partition) == bool(hinted)
     rebuilt = started(deepcopy(disk), clock)
     await rebuilt.rebuild_trees()
-    assert (records_of(rebuilt), rebuilt._engine.settled()) == (records_of(replica), True)
+    assert (records_of(rebuilt), rebuilt._engine.is_all_durable()) == (records_of(replica), True)
 
 
 @pytest.mark.parametrize("family", Family)
@@ -214,15 +216,15 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     await replica.durable()
     for one in ids[1:3]:
         disk.values[record_key(one)] = b"damaged"
-    replica.records.forget(ids[:5])
+    replica.records.remove_handed_over(ids[:5])
     await replica.durable()
     left = [one for one in ids if record_key(one) in disk.values]
     assert left == ids[5:]
     assert replica.records.count == 1
     assert replica.records.deleted_count == (family is Family.DELETED)
     if family is not Family.LASTING:
-        assert replica.records.indexed(ids[5]) is not None
-        assert all(replica.records.indexed(one) is None for one in ids[:5])
+        assert replica.records.find_bucket_in_index(ids[5]) is not None
+        assert all(replica.records.find_bucket_in_index(one) is None for one in ids[:5])
 
 
 async def test_unreadable_end_of_the_outbox_schedules_a_repair_of_all_partitions():
@@ -236,10 +238,10 @@ async def test_unreadable_end_of_the_outbox_schedules_a_repair_of_all_partitions
     for look in (lambda log: log.watermark_ms("b"), lambda log: log.read(0, 1)):
         look(log := started(deepcopy(disk), clock).outbox)
         assert len(log.pending_repairs("b")) == PARTITIONS, "nor which one was the first"
-    disk.damaged = {outbox_key(replica.outbox.last)}
+    disk.damaged = {outbox_key(replica.outbox.last_sequence)}
     again = started(disk, clock)
     for region in REGIONS:
         assert [debt.partition for debt in again.outbox.pending_repairs(region)] == [
             *range(PARTITIONS)
         ]
-        assert again.outbox.waiting(region) == 0
+        assert again.outbox.backlog_count(region) == 0

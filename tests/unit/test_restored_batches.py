@@ -63,7 +63,9 @@ class Cluster:
         ]
         lines = [record_to_line(*one) for one in records]
         found = await self.restoring.handle(Batch(lines, complete_to_ms))
-        assert self.replica._engine.settled() or not self.wire.sent, "what it has is on its disk"
+        assert self.replica._engine.is_all_durable() or not self.wire.sent, (
+            "what it has is on its disk"
+        )
         return found
 
 
@@ -122,7 +124,7 @@ async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
     """Even if that happens while one of its owners is asked."""
     cluster = Cluster()
     cluster.wire.fates[B1] = Fate.HANGS
-    give_up = partial(cluster.replica.region_states.take, {"b": 1})
+    give_up = partial(cluster.replica.region_states.merge, {"b": 1})
     if after_s:
         asyncio.get_running_loop().call_later(after_s, give_up)
     else:
@@ -157,7 +159,7 @@ async def test_document_is_not_counted_as_restored_if_the_replica_becomes_fenced
     cluster = Cluster()
     cluster.owners[A1].join(DOCUMENT, ALIVE)
     fence = partial(cluster.replica.set_fenced, 0)
-    cluster.replica.admit = lambda: fence(True)
+    cluster.replica.require_write_capacity = lambda: fence(True)
     asyncio.get_running_loop().call_later(trusted_again_s, fence, False)
     found = await cluster.take(ALIVE, ALIVE)
     assert (found.restored, found.missed, why in found.reason) == (1, 1, True)

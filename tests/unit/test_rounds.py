@@ -302,7 +302,7 @@ async def test_peers_in_a_region_declared_gone_do_not_block_a_repair():
     job = region.service.repair_now()
     await region.run(20.0)
     assert job.detail["peers"] == [A3]
-    region.replica.region_states.take({"b": 1})
+    region.replica.region_states.merge({"b": 1})
     assert region.service.repair_now() is job
     await region.run(20.0)
     assert job.state is JobState.DONE

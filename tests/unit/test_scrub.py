@@ -141,7 +141,7 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     lone = disks.ids[family][5]
     disks.damage(lone)
     damaged = disks.here.disk.values[record_key(lone)]
-    disks.there.replica.records.forget([lone])
+    disks.there.replica.records.remove_handed_over([lone])
     await disks.there.replica.durable()
     await disks.one_pass()
     assert disks.here.disk.values[record_key(lone)] == damaged
@@ -186,7 +186,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
     damaged = [FetchResult.FOUND, b"damaged"]
     nodes[NodeId("a3")].serve = lambda _, __, on_outcome: on_outcome(damaged)
     found, spent = [], []
-    settled = here.replica._engine.settled
+    settled = here.replica._engine.is_all_durable
 
     def note(event, document, source):
         found.append((event, source, settled()))
@@ -222,7 +222,7 @@ async def test_scrub_ignores_a_fetched_copy_if_a_region_was_declared_gone_meanwh
     states, serve = disks.here.replica.region_states, disks.there.serve
 
     def overtaken(*request):
-        states.take({"b": states.state_counter_of("b") + 1})
+        states.merge({"b": states.state_counter_of("b") + 1})
         serve(*request)
 
     disks.there.serve = overtaken
@@ -232,7 +232,7 @@ async def test_scrub_ignores_a_fetched_copy_if_a_region_was_declared_gone_meanwh
 
 async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypatch):
     records, read = disks.here.replica.records, [0, 0]
-    in_span, in_bucket = records.in_span, records.in_bucket
+    in_span, in_bucket = records.records_in_span, records.entries_in_bucket
 
     def counted(found, kind=0):
         read[kind] += len(found)
@@ -240,8 +240,8 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
 
     spent = []
     disks.scrub._budget.spend = lambda _, size_bytes: spent.append(size_bytes)
-    records.in_span = lambda *what: counted(in_span(*what))
-    records.in_bucket = lambda *what: counted(in_bucket(*what), 1)
+    records.records_in_span = lambda *what: counted(in_span(*what))
+    records.entries_in_bucket = lambda *what: counted(in_bucket(*what), 1)
     units = []
     work = Work.BUSY
     while work is not Work.IDLE:

@@ -169,7 +169,7 @@ class Regions:
     async def write(self, count, *, here=True):
         written = []
         for _ in range(count):
-            number = self.outbox.last
+            number = self.outbox.last_sequence
             document_id = DocumentId(number.to_bytes(14, "big") + bytes([number % 256, 0]))
             record = Record(Create(b"%d" % number, 1, 0, b"c" * 32, b"f" * 16))
             encoded = encode(document_id, record)
@@ -186,7 +186,7 @@ async def test_all_writes_arrive_in_order():
     regions = Regions(batch_bytes_max=1000)
     written = await regions.write(500) + await regions.write(100, here=False)
     works = [await regions.shipping.run_once()]
-    while regions.outbox.waiting("b"):
+    while regions.outbox.backlog_count("b"):
         works.append(await regions.shipping.run_once())
     assert len(works) > 1
     assert works == [Work.BUSY] * (len(works) - 1) + [Work.IDLE]
@@ -214,7 +214,7 @@ async def test_record_in_the_outbox_takes_precedence_over_the_local_copy():
 async def test_a_batch_has_a_bounded_number_of_records():
     regions = Regions()
     written = await regions.write(RECORDS_MAX + 1)
-    while regions.outbox.waiting("b"):
+    while regions.outbox.backlog_count("b"):
         await regions.shipping.run_once()
     assert regions.sizes == [RECORDS_MAX, 1]
     assert regions.arrived == written
@@ -229,7 +229,7 @@ async def test_failed_batch_is_retried_on_the_next_node_without_gaps():
         regions.told.clear()
         regions.asked.clear()
         regions.losing = failures
-        while regions.outbox.waiting("b"):
+        while regions.outbox.backlog_count("b"):
             await regions.shipping.run_once()
             await asyncio.sleep(0.01)
         waits_s = [fields["wait_s"] for event, fields in regions.told if "postponed" in event]
@@ -278,11 +278,11 @@ async def test_corrupt_outbox_record_schedules_a_repair_but_a_purged_one_is_skip
     written = await regions.write(5)
     damaged, gone = written[1][0], written[3][0]
     regions.disk.values[record_key(damaged)] = b"damaged"
-    regions.replica.records.forget([DocumentId(gone)])
+    regions.replica.records.remove_handed_over([DocumentId(gone)])
     await regions.replica.durable()
     await regions.shipping.run_once()
     assert regions.arrived == [written[0], written[2], written[4]]
-    assert regions.outbox.waiting("b") == 0
+    assert regions.outbox.backlog_count("b") == 0
     owed = [debt.partition for debt in regions.outbox.pending_repairs("b")]
     assert owed == [partition_of(damaged, PARTITIONS)]
 
@@ -302,7 +302,7 @@ async def test_trace_context_is_propagated_with_shipped_writes(monkeypatch):
     regions.traced.clear()
     await regions.shipping.run_once()
     await asyncio.sleep(0.1)
-    assert regions.outbox.waiting("b") == 0
+    assert regions.outbox.backlog_count("b") == 0
     sent = b"".join(context for context, _ in regions.ended)
     assert b"".join(regions.traced) == b"".join(
         bytes(reversed(sent[first : first + 24])) for first in range(0, len(sent), 24)
@@ -346,10 +346,10 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     # Four at once, which take 10 ms together, and then the others.
     assert regions.clock.monotonic_s() - began_s == pytest.approx(0.05)
     (last, _), asked = (await regions.write(1))[0], len(regions.asked)
-    regions.replica.records.forget([DocumentId(last)])
+    regions.replica.records.remove_handed_over([DocumentId(last)])
     await regions.replica.durable()
     await regions.shipping.run_once()
-    assert (regions.outbox.waiting("b"), len(regions.asked)) == (0, asked)
+    assert (regions.outbox.backlog_count("b"), len(regions.asked)) == (0, asked)
     assert regions.arrived == written
 
 

@@ -92,7 +92,7 @@ async def test_copy_from_before_a_purge_does_not_replace_a_corrupt_record():
     def delete():
         replica.merge_verified(ID, encode(ID, Record(CREATE, TOMBSTONE)), vouched=True)
         replica.set_purge_state(0, PURGED)
-        replica.records.forget([ID])
+        replica.records.remove_handed_over([ID])
 
     scrub = Scrub(context_of(replica=replica, clock=HandCrankedLoop()))
     await Owners({ID: ["live"]}, delete).asked_by(scrub).run_once()
@@ -127,7 +127,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
     service = owners.asked_by(StaleCopyResolver(context_of(replica=replica, log=log)))
     units = 1
     while await service.run_once() is Work.BUSY:
-        assert replica._engine.settled()
+        assert replica._engine.is_all_durable()
         units += 1
     # Pages are also limited in bytes, so only an empty one ends the round.
     assert units == len(range(0, 36, unit)) + 1
@@ -154,7 +154,7 @@ async def test_replica_response_is_ignored_if_a_region_was_declared_gone_meanwhi
     await replica.durable()
 
     def speak():
-        replica.region_states.take({"b": replica.region_states.state_counter_of("b") + 1})
+        replica.region_states.merge({"b": replica.region_states.state_counter_of("b") + 1})
 
     for owners in (Owners({ID: ("absent", "absent")}, speak), Owners({ID: ()})):
         await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
@@ -212,7 +212,7 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
     new = Lifetime(Family.LASTING, 0, created_ms, 0)
     assert lifecycle.admit(0, new, vouched=False) is Admission.STORE
     old = Lifetime(Family.LASTING, 0, _DELETED_MS, 0)
-    assert lifecycle.admit(0, old, vouched=False) is Admission.LATE
+    assert lifecycle.admit(0, old, vouched=False) is Admission.MAYBE_PURGED
 
 
 @given(vouched=st.booleans(), knows=st.booleans())
@@ -230,7 +230,7 @@ def test_purged_tombstone_is_renewed_only_for_a_replica_that_lacks_it(vouched, k
     for one in (theirs, encode(_ID, Record(None, deletion))):
         replica.merge_verified(_ID, one, vouched=vouched)
     held = replica.records.latest(_ID)
-    assert replica.lifecycle.purged(0, decode(_ID, held)) is (knows or not vouched)
+    assert replica.lifecycle.is_tombstone_purged(0, decode(_ID, held)) is (knows or not vouched)
 
 
 @given(told_first=st.booleans())

@@ -241,13 +241,13 @@ async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
     disk = Disk(1, 300)
     await disk.purge()
     records, limits = disk.replica.records, []
-    in_bucket = records.in_bucket
+    in_bucket = records.entries_in_bucket
 
     def noted(bucket, after, limit):
         limits.append(limit)
         return in_bucket(bucket, after, limit)
 
-    monkeypatch.setattr(records, "in_bucket", noted)
+    monkeypatch.setattr(records, "entries_in_bucket", noted)
     over = [*disk.over[Family.EXPIRING], *disk.over[Family.DELETED]]
     left, work = disk.held(over), Work.BUSY
     while left:

@@ -55,7 +55,7 @@ async def taken_back(before, since, check):
     for number, (one, change) in enumerate(zip(databases, (before, since), strict=True)):
         engine = one.replica._engine
         engine.put(IDENTITY_KEY, Identity("0" * 32, "a1", 1, 9 - number).encode())
-        one.replica.incarnations.learn(Incarnation(9 - number, bytes(8)))
+        one.replica.incarnations.record_own_incarnation(Incarnation(9 - number, bytes(8)))
         one.replica.outbox.restore(is_new=True)
         engine.put(leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
         if not number:
@@ -72,7 +72,7 @@ async def taken_back(before, since, check):
     assert new.get(layout_key("b")) is None, "it follows from the cluster file"
     assert new.get(REPLACED_KEY) is None
     assert decode_identity(new.get(IDENTITY_KEY)).incarnation == 9
-    assert replica.incarnations.knows(Incarnation(9, bytes(8)))
+    assert replica.incarnations.has_own_incarnation(Incarnation(9, bytes(8)))
     replica.outbox.restore(is_new=False)
     assert [debt.partition for debt in replica.outbox.pending_repairs("b")] == [0]
     check(replica)
@@ -164,7 +164,7 @@ def _begin_empty(replica):
 
 def _give_up(region, replica):
     _fence(replica)
-    replica.region_states.take({region: 2})
+    replica.region_states.merge({region: 2})
 
 
 def _change_owners(member, replica):
@@ -204,9 +204,9 @@ def test_recovery_includes_votes_hints_and_access_entries():
         book = AccessRegistry(engine)
         book.revoke(name, 5, 0)
         book.revoke("both", 5 if vote == b"old" else 7, 0)
-        replica.hints.hold(TARGET, vote.ljust(16), encode(vote.ljust(16), CREATED), print)
+        replica.hints.store_hint(TARGET, vote.ljust(16), encode(vote.ljust(16), CREATED), print)
         record = CREATED if vote == b"old" else DELETED
-        replica.hints.hold(TARGET, DOCUMENT, encode(DOCUMENT, record), print)
+        replica.hints.store_hint(TARGET, DOCUMENT, encode(DOCUMENT, record), print)
 
     def check(replica):
         engine, book = replica._engine, AccessRegistry(replica._engine)

@@ -97,7 +97,7 @@ class Cluster:
             self.sent[node] += 1
             assert node not in self.undurable, "it is never taken back"
             if op is Op.WATERMARK:
-                self.known[peer].take(node, *fields)
+                self.known[peer].update_node(node, *fields)
                 on_answer([7] if reached(peer) else Lost("unreachable", "", sent=False))
                 return
             if not reached(peer):
@@ -228,7 +228,7 @@ async def test_unresponsive_member_holds_back_the_region_watermark(why):
     cluster.until_ms = dict.fromkeys(cluster.nodes, 200)
     await cluster.run(8)
     assert cluster.seen("a", "b") == {100}
-    assert cluster.known[NodeId("b003")].slowest("a") == silent
+    assert cluster.known[NodeId("b003")].slowest_node("a") == silent
     getattr(cluster, why).clear()
     await cluster.run(8)
     assert cluster.seen("a", "b") == {200}
@@ -304,10 +304,10 @@ def test_region_watermark_is_that_of_its_slowest_node(told):
     """One that has told nothing yet may have anything; what was told stays true."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
     for node, watermark_ms in told:
-        watermarks.take(node, watermark_ms)
+        watermarks.update_node(node, watermark_ms)
 
     latest = {node: max((ms for one, ms in told if one == node), default=0) for node in B}
-    assert watermarks.of("b") == min(latest.values()) == latest[watermarks.slowest("b")]
+    assert watermarks.of("b") == min(latest.values()) == latest[watermarks.slowest_node("b")]
 
 
 def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
@@ -316,7 +316,7 @@ def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
 
     for name in ("a1", "c1"):
         with pytest.raises(ValueError, match=name):
-            watermarks.take(NodeId(name), 5)
+            watermarks.update_node(NodeId(name), 5)
     assert watermarks.regions == ["b"]
     watermarks.update_region(RegionWatermark("a", 9, 9, 9, NodeId("a1")))
     assert watermarks.region_watermarks() == ()
@@ -326,18 +326,22 @@ def test_new_members_start_at_the_region_watermark():
     b1, b2, b3 = *B, NodeId("b3")
     rings = rings_with({"a": [(NodeId("a1"),)], "b": [(b1, b2)]})
     watermarks = Watermarks(rings, NodeId("a1"))
-    watermarks.take(b1, 50)
-    watermarks.take(b2, 70)
+    watermarks.update_node(b1, 50)
+    watermarks.update_node(b2, 70)
     (later,) = rings_with({"b": [(b2, b3)]}).layouts.values()
     rings.region_of[b3] = "b"
-    watermarks.take(b3, 90)
-    assert watermarks.told_ms(b3) == 0, "it is no member yet"
+    watermarks.update_node(b3, 90)
+    assert watermarks.node_watermark_ms(b3) == 0, "it is no member yet"
     rings.adopt(replace(later, epoch=2))
-    watermarks.review()
-    assert (watermarks.told_ms(b1), watermarks.told_ms(b2), watermarks.told_ms(b3)) == (0, 70, 50)
-    assert (watermarks.of("b"), watermarks.slowest("b")) == (50, b3)
-    watermarks.take(b3, 90)
-    assert (watermarks.of("b"), watermarks.slowest("b")) == (70, b2)
+    watermarks.update_members()
+    assert (
+        watermarks.node_watermark_ms(b1),
+        watermarks.node_watermark_ms(b2),
+        watermarks.node_watermark_ms(b3),
+    ) == (0, 70, 50)
+    assert (watermarks.of("b"), watermarks.slowest_node("b")) == (50, b3)
+    watermarks.update_node(b3, 90)
+    assert (watermarks.of("b"), watermarks.slowest_node("b")) == (70, b2)
 
 
 def test_brief_clock_jump_does_not_freeze_the_region_watermark():

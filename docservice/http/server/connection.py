@@ -253,7 +253,9 @@ class Connection(Flow):
         length = len(body) if isinstance(body, bytes) else body.length
         if length is not None and length > bytes_max:
             done(RequestRefused("body-too-large"))
-        elif cost and not self._request_memory.hold(cost(bytes_max if length is None else length)):
+        elif cost and not self._request_memory.resize(
+            cost(bytes_max if length is None else length)
+        ):
             done(RequestRefused("short-of-memory"))
         elif isinstance(body, bytes):
             done(body)
@@ -264,7 +266,7 @@ class Connection(Flow):
 
     def reserve_memory(self, size: int) -> bool:
         memory = self._request_memory
-        return self.transport is not None and memory.hold(memory.size + size)
+        return self.transport is not None and memory.resize(memory.size + size)
 
     # Serving requests.
 
@@ -297,7 +299,7 @@ class Connection(Flow):
         listener = self._listener
         outcome: Outcome[Response]
         if listener.closes_after_response:
-            listener.note_lingering(self.address())
+            listener.record_lingering_client(self.address())
             end = b""
         elif is_buffered or request.should_close or request.version != "1.1":
             end = b""
@@ -330,7 +332,7 @@ class Connection(Flow):
     def _wait_for_client_to_read(self, transport: asyncio.Transport) -> None:
         """Wait for a slow client to read its response, and reserve memory for the unsent bytes."""
         self._phase = _WRITING
-        if not self._request_memory.hold(transport.get_write_buffer_size()):
+        if not self._request_memory.resize(transport.get_write_buffer_size()):
             self._abort()
 
     def _on_response(self, response: Response | None) -> None:
@@ -365,7 +367,7 @@ class Connection(Flow):
         if self.writing_paused:
             self._wait_for_client_to_read(self.transport)
         elif self._request_memory.size:
-            self._request_memory.hold(0)
+            self._request_memory.resize(0)
         if is_last:
             self._rejection = None
             self._close_gracefully()
@@ -380,12 +382,12 @@ class Connection(Flow):
         elif self._is_closing or self._queue_is_full or self._listener.draining:
             self._serve_next()
         elif self._input_memory.size:
-            self._input_memory.hold(0)
+            self._input_memory.resize(0)
 
     def resume_writing(self) -> None:
         """Continue with the next request, because the client has read most of its response."""
         super().resume_writing()
-        self._request_memory.hold(0)
+        self._request_memory.resize(0)
         if self._phase is _WRITING:
             self._phase_started_s = self._listener.now_s
             self._await_next_request()
@@ -406,9 +408,9 @@ class Connection(Flow):
         """Release this connection's resources, once it is closed and has no request in flight."""
         if self.transport is None and self._phase is not _SERVING:
             self._parser.close()
-            self._input_memory.hold(0)
-            self._request_memory.hold(0)
-            self._listener.forget(self)
+            self._input_memory.resize(0)
+            self._request_memory.resize(0)
+            self._listener.remove_connection(self)
 
     def cut_off(self) -> None:
         if self._handler_work is not None:
@@ -434,7 +436,7 @@ class Connection(Flow):
             self.pause_for_queue()
         is_paused = self._queue_is_full or self._body_is_full
         size = waiting * _QUEUED_REQUEST_BYTES + (_PAUSED_INPUT_BYTES if is_paused else 0)
-        if size > self._input_memory.size and not self._input_memory.hold(size):
+        if size > self._input_memory.size and not self._input_memory.resize(size):
             self._reject(RequestRefused("short-of-memory"))
 
     def _reject(self, rejection: RequestRefused) -> None:

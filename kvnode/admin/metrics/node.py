@@ -121,7 +121,7 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_last_backup_timestamp_seconds",
         "Unix time up to which all acknowledged writes are backed up (0 = no backup is known).",
-        node.access.backed_up_s,
+        node.access.backup_complete_until_s,
     )
 
 
@@ -140,10 +140,18 @@ def _hint_metrics(node: Node) -> Iterator[Metric]:
         limit_peer_series(sizes_bytes, sum),
         by="peer",
     )
-    yield counter("stele_hints_created", "Writes stored as hints for a replica.", hints.created)
-    yield counter("stele_hints_delivered", "Hints that their target acknowledged.", hints.delivered)
-    yield counter("stele_hints_superseded", "Hints replaced by a later hint.", hints.superseded)
-    yield counter("stele_hints_dropped", "Hints dropped undelivered.", hints.dropped, by="reason")
+    yield counter(
+        "stele_hints_created", "Writes stored as hints for a replica.", hints.created_count
+    )
+    yield counter(
+        "stele_hints_delivered", "Hints that their target acknowledged.", hints.delivered_count
+    )
+    yield counter(
+        "stele_hints_superseded", "Hints replaced by a later hint.", hints.superseded_count
+    )
+    yield counter(
+        "stele_hints_dropped", "Hints dropped undelivered.", hints.dropped_counts, by="reason"
+    )
     yield gauge(
         "stele_hints_comparisons_owed",
         "Anti-entropy repairs that are pending because hints were dropped, per peer and partition.",
@@ -261,14 +269,14 @@ def _region_metrics(node: Node) -> Iterator[Metric]:
         "Unix time up to which the region's writes have arrived here (0 = unknown since start-up).",
         lambda region: watermarks_ms[region] / 1000,
     )
-    yield region_gauge("stele_outbox_entries", "Writes queued for a region.", outbox.waiting)
+    yield region_gauge("stele_outbox_entries", "Writes queued for a region.", outbox.backlog_count)
     yield region_gauge(
-        "stele_outbox_bytes", "Size of the writes queued for a region.", outbox.waiting_bytes
+        "stele_outbox_bytes", "Size of the writes queued for a region.", outbox.backlog_bytes
     )
     yield region_gauge(
         "stele_outbox_fullness_ratio",
         "Share of the outbox used by writes for a region. Above 1, the oldest are dropped.",
-        outbox.fullness,
+        outbox.backlog_fraction,
     )
     yield counter(
         "stele_outbox_dropped", "Writes dropped because the outbox was full.", outbox.dropped_count

@@ -183,7 +183,7 @@ class BackupReader(Component):
         for target in sorted(node for node, _ in store.targets() if node >= request.target):
             # The previous page's target may have received all its hints since then.
             start_after = after if target == request.target else b""
-            ids = store.ids_in(target, partition, start_after, left)
+            ids = store.ids_in_partition(target, partition, start_after, left)
             rows += [row for document_id in ids if (row := self._hint_row(partition, document_id))]
             left -= len(ids)
             if left <= 0:

@@ -120,7 +120,7 @@ class Restorer(Component):
         try:
             records = [line_to_record(line) for line in batch.lines]
             for _, encoded in records:
-                self._replica.format.admit(encoded)
+                self._replica.format.require_supported(encoded)
         except UpgradeNotFinalized as error:
             raise Refused(str(error)) from error
         except ValueError as error:
@@ -138,7 +138,7 @@ class Restorer(Component):
 
     def _is_overloaded(self) -> bool:
         try:
-            self._replica.admit()
+            self._replica.require_write_capacity()
         except Overloaded:
             return True
         return False
@@ -163,7 +163,7 @@ class Restorer(Component):
         lifetime = lifetime_of(encoded)
         if before is None and not lifecycle.cannot_have_been_purged(partition, alive_ms):
             admission = lifecycle.admit(partition, lifetime, vouched=False)
-            if admission is Admission.LATE:
+            if admission is Admission.MAYBE_PURGED:
                 return "held_back"
         replica.merge_verified(document_id, encoded, vouched=before is None)
         held = replica.records.latest(document_id)

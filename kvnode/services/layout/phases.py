@@ -179,7 +179,7 @@ class LayoutProtocol(Component):
         epoch = self.own.epoch if epoch is None else epoch
         return [
             node
-            for region in self._region_states.others
+            for region in self._region_states.other_active_regions
             for node in self._rings.nodes_of(region)
             if self._peer_epochs.get(node, {}).get(self._region, 0) < epoch
         ]

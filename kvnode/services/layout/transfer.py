@@ -145,8 +145,8 @@ class Transfer(Component):
         waiting = {"stale copies": len(self._stale_copies_of_lost_partitions())}
         if self._node in self._layout.leaving:
             waiting |= {
-                "hints": self._replica.hints.held,
-                "writes for other regions": sum(map(outbox.waiting, outbox.regions)),
+                "hints": self._replica.hints.stored_count,
+                "writes for other regions": sum(map(outbox.backlog_count, outbox.regions)),
                 "repairs for other regions": sum(
                     len(outbox.pending_repairs(region)) for region in outbox.regions
                 ),
@@ -206,7 +206,7 @@ class Transfer(Component):
             self._may_have_stale_copies = bool(copies)
             for copy in copies:
                 if self._store_as_hint(copy.document_id, copy.encoded):
-                    self._replica.quarantine.release(copy)
+                    self._replica.quarantine.remove(copy)
             await self._replica.durable()
         if self._layout.phase is not Phase.RETIRE or self._repair_sequence_cutoff is None:
             return Work.IDLE
@@ -231,7 +231,7 @@ class Transfer(Component):
             if replica.fenced[partition]
             and not replica.owns(partition)
             and partition not in self._repair_peers_by_partition
-            and replica.records.first_page_of(partition, 1)
+            and replica.records.first_page_of_partition(partition, 1)
         ]
 
     async def _hand_over_batch(self, partition: PartitionId, *, as_hints: bool = True) -> Work:
@@ -241,7 +241,9 @@ class Transfer(Component):
         if that fails. Returns FINISHED if no records were left, and BUSY otherwise.
         """
         records, after = self._replica.records, self._last_skipped_id.get(partition, b"")
-        found = records.in_span(records.forest.span_of(partition), after, _HANDOVER_RECORDS_PER_RUN)
+        found = records.records_in_span(
+            records.forest.span_of(partition), after, _HANDOVER_RECORDS_PER_RUN
+        )
         unsupported = [
             document_id for document_id, encoded in found if is_unsupported(document_id, encoded)
         ]
@@ -254,7 +256,7 @@ class Transfer(Component):
         if unsupported and not rest:
             self._last_skipped_id[partition] = unsupported[-1]
             self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
-        records.forget(removable)
+        records.remove_handed_over(removable)
         self._on_records_removed(partition, len(removable))
         await self._replica.durable()
         if found:

@@ -83,7 +83,7 @@ class CheckIn(Component):
     right to serve a partition for a limited time.
 
     Args:
-        raise_incarnation: Stores a higher incarnation number for this node.
+        increase_incarnation: Stores a higher incarnation number for this node.
         lease_s: The length of a lease.
         grace_s: How long after the start to wait for replicas that have not connected yet.
     """
@@ -95,13 +95,13 @@ class CheckIn(Component):
         self,
         context: ServiceContext,
         *,
-        raise_incarnation: Callable[[int], None],
+        increase_incarnation: Callable[[int], None],
         lease_s: float,
         grace_s: float,
     ) -> None:
         super().__init__(context)
         self._incarnation = context.incarnation
-        self._raise_incarnation = raise_incarnation
+        self._raise_incarnation = increase_incarnation
         self._lease_duration_s = lease_s
         self._renewal_interval_s = min(
             LEASE_RENEWAL_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
@@ -171,7 +171,7 @@ class CheckIn(Component):
             incarnation_from_wire(incarnation),
             list(map(incarnation_from_wire, known)),
         )
-        purges, incarnations = self._replica.purges(), self._incarnations_for(NodeId(peer))
+        purges, incarnations = self._replica.purge_progress(), self._incarnations_for(NodeId(peer))
         size_bytes = 32 * (len(purges) + len(incarnations))
         reply = partial(
             connection.reply, request_id, [remembered, purges, incarnations], size_bytes
@@ -244,7 +244,7 @@ class CheckIn(Component):
             self._record_peer_purges(peer, purges)
             for node, incarnation in other_incarnations:
                 if node != self._node:
-                    self._replica.incarnations.store_reported(
+                    self._replica.incarnations.store_gossiped_incarnation(
                         NodeId(node), incarnation_from_wire(incarnation)
                     )
         except (TypeError, ValueError, IndexError) as error:
@@ -256,7 +256,7 @@ class CheckIn(Component):
             unknown = [
                 incarnation
                 for incarnation in remembered
-                if not self._replica.incarnations.knows(incarnation)
+                if not self._replica.incarnations.has_own_incarnation(incarnation)
             ]
             if unknown:
                 self._fence_stale_disk(peer, unknown)
@@ -312,7 +312,7 @@ class CheckIn(Component):
         reason = "a peer has seen an incarnation that this disk has no record of"
         self._log.warning("node.fenced", peer=peer, reason=reason, boots=number)
         for incarnation in unknown:
-            self._replica.incarnations.learn(incarnation)
+            self._replica.incarnations.record_own_incarnation(incarnation)
         self._incarnation = Incarnation(
             max(self._incarnation.number, number) + 1, self._incarnation.incarnation_id
         )

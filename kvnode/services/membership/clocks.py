@@ -65,7 +65,7 @@ class ClockWatch(Component):
     async def run_once(self) -> Work:
         guard = self._clock_guard
         if len(self._rings.region_of) == 1:
-            guard.mark_without_peers()
+            guard.record_no_peers()
         guard.check()
         if guard.is_wrong:
             self._probe(
@@ -92,7 +92,7 @@ class ClockWatch(Component):
         guard = self._clock_guard
         guard.check()
         wait_s = guard.seconds_until_confirmed if guard.jump_ms else 0.0
-        return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.trouble)
+        return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.wrong_clock_message)
 
     async def confirm(self) -> ClockView:
         """Accept the current wall time as correct, and return the clock's previous status.
@@ -130,14 +130,14 @@ class ClockWatch(Component):
 
     def _on_clock_state_change(self) -> None:
         if self._clock_guard.is_wrong:
-            self._log.error("clock.distrusted", reason=self._clock_guard.trouble)
+            self._log.error("clock.distrusted", reason=self._clock_guard.wrong_clock_message)
             # The peers may have jumped as well, and then this node need not stop serving.
             self._probe(self._filter_connected(self._clock_guard.disagreeing_peers))
         else:
             self._log.info("clock.trusted")
 
     def _log_skew(self, peer: NodeId) -> None:
-        skew = self._clock_guard.far.get(peer)
+        skew = self._clock_guard.skewed_peers.get(peer)
         if skew is None and peer in self._skewed_peers:
             del self._skewed_peers[peer]
             self._log.info("clock.converged", peer=peer)

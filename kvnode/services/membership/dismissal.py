@@ -56,7 +56,7 @@ class Dismissal(Component):
         #: The reason for the dismissal and its remedy, or empty if this node may serve.
         self.reason = ""
         self._dismissed_at_s = inf
-        registry.changed.append(self.check_replaced)
+        registry.change_callbacks.append(self.check_replaced)
         self._rejected_since_s = inf
 
     def check_replaced(self) -> None:
@@ -64,7 +64,7 @@ class Dismissal(Component):
         own = self._context.own
         if self._certificates is None:
             return
-        successor = self._registry.successor(
+        successor = self._registry.address_if_moved(
             own.id, Place((own.host,), self._certificates.issued_at_s)
         )
         self._set_dismissal_reason(

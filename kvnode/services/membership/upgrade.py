@@ -64,7 +64,7 @@ class Upgrade(Component):
         connection.reply(request_id, [self._format.number], 0)
 
     def _raise_format_to(self, number: int, *, source: str) -> None:
-        if self._format.raise_to(number):
+        if self._format.upgrade_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
             self._transport.require_format(number)
             self._transport.broadcast(Op.FORMAT, [number], self._deadline_s())

@@ -58,7 +58,7 @@ class RegionLinks(Component):
     def peer_linked(self, peer: NodeId) -> None:
         """Tell a newly connected peer which regions are declared gone or active (rule 2)."""
         self._region_states_by_peer.pop(peer, None)
-        if self._region_states.declared:
+        if self._region_states.state_counters:
             self._send_states(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -91,7 +91,7 @@ class RegionLinks(Component):
         those regions.
         """
         states = self._region_states_by_peer.get(peer, {})
-        regions = (self._region_states.own, self._rings.region_of[peer])
+        regions = (self._region_states.own_region, self._rings.region_of[peer])
         return all(
             states.get(region, 0) == self._region_states.state_counter_of(region)
             and not self._region_states.is_gone(region)
@@ -109,14 +109,17 @@ class RegionLinks(Component):
 
     def knows_region_states(self, peer: NodeId) -> bool:
         """Return whether a peer has the same gone or active declarations for all regions."""
-        return self._region_states_by_peer.get(peer, {}) == self._region_states.declared
+        return self._region_states_by_peer.get(peer, {}) == self._region_states.state_counters
 
     @property
     def outdated_nodes(self) -> list[NodeId]:
         """The nodes in active regions that may not know yet which regions are declared gone."""
         return [
             peer
-            for region in (self._region_states.own, *self._region_states.others)
+            for region in (
+                self._region_states.own_region,
+                *self._region_states.other_active_regions,
+            )
             for peer in self._rings.nodes_of(region)
             if peer != self._node and not self.knows_region_states(peer)
         ]
@@ -130,13 +133,13 @@ class RegionLinks(Component):
         if region not in self._rings.by_region:
             known = ", ".join(self._rings.by_region)
             raise Refused(f"there is no region {region}; the regions are {known}")
-        if gone and region == region_states.own:
+        if gone and region == region_states.own_region:
             raise Refused(
                 f"{self._node} is in region {region} itself; use a node of another region"
             )
         if gone and region_states.is_own_region_gone:
             raise Refused(
-                f"{self._node} is in region {region_states.own}, which is gone itself; "
+                f"{self._node} is in region {region_states.own_region}, which is gone itself; "
                 "use a node of an active region"
             )
         if region_states.is_gone(region) != gone:
@@ -144,9 +147,9 @@ class RegionLinks(Component):
             self._transport.review()
 
     def _merge_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
-        changed = self._region_states.take(declared)
+        changed = self._region_states.merge(declared)
         for region in changed:
-            if region == self._region_states.own:
+            if region == self._region_states.own_region:
                 self._fence_all()
             elif region not in self._rings.by_region:
                 continue
@@ -162,5 +165,5 @@ class RegionLinks(Component):
             self._transport.idle_peers.reconnect_all()
 
     def _send_states(self, only: NodeId | None = None) -> None:
-        rows = [list(row) for row in sorted(self._region_states.declared.items())]
+        rows = [list(row) for row in sorted(self._region_states.state_counters.items())]
         self._transport.broadcast(Op.STANDING, [rows], self._deadline_s(), only=only)

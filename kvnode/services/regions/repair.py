@@ -78,7 +78,7 @@ class RegionRepair(OutboxReader):
 
     async def _drop_oldest_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""
-        entries = self._outbox.oldest(_DROPPED_BYTES_PER_RUN)
+        entries = self._outbox.oldest_entries(_DROPPED_BYTES_PER_RUN)
         # A record that only the outbox has must reach a replica first.
         only_copies = []
         for entry in entries:

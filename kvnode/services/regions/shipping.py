@@ -71,7 +71,7 @@ class OutboxReader(Component):
         The outbox may have the only copy, so the record is stored as a hint or in quarantine.
         """
         if not self._store_as_hint(document_id, record):
-            self._replica.quarantine.hold(document_id, record)
+            self._replica.quarantine.add(document_id, record)
         self._log.warning("record.unsupported", document=format_document_id(document_id))
 
 
@@ -99,7 +99,7 @@ class Shipping(OutboxReader):
         self._log_progress()
         has_outbox = self._target_region in self._outbox.regions
         if self._shipped_since_last_log or (
-            has_outbox and self._outbox.waiting(self._target_region)
+            has_outbox and self._outbox.backlog_count(self._target_region)
         ):
             return work
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -147,7 +147,7 @@ class Shipping(OutboxReader):
         return next(filter(self._transport.connected, nodes[first:] + nodes[:first]), None)
 
     def _batches(self) -> Iterator[_Batch]:
-        after, upto = self._outbox.cursors[self._target_region].sequence, self._outbox.last
+        after, upto = self._outbox.cursors[self._target_region].sequence, self._outbox.last_sequence
         batch = _Batch()
         while after < upto and (
             entries := self._outbox.read(after, self._settings.regions.batch_bytes_max)

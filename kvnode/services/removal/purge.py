@@ -83,7 +83,7 @@ class Agreement:
     def layouts(self) -> list[list[object]] | None:
         """Return the layout versions of all active regions, or None during a layout change."""
         region_states = self._replica.region_states
-        active = (region_states.own, *region_states.others)
+        active = (region_states.own_region, *region_states.other_active_regions)
         layouts = [list(version) for version in self._rings.versions if version[0] in active]
         return layouts if self.has_stable_layouts(layouts) else None
 
@@ -98,7 +98,7 @@ class Agreement:
     def propose(self, partition: int) -> Proposal | None:
         """Return a proposal for a partition, or None if no purge is due."""
         due = self._lifecycle.first_retained_bucket()
-        oldest = self._replica.records.forest.oldest(DELETED, partition)
+        oldest = self._replica.records.forest.oldest_bucket_number(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
         if oldest is None or not state.purged_up_to <= oldest < due:
             return None
@@ -169,10 +169,10 @@ class Agreement:
 
     def _newest_deleted_ms(self, partition: int, bucket: int) -> int:
         records, newest_ms = self._replica.records, 0
-        for number in records.forest.before(DELETED, partition, bucket):
+        for number in records.forest.bucket_numbers_before(DELETED, partition, bucket):
             last = b""
             place = Bucket(DELETED, partition, number)
-            while page := records.in_bucket(place, last, _PAGE):
+            while page := records.entries_in_bucket(place, last, _PAGE):
                 newest_ms = max([newest_ms, *(deleted_ms for _, deleted_ms in page)])
                 last = page[-1][0]
         return newest_ms
@@ -246,7 +246,7 @@ class Purge(Component):
             for node in self._rings.nodes
             if node != self._node and node not in absent and not is_gone(region_of[node])
         ]
-        state_changes = self._region_states.changes
+        state_changes = self._region_states.change_count
         aware = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
         responses = await self._requester.send_all(others, Op.PROMISE, fields)
@@ -257,8 +257,11 @@ class Purge(Component):
         if returned := [node for node in absent if not self._is_absent(node)]:
             self._record_veto(proposal, returned[0], "returned")
             return
-        if self._region_states.changes != state_changes or self._agreement.layouts() != layouts:
-            reason = "unaware" if self._region_states.changes != state_changes else "layout"
+        if (
+            self._region_states.change_count != state_changes
+            or self._agreement.layouts() != layouts
+        ):
+            reason = "unaware" if self._region_states.change_count != state_changes else "layout"
             self._record_veto(proposal, self._node, reason)
             return
         self.vetoes.pop(proposal.partition, None)
@@ -295,7 +298,7 @@ class Purge(Component):
             reports = absent_in.get(region, []) if region != self._region else []
             if not reports or not all(node in absent for absent in reports):
                 return node, code
-        for region in self._region_states.others:
+        for region in self._region_states.other_active_regions:
             if not self._has_majority(region, partition, unresponsive):
                 return self._rings.owners_in(region, partition)[0], "minority"
         return None

@@ -109,7 +109,7 @@ class EraseRequests(Component):
         failure, set_aside = "", []
         try:
             await self._erase_all(batch)
-            set_aside = self._replica.set_aside()
+            set_aside = self._replica.old_database_directories()
         except (NotExpunged, StoreError, OSError) as error:
             failure = str(error)
         for progress in batch.values():
@@ -152,7 +152,7 @@ class EraseRequests(Component):
                     copy.document_id, copy.encoded
                 ):
                     copy.drop(tombstones[copy.document_id])
-                    found.append((copy.document_id, copy.place))
+                    found.append((copy.document_id, copy.location))
             await replica.durable()
         for (document_id, _), progress in batch.items():
             places = [place for found_id, place in found if found_id == document_id]

@@ -127,12 +127,14 @@ class CopyReview(Component):
         assert record.create is not None
         if not tombstone.erased or tombstone.purge_at_ms <= record.create.created_at_ms:
             return False
-        self._drop(copy, tombstone, self._lifecycle.erased_ms(record.create, tombstone))
+        self._drop(
+            copy, tombstone, self._lifecycle.estimate_erasure_time_ms(record.create, tombstone)
+        )
         return True
 
     def _drop(self, copy: Copy, tombstone: Tombstone | None, ended_ms: int) -> None:
         copy.drop(tombstone)
-        self._replica.residue.mark(SLOTS[copy.place], ended_ms)
+        self._replica.residue.mark(SLOTS[copy.location], ended_ms)
 
     def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
         """Look up the current record of a copy's document, and return the pending responses.

@@ -77,6 +77,6 @@ class StaleCopyResolver(Component):
             # later.
             return
         if known:
-            self._replica.quarantine.release(copy)
+            self._replica.quarantine.remove(copy)
         elif outcomes and all(map(is_absent, outcomes)):
             self._replica.quarantine.mark_orphan(copy)

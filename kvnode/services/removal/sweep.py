@@ -78,7 +78,10 @@ class Sweep(Component):
     def processed_until_ms(self) -> int:
         """The Unix time up to which all expired records have been removed."""
         forest = self._replica.records.forest
-        numbers = (forest.oldest(EXPIRING, partition) for partition in range(forest.partitions))
+        numbers = (
+            forest.oldest_bucket_number(EXPIRING, partition)
+            for partition in range(forest.partitions)
+        )
         ends = [(number + 1) * forest.bucket_ms for number in numbers if number is not None]
         return min([self._clock.wall_ms(), *ends])
 
@@ -105,7 +108,7 @@ class Sweep(Component):
         return [
             Bucket(family, partition, number)
             for family, first in first_retained_bucket.items()
-            for number in forest.before(family, partition, first)
+            for number in forest.bucket_numbers_before(family, partition, first)
         ]
 
     def _remove_from_bucket(
@@ -117,7 +120,7 @@ class Sweep(Component):
         of work done, counted in records.
         """
         records = self._replica.records
-        found = records.in_bucket(bucket, b"", limit)
+        found = records.entries_in_bucket(bucket, b"", limit)
         removed = 0
         for document_id, _ in found:
             removed += self._replica.remove_obsolete(

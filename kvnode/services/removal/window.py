@@ -117,7 +117,7 @@ class RecoveryWindow(Component):
         earliest time at which any of the page's remaining content is due.
         """
         records, after = self._replica.records, b""
-        while page := records.in_bucket(bucket, after, _RECORDS_PER_RUN):
+        while page := records.entries_in_bucket(bucket, after, _RECORDS_PER_RUN):
             past_ms, earliest_ms, size_bytes = self._lifecycle.passed_on_all_clocks_ms(), inf, 0
             for after, _ in page:
                 try:

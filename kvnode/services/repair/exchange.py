@@ -360,7 +360,7 @@ class RepairSession(Component):
             return False
         try:
             verify(document_id, encoded)
-            self._replica.admit()
+            self._replica.require_write_capacity()
             self._replica.merge_verified(document_id, encoded, vouched=True)
         except UnsupportedFormat:
             return True

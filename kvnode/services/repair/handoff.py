@@ -204,7 +204,7 @@ class Handoff(Component):
             state.after = document_id
             held_at_ms, record = decode_hint(value)
             partition = partition_of(document_id, self._rings.partitions)
-            is_expired = hints.expired(held_at_ms, certainly_passed_ms)
+            is_expired = hints.is_expired(held_at_ms, certainly_passed_ms)
             is_moved = target not in self._rings.owners_in(self._region, partition)
             fate: HintRemovalReason = "expired" if is_expired and not is_moved else "delivered"
             if is_corrupt(document_id, record):
@@ -214,12 +214,12 @@ class Handoff(Component):
             if fate == "corrupt" or (
                 (is_expired or is_moved) and self._is_stored_locally(document_id, record)
             ):
-                dropped[fate] += hints.release(target, document_id, value, fate)
+                dropped[fate] += hints.remove_hint(target, document_id, value, fate)
                 continue
             if is_expired:
-                hints.postpone(target, certainly_passed_ms)
+                hints.schedule_age_check(target, certainly_passed_ms)
             else:
-                hints.seen(target, held_at_ms)
+                hints.update_oldest_hint_time(target, held_at_ms)
             receiver = self._choose_receiver(None if is_expired or is_moved else target, partition)
             if receiver is not None:
                 batch.append(_Delivery(receiver, document_id, value, fate))
@@ -273,7 +273,7 @@ class Handoff(Component):
                 lost.append((delivery, held))
             else:
                 arrived[delivery.fate] += 1
-                self._hints.release(target, delivery.document_id, delivery.value, delivery.fate)
+                self._hints.remove_hint(target, delivery.document_id, delivery.value, delivery.fate)
         await self._replica.durable()
         state.needs_scan = state.needs_scan or any(
             delivery.receiver != target for delivery, _ in lost

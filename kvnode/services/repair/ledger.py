@@ -254,7 +254,7 @@ class RepairLedger(Component):
         """
         if self._replica.region_states.is_own_region_gone:
             raise Refused(
-                f"region {self._replica.region_states.own} is declared gone; "
+                f"region {self._replica.region_states.own_region} is declared gone; "
                 "run `stele region back` first"
             )
         fenced = self.fenced_partitions()
@@ -263,7 +263,7 @@ class RepairLedger(Component):
             self._unfence(partition)
         job.done = len(fenced)
         self._jobs.end(job)
-        self._replica.incarnations.trust()
+        self._replica.incarnations.mark_disk_verified()
         self._log.warning("node.trusted", partitions=len(fenced))
         return job
 

@@ -43,7 +43,7 @@ class ProbationReview(Component):
     async def run_once(self) -> Work:
         replica, now_s = self._replica, self._clock.elapsed_s()
         waiting = {}
-        for partition, since_s in list(replica.probation.since_s.items()):
+        for partition, since_s in list(replica.probation.started_at_s.items()):
             if not replica.owns(partition):
                 # If the partition returns to this node, it is fenced and starts another probation.
                 replica.probation.end(partition)
@@ -65,7 +65,7 @@ class ProbationReview(Component):
         repairs are requested.
         """
         is_enough = True
-        for region in (self._region, *self._replica.region_states.others):
+        for region in (self._region, *self._replica.region_states.other_active_regions):
             ring = self._rings.by_region[region]
             missing = [
                 owner

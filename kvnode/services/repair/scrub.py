@@ -124,7 +124,7 @@ class Scrub(Component):
         if records.forest.digest_of_bucket(bucket) != check.digest_at_start:
             return 0
         count = size_bytes = 0
-        while page := records.in_bucket(bucket, check.after, _RECORDS_PER_RUN):
+        while page := records.entries_in_bucket(bucket, check.after, _RECORDS_PER_RUN):
             for document_id, _ in page:
                 if size_bytes >= PAGE_BYTES:
                     self._unfinished_bucket_check = check
@@ -142,7 +142,7 @@ class Scrub(Component):
                 size_bytes += len(encoded)
                 self._budget.spend(self.name, len(encoded))
                 lasting = lifetime.family is LASTING
-                if not lasting and records.forest.bucket(document_id, lifetime) == bucket:
+                if not lasting and records.forest.bucket_of(document_id, lifetime) == bucket:
                     check.digest ^= digest_of(document_id, encoded)
         if records.correct_bucket(bucket, check.digest):
             self._log.warning("bucket.corrected", partition=bucket.partition)
@@ -183,7 +183,7 @@ class Scrub(Component):
 
         Returns the records, and the number of the first leaf that was not read.
         """
-        in_span = self._replica.records.in_span
+        in_span = self._replica.records.records_in_span
         stop = min(first + _LEAVES_PER_RUN, LEAVES)
         page = in_span(Span(first, stop - first), b"", _RECORDS_PER_RUN)
         if is_last_page(page, _RECORDS_PER_RUN):

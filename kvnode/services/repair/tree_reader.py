@@ -196,10 +196,10 @@ class TreeReader:
         None at the end of the range.
         """
         if isinstance(segment, Span):
-            rows = self._records.in_span(segment, after, limit)
+            rows = self._records.records_in_span(segment, after, limit)
         else:
             rows, size_bytes = [], 0
-            for document_id, _ in self._records.in_bucket(segment, after, limit):
+            for document_id, _ in self._records.entries_in_bucket(segment, after, limit):
                 rows.append((document_id, self._read(document_id)))
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= PAGE_BYTES:
@@ -222,7 +222,7 @@ class TreeReader:
         lifetime = lifetime_of(encoded)
         if isinstance(segment, Span):
             return lifetime.family is LASTING
-        return self._records.forest.bucket(document_id, lifetime) == segment
+        return self._records.forest.bucket_of(document_id, lifetime) == segment
 
 
 def segment_to_wire(segment: Segment) -> list[int]:

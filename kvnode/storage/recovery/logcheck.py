@@ -42,9 +42,9 @@ _SECTOR_BYTES: Final = 512
 #: This many zeros at the end of a page mean that the page was not fully written. Real records have
 #: no such run of zeros at exactly that position.
 _UNWRITTEN_PAGE_END: Final = bytes(64)
-_HEADER: Final = struct.Struct("<IHB")
+_RECORD_HEADER: Final = struct.Struct("<IHB")
 #: The polynomial of CRC-32C, reflected.
-_POLYNOMIAL: Final = 0x82F63B78
+_CRC32C_POLYNOMIAL: Final = 0x82F63B78
 _FULL, _FIRST, _LAST = 1, 2, 4
 #: A batch in the write-ahead log starts with its first sequence number and its count of changes.
 _BATCH_HEADER: Final = struct.Struct("<QI")
@@ -62,7 +62,7 @@ _MANIFEST_FIELDS_BY_TAG: Final = {
     7: "vvvss",
     9: "v",
 }
-_LOG_NUMBER_TAG, _REMOVED_TAG, _ADDED_TAG = 2, 6, 7
+_LOG_NUMBER_TAG, _TABLE_REMOVED_TAG, _TABLE_ADDED_TAG = 2, 6, 7
 
 
 class InvalidBatch(NamedTuple):
@@ -76,15 +76,15 @@ class InvalidBatch(NamedTuple):
     has_missing_sector: bool
 
 
-def find_broken_batch(log: BinaryIO) -> InvalidBatch | None:
+def find_invalid_batch(log: BinaryIO) -> InvalidBatch | None:
     """Return the first invalid batch of a log; None if it is intact. Reads a block at a time."""
     offset, batch_start = 0, None
     earlier = latest = b""
     while block := log.read(_BLOCK_BYTES):
         position, size_bytes, view = 0, len(block), memoryview(block)
-        while position + _HEADER.size <= size_bytes:
-            crc, length, kind = _HEADER.unpack_from(block, position)
-            start = position + _HEADER.size
+        while position + _RECORD_HEADER.size <= size_bytes:
+            crc, length, kind = _RECORD_HEADER.unpack_from(block, position)
+            start = position + _RECORD_HEADER.size
             computed = crc32c(view[start - 1 : start + length])
             if (
                 ((computed >> 15 | computed << 17) + 0xA282EAD8) & 0xFFFFFFFF != crc
@@ -100,7 +100,7 @@ def find_broken_batch(log: BinaryIO) -> InvalidBatch | None:
                 is_followed = _has_later_batch(
                     block, position, log, _next_sequence_number(earlier, latest), at
                 )
-                return InvalidBatch(at, is_followed, _lacks_sector(block, position))
+                return InvalidBatch(at, is_followed, _has_unwritten_sector(block, position))
             if batch_start is None:
                 earlier, latest = latest, block[start : start + min(length, _BATCH_HEADER.size)]
                 batch_start = offset + position
@@ -151,16 +151,16 @@ def _has_later_batch(
         number: The lowest sequence number that a later batch can have; None if this log has none.
         at: The offset in the log at which the invalid batch starts.
     """
-    while len(block) >= position + _HEADER.size:
-        _, length, _ = _HEADER.unpack_from(block, position)
-        start = position + _HEADER.size
+    while len(block) >= position + _RECORD_HEADER.size:
+        _, length, _ = _RECORD_HEADER.unpack_from(block, position)
+        start = position + _RECORD_HEADER.size
         candidates = [position, start + length]
         candidates += (
-            match.start() - _HEADER.size + 1
+            match.start() - _RECORD_HEADER.size + 1
             for match in _BATCH_START_PATTERN.finditer(block, start)
         )
         for candidate in candidates:
-            start = candidate + _HEADER.size
+            start = candidate + _RECORD_HEADER.size
             numbered = int.from_bytes(block[start : start + 8], "little")
             if (number is None or number <= numbered <= number + log.tell() - at) and _starts_batch(
                 block, candidate
@@ -171,13 +171,15 @@ def _has_later_batch(
 
 
 def _starts_batch(block: bytes, position: int) -> bool:
-    if position + _HEADER.size > len(block):
+    if position + _RECORD_HEADER.size > len(block):
         return False
-    crc, length, kind = _HEADER.unpack_from(block, position)
-    end = position + _HEADER.size + length
+    crc, length, kind = _RECORD_HEADER.unpack_from(block, position)
+    end = position + _RECORD_HEADER.size + length
     if kind not in (_FULL, _FIRST) or end > len(block):
         return False
-    return _masked_crc(crc32c(memoryview(block)[position + _HEADER.size - 1 : end])) == int(crc)
+    return _masked_crc(crc32c(memoryview(block)[position + _RECORD_HEADER.size - 1 : end])) == int(
+        crc
+    )
 
 
 def _has_flipped_bit(block: bytes, position: int) -> bool:
@@ -189,25 +191,25 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
     A bit in a sector of zeros does not count. That sector may never have been written, and may have
     been meant to hold just one set bit.
     """
-    crc, length, _ = _HEADER.unpack_from(block, position)
-    end = position + _HEADER.size + length
+    crc, length, _ = _RECORD_HEADER.unpack_from(block, position)
+    end = position + _RECORD_HEADER.size + length
     if end > len(block):
         return False
-    computed = crc32c(memoryview(block)[position + _HEADER.size - 1 : end])
+    computed = crc32c(memoryview(block)[position + _RECORD_HEADER.size - 1 : end])
     if (difference := _masked_crc(computed) ^ crc).bit_count() == 1:
-        return _is_written(block, position, position + (difference.bit_length() - 1) // 8)
+        return _is_sector_written(block, position, position + (difference.bit_length() - 1) // 8)
     rotated = crc - 0xA282EAD8 & 0xFFFFFFFF
     changed = computed ^ (rotated >> 17 | rotated << 15) & 0xFFFFFFFF
     # Start with the last bit's effect on the CRC, and work backwards.
-    change = _POLYNOMIAL
+    change = _CRC32C_POLYNOMIAL
     for bit in range(8 * (length + 1)):
         if change == changed:
-            return _is_written(block, position, end - 1 - bit // 8)
-        change = change >> 1 ^ (_POLYNOMIAL if change & 1 else 0)
+            return _is_sector_written(block, position, end - 1 - bit // 8)
+        change = change >> 1 ^ (_CRC32C_POLYNOMIAL if change & 1 else 0)
     return False
 
 
-def _is_written(block: bytes, position: int, offset: int) -> bool:
+def _is_sector_written(block: bytes, position: int, offset: int) -> bool:
     """Return whether the sector that contains ``offset`` has any nonzero bytes.
 
     Bytes before ``position`` are ignored.
@@ -218,10 +220,10 @@ def _is_written(block: bytes, position: int, offset: int) -> bool:
 
 def _has_corrupt_length(block: bytes, position: int) -> bool:
     """Return whether a record would be valid with a different length field."""
-    crc, length, kind = _HEADER.unpack_from(block, position)
+    crc, length, kind = _RECORD_HEADER.unpack_from(block, position)
     if not _FULL <= kind <= _LAST:
         return False
-    start = position + _HEADER.size
+    start = position + _RECORD_HEADER.size
     computed = crc32c(bytes((kind,)))
     for end in range(start, len(block) + 1):
         if _masked_crc(computed) == crc:
@@ -230,56 +232,56 @@ def _has_corrupt_length(block: bytes, position: int) -> bool:
     return False
 
 
-def _lacks_sector(block: bytes, position: int) -> bool:
+def _has_unwritten_sector(block: bytes, position: int) -> bool:
     """Return whether part of an invalid record seems never to have reached the disk.
 
     The signs are a sector of zeros, or zeros up to the end of a page. The latter occurs if the
     kernel writes a page to disk while the record is still being copied into it.
     """
-    _, length, _ = _HEADER.unpack_from(block, position)
-    end = min(position + _HEADER.size + length, len(block))
+    _, length, _ = _RECORD_HEADER.unpack_from(block, position)
+    end = min(position + _RECORD_HEADER.size + length, len(block))
     sectors = range(position - position % _SECTOR_BYTES, end, _SECTOR_BYTES)
     pages = range(position - position % _PAGE_BYTES, end, _PAGE_BYTES)
-    return not all(_is_written(block, position, sector) for sector in sectors) or any(
+    return not all(_is_sector_written(block, position, sector) for sector in sectors) or any(
         block[: page + _PAGE_BYTES].endswith(_UNWRITTEN_PAGE_END) for page in pages
     )
 
 
-class Tables(NamedTuple):
+class ManifestFiles(NamedTuple):
     """The files that a LevelDB manifest lists, after all its edits have been applied."""
 
     #: The number of the oldest log that has not been flushed to tables; None if there is none.
     log_number: int | None
     #: The numbers of the tables.
-    live: frozenset[int]
+    table_numbers: frozenset[int]
 
 
-def read_tables(manifest: bytes) -> Tables | None:
+def parse_manifest(manifest: bytes) -> ManifestFiles | None:
     """Parse the intact part of a manifest. Returns None if the file is not a manifest."""
     log_number, live = None, set()
     try:
         for change in _valid_batches(manifest):
             position = 0
             while position < len(change):
-                tag, position = _varint(change, position)
+                tag, position = _decode_varint(change, position)
                 values = []
                 for field in _MANIFEST_FIELDS_BY_TAG[tag]:
-                    value, position = _varint(change, position)
+                    value, position = _decode_varint(change, position)
                     if field == "s":
                         position += value
                     values.append(value)
                 if tag == _LOG_NUMBER_TAG:
                     log_number = values[0]
-                elif tag == _REMOVED_TAG:
+                elif tag == _TABLE_REMOVED_TAG:
                     live.discard(values[1])
-                elif tag == _ADDED_TAG:
+                elif tag == _TABLE_ADDED_TAG:
                     live.add(values[1])
     except (ValueError, LookupError):
         return None
-    return Tables(log_number, frozenset(live))
+    return ManifestFiles(log_number, frozenset(live))
 
 
-class Changes(NamedTuple):
+class SequenceRange(NamedTuple):
     """The range of sequence numbers in a write-ahead log."""
 
     first: int
@@ -287,27 +289,27 @@ class Changes(NamedTuple):
     stop: int
 
 
-def sequence_range_of(log: bytes) -> Changes | None:
+def sequence_range_of(log: bytes) -> SequenceRange | None:
     """Return the sequence numbers in the intact part of a log; None if it has no batch."""
     numbered = [
         _BATCH_HEADER.unpack_from(batch)
         for batch in _valid_batches(log)
         if len(batch) >= _BATCH_HEADER.size
     ]
-    return Changes(numbered[0][0], sum(numbered[-1])) if numbered else None
+    return SequenceRange(numbered[0][0], sum(numbered[-1])) if numbered else None
 
 
 def _valid_batches(log: bytes) -> Iterator[bytes]:
     """Yield a log's batches, reassembled from their records, up to the first invalid one."""
-    found = find_broken_batch(io.BytesIO(log))
+    found = find_invalid_batch(io.BytesIO(log))
     end = found.at if found is not None else len(log)
     batch = b""
     for first in range(0, end, _BLOCK_BYTES):
         block = log[first : min(first + _BLOCK_BYTES, end)]
         position = 0
-        while position + _HEADER.size <= len(block):
-            _, length, kind = _HEADER.unpack_from(block, position)
-            position += _HEADER.size + length
+        while position + _RECORD_HEADER.size <= len(block):
+            _, length, kind = _RECORD_HEADER.unpack_from(block, position)
+            position += _RECORD_HEADER.size + length
             payload = block[position - length : position]
             batch = payload if kind in (_FULL, _FIRST) else batch + payload
             if kind in (_FULL, _LAST):
@@ -318,7 +320,7 @@ def _masked_crc(crc: int) -> int:
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 
-def _varint(encoded: bytes, position: int) -> tuple[int, int]:
+def _decode_varint(encoded: bytes, position: int) -> tuple[int, int]:
     """Decode a varint, and return its value and the position after it."""
     value = 0
     for shift in range(0, 64, 7):

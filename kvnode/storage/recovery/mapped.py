@@ -26,17 +26,17 @@ from typing import Final
 from kvnode.storage.recovery.powercut import manifest_tables
 
 #: The fault handler's output file. It is empty unless there was a fault.
-FAULT_NAME: Final = "FAULT"
+FAULT_FILE_NAME: Final = "FAULT"
 #: The fault handler's name for SIGBUS.
 BUS_ERROR: Final = "Bus error"
 #: The magic number at the end of a complete table.
 _TABLE_MAGIC: Final = 0xDB4775248B80FB57.to_bytes(8, "little")
-_READ_BYTES: Final = 1024 * 1024
+_READ_CHUNK_BYTES: Final = 1024 * 1024
 
 
 def watch_for_faults(directory: Path) -> None:
     """Record any fatal signal in a file, for the next start to find. Raises OSError."""
-    with (directory / FAULT_NAME).open("wb") as fault_file:
+    with (directory / FAULT_FILE_NAME).open("wb") as fault_file:
         # The fault handler needs only a descriptor, and never closes it.
         faulthandler.enable(os.dup(fault_file.fileno()), all_threads=False)
 
@@ -46,12 +46,12 @@ def last_fault(directory: Path) -> str:
 
     Call this before ``watch_for_faults``, which clears the record. Raises OSError.
     """
-    fault_file = directory / FAULT_NAME
+    fault_file = directory / FAULT_FILE_NAME
     text = fault_file.read_text(encoding="utf-8", errors="replace") if fault_file.exists() else ""
     return text.partition("\n")[0].removeprefix("Fatal Python error: ")
 
 
-def unreadable_table(directory: Path) -> str | None:
+def describe_unreadable_table(directory: Path) -> str | None:
     """Return a description of the first unreadable or truncated table, or None.
 
     Raises OSError for any error other than EIO.
@@ -68,7 +68,7 @@ def unreadable_table(directory: Path) -> str | None:
 
 def is_unreadable(path: Path) -> bool:
     """Return whether reading a file fails with EIO. Raises OSError on other errors."""
-    buffer = bytearray(_READ_BYTES)
+    buffer = bytearray(_READ_CHUNK_BYTES)
     try:
         with path.open("rb", buffering=0) as opened:
             while opened.readinto(buffer):

@@ -34,9 +34,9 @@ from typing import NamedTuple
 
 from kvnode.storage.recovery.logcheck import (
     InvalidBatch,
-    Tables,
-    find_broken_batch,
-    read_tables,
+    ManifestFiles,
+    find_invalid_batch,
+    parse_manifest,
     sequence_range_of,
 )
 
@@ -56,9 +56,9 @@ class Inspection(NamedTuple):
     """The corruption or the torn writes that were found in a database's files."""
 
     #: A description of the corruption; None if there is none.
-    damage: str | None
+    corruption: str | None
     #: The torn writes, in the order in which they must be truncated. Empty if there is corruption.
-    cuts: Sequence[Truncation] = ()
+    truncations: Sequence[Truncation] = ()
 
 
 def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
@@ -67,14 +67,14 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
     Args:
         synced: Whether each batch was synced before the next one was written (rule 2).
     """
-    manifest = _manifest(directory)
+    manifest = _current_manifest(directory)
     if manifest is None:
         return Inspection("its CURRENT file does not name a manifest")
     content = manifest.read_bytes()
-    cuts = []
-    if broken := find_broken_batch(BytesIO(content)):
-        cuts.append(Truncation(manifest, broken.at, len(content)))
-    tables = read_tables(content[: broken.at] if broken else content)
+    truncations = []
+    if broken := find_invalid_batch(BytesIO(content)):
+        truncations.append(Truncation(manifest, broken.at, len(content)))
+    tables = parse_manifest(content[: broken.at] if broken else content)
     damaged = f"{manifest.name} is damaged at byte {broken.at if broken else 0}"
     if tables is None or tables.log_number is None or (broken and broken.is_corruption):
         return Inspection(damaged)
@@ -84,28 +84,30 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
     logs = _unflushed_logs(directory, tables.log_number)
     for index, log in enumerate(logs):
         with log.open("rb") as opened:
-            broken = find_broken_batch(opened)
+            broken = find_invalid_batch(opened)
         if broken is None and (synced or _continues_in_next_log(log, logs[index + 1 :])):
             continue
         if broken and not _is_torn_write(broken, is_last=log == logs[-1], synced=synced):
             return Inspection(f"{log.name} is damaged at byte {broken.at}")
         # Truncate the newest log first, so that the next start can finish after an interruption.
         sizes = [(later, later.stat().st_size) for later in reversed(logs[index + 1 :])]
-        cuts += [Truncation(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes]
+        truncations += [
+            Truncation(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes
+        ]
         if broken:
-            cuts.append(Truncation(log, broken.at, log.stat().st_size))
+            truncations.append(Truncation(log, broken.at, log.stat().st_size))
         break
-    return Inspection(None, cuts)
+    return Inspection(None, truncations)
 
 
 def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Truncation]:
     """Truncate a database's torn writes, and return the truncations. Raises OSError."""
-    cuts = inspect_files(directory, synced=synced).cuts
-    for cut in cuts:
-        with cut.file.open("r+b") as opened:
-            opened.truncate(cut.at)
+    truncations = inspect_files(directory, synced=synced).truncations
+    for truncation in truncations:
+        with truncation.file.open("r+b") as opened:
+            opened.truncate(truncation.at)
             os.fsync(opened.fileno())
-    return cuts
+    return truncations
 
 
 def manifest_tables(directory: Path) -> Sequence[Path]:
@@ -113,9 +115,9 @@ def manifest_tables(directory: Path) -> Sequence[Path]:
 
     The directory may hold further tables that were being written when the process died.
     """
-    manifest = _manifest(directory) if (directory / "CURRENT").is_file() else None
-    tables = read_tables(manifest.read_bytes()) if manifest is not None else None
-    live = tables.live if tables is not None else frozenset()
+    manifest = _current_manifest(directory) if (directory / "CURRENT").is_file() else None
+    tables = parse_manifest(manifest.read_bytes()) if manifest is not None else None
+    live = tables.table_numbers if tables is not None else frozenset()
     return [
         table
         for table in sorted(directory.glob("*.ldb"))
@@ -137,7 +139,7 @@ def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
     return before is not None and (after is None or after.first == before.stop)
 
 
-def _manifest(directory: Path) -> Path | None:
+def _current_manifest(directory: Path) -> Path | None:
     """Return the manifest that ``CURRENT`` refers to; None if there is no such file."""
     name = (directory / "CURRENT").read_bytes().decode(errors="replace")
     known = name.startswith("MANIFEST-") and name.endswith("\n")
@@ -145,12 +147,12 @@ def _manifest(directory: Path) -> Path | None:
     return manifest if known and "/" not in name and manifest.is_file() else None
 
 
-def _missing_file(directory: Path, tables: Tables) -> str | None:
+def _missing_file(directory: Path, tables: ManifestFiles) -> str | None:
     """Return the name of a file that the manifest lists but that is missing, or None."""
     log = f"{tables.log_number:06d}.log"
     if tables.log_number and not (directory / log).exists():
         return f"the log {log}"
-    for table in sorted(tables.live):
+    for table in sorted(tables.table_numbers):
         if not any((directory / f"{table:06d}{end}").exists() for end in (".ldb", ".sst")):
             return f"the table {table:06d}.ldb"
     return None

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart, DatabaseCorrupt
-from kvnode.storage.database import check_key, create_database, locked
+from kvnode.storage.database import check_key_readable, create_database, locked
 from kvnode.storage.disk import BALLAST_NAME, FILESYSTEM_ENTRIES, sync_directory, write_synced
 from kvnode.storage.identity import Identity, Replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
-from kvnode.storage.recovery.mapped import FAULT_NAME
+from kvnode.storage.recovery.mapped import FAULT_FILE_NAME
 from kvnode.storage.recovery.powercut import Truncation, truncate_torn
 
 #: The marker file, which contains the reason why the database must not be opened again.
@@ -37,7 +37,7 @@ RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: used names with this prefix for a copy that then replaced the database.
 RECOVERY_COPY_NAME: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
-_NOT_MOVED: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_NAME, FAULT_NAME)
+_NON_DATABASE_FILES: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_NAME, FAULT_FILE_NAME)
 
 
 def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Replaced | None:
@@ -52,8 +52,8 @@ def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Repl
         for state in ("complete", "moving-in")
     ):
         raise CannotStart(
-            f"an earlier release was interrupted while it took back the database in {directory}: "
-            "start the node with that release once, which finishes it"
+            f"an earlier release was interrupted while recovering the database in {directory}: "
+            "start the node with that release once to finish the recovery"
         )
     try:
         reason = _find_corruption(directory)
@@ -81,7 +81,7 @@ def mark_corrupt(directory: Path, reason: str) -> None:
     sync_directory(directory)
 
 
-def has_set_aside(directory: Path) -> bool:
+def has_unrecovered_database(directory: Path) -> bool:
     """Return whether the directory still holds a replaced database that was not recovered."""
     return any(
         not (aside / RECOVERED_MARKER_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*")
@@ -93,7 +93,7 @@ def _find_corruption(directory: Path) -> str | None:
     if mark.exists():
         return mark.read_text(encoding="utf-8", errors="replace")
     try:
-        check_key(directory, IDENTITY_KEY)
+        check_key_readable(directory, IDENTITY_KEY)
     except DatabaseCorrupt as error:
         return str(error)
     return None
@@ -126,6 +126,6 @@ def new_set_aside_path(directory: Path, now_ms: int) -> Path:
 
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        stays = path.name in _NOT_MOVED or path.name in FILESYSTEM_ENTRIES
+        stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_ENTRIES
         if not stays and not path.name.startswith((ASIDE_PREFIX, RECOVERY_COPY_NAME)):
             yield path

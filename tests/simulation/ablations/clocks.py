@@ -50,7 +50,7 @@ def expiry_decided_by_a_wrong_clock(fetched, *_):
     return fetched
 
 
-@instead(ClockGuard, "_classify", "'a2' in", _WRONG_START)
+@instead(ClockGuard, "_update_skew_warning", "'a2' in", _WRONG_START)
 def peer_clocks_not_compared(*_):
     """Clock skew between nodes is never detected."""
 
@@ -107,7 +107,7 @@ def tombstones_dropped_before_their_deadline(self, original, partition, lifetime
     """A new tombstone below the purge mark is acknowledged and not stored."""
     is_below = lifetime.ends_at_ms // self.bucket_ms < self.purge_state(partition).purged_up_to
     if lifetime.family is DELETED and is_below:
-        return Admission.OVER
+        return Admission.OBSOLETE
     return original(self, partition, lifetime, vouched=vouched)
 
 
@@ -119,7 +119,7 @@ def tombstones_dropped_before_their_deadline(self, original, partition, lifetime
 )
 def future_documents_treated_as_new(self, partition, lifetime):
     """A rebuilt node keeps a document that is dated after every purged deletion."""
-    return self.admit(partition, lifetime, vouched=False) is Admission.LATE
+    return self.admit(partition, lifetime, vouched=False) is Admission.MAYBE_PURGED
 
 
 @ablation("a majority of its replicas do not have it", _WATERMARKS)

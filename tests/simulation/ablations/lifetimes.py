@@ -46,7 +46,7 @@ def purged_without_proof(patch):
     patch.setattr(Requester, "send_all", _answer_yes)
 
 
-@instead(Replica, "purges", "I6: ", played(random_lifetimes, 3))
+@instead(Replica, "purge_progress", "I6: ", played(random_lifetimes, 3))
 def promises_reported_as_purges(self):
     """A peer that has agreed to a purge counts as one that has purged."""
     every = enumerate(map(self.lifecycle.purge_state, range(self._partitions)))

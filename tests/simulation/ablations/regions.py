@@ -151,7 +151,7 @@ async def each_quorum_acknowledged_early(self, original, op, document_id, fields
     here = decode(document_id, fields[1])
     return [
         _RegionResult(region, 2, 2, 3, here)
-        for region in self._context.replica.region_states.others
+        for region in self._context.replica.region_states.other_active_regions
     ]
 
 
@@ -208,7 +208,7 @@ def returning_region_not_repaired(self, region, since_ms):
 @instead(Replica, "record_from_hints", "I4: back after it was purged", lambda: _WHATEVER(51))
 def hints_of_purged_documents_served(self, _, document_id):
     """A node serves a document from a hint, although it may have been purged since."""
-    return self.hints.merged(document_id, 0)
+    return self.hints.merged_record(document_id, 0)
 
 
 @instead(
@@ -226,6 +226,6 @@ async def replaced_host_keeps_its_hints(self, original, within_s, dismissed_by):
 @ablation("former-.* goes on", played(random_returns, 0, ["b"]))
 def replaced_hosts_not_detected(patch):
     """Peers check neither address nor process, so a replaced host passes for its replacement."""
-    patch.setattr(AccessRegistry, "successor", lambda self, node, place: None)
+    patch.setattr(AccessRegistry, "address_if_moved", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
     patch.setattr(Handshake, "peer_process", unsaid, raising=False)

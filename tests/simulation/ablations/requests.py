@@ -78,7 +78,7 @@ async def hint_dropped_without_acknowledgement(*to_whom):
 
 @instead(
     Hints,
-    "release",
+    "remove_hint",
     "I15: ",
     partial(test_handoff.test_hint_updated_during_delivery_is_delivered_again, 0),
 )

@@ -26,7 +26,9 @@ def _played(test):
 def reservations_not_exclusive(patch):
     """An owner reserves for, and votes for, every take that arrives before the tombstone."""
     patch.setattr(Reservations, "_reservation_token", lambda *_: None)
-    patch.setattr(Reservations, "_vote", lambda self, document_id, token, done, _: done(True))
+    patch.setattr(
+        Reservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
+    )
 
 
 @ablation(
@@ -35,7 +37,9 @@ def reservations_not_exclusive(patch):
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
-    patch.setattr(Reservations, "_vote", lambda self, document_id, token, done, _: done(True))
+    patch.setattr(
+        Reservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
+    )
 
 
 @instead(
@@ -67,7 +71,7 @@ def one_vote_wins(patch):
 )
 def takes_in_one_region(original, context, document_id):
     """A take needs a majority in its own region only."""
-    own = context.replica.region_states.own
+    own = context.replica.region_states.own_region
     return [one for one in original(context, document_id) if one.region == own]
 
 

@@ -88,11 +88,11 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "leave": "layout.leave",
         "forget": "layout.forget",
         "upgrade": _CommandGroup(
-            help="Check and finalize a rolling upgrade.",
+            help="Show the progress of a rolling upgrade, or finalize it.",
             commands={"status": "upgrade.status", "finalize": "upgrade.finalize"},
         ),
         "region": _CommandGroup(
-            help="Declare a region lost, or readmit it.",
+            help="Declare a region permanently lost, or readmit it.",
             commands={"gone": "regions.declare_gone", "back": "regions.readmit"},
         ),
     },
@@ -123,14 +123,14 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     "Planning and configuration": {
         "capacity": "capacity.capacity",
         "config": _CommandGroup(
-            help="Check cluster files.", commands={"check": "configuration.check_config"}
+            help="Validate configuration files.", commands={"check": "configuration.check_config"}
         ),
         "edge": _CommandGroup(
-            help="Print configurations for load balancers.",
+            help="Generate a configuration for Envoy or HAProxy.",
             commands={"config": "configuration.configure_edge"},
         ),
         "prometheus": _CommandGroup(
-            help="Print configuration for Prometheus.",
+            help="Generate files for monitoring with Prometheus.",
             commands={
                 "targets": "prometheus.list_targets",
                 "config": "prometheus.configure_prometheus",
@@ -140,7 +140,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     },
 }
 #: Longer than the first sentence of any help text.
-_SHORT_HELP_CHARS: Final = 1_000
+_SHORT_HELP_CHARS_MAX: Final = 1_000
 
 
 class _SectionedHelpGroup(TyperGroup):
@@ -153,7 +153,7 @@ class _SectionedHelpGroup(TyperGroup):
         for name, command in self.commands.items():
             section = getattr(command, "rich_help_panel", None)
             sections[section if isinstance(section, str) else "Commands"].append(
-                (name.ljust(width), command.get_short_help_str(_SHORT_HELP_CHARS))
+                (name.ljust(width), command.get_short_help_str(_SHORT_HELP_CHARS_MAX))
             )
         for section, rows in sections.items():
             with formatter.section(section):

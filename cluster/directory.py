@@ -57,7 +57,7 @@ _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 OPERATOR_FILE: Final = "operator.stele"
 #: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
-_REPLACED_PREFIX: Final = "replaced-"
+_REPLACED_DIRECTORY_PREFIX: Final = "replaced-"
 _MANAGED_ENTRIES: Final = (
     *(_CLUSTER_FILE, _UNFINISHED_CLUSTER_FILE, _REWRITTEN_CLUSTER_FILE, _SECRET_FILE),
     *("nodes", "log", "run"),
@@ -115,17 +115,17 @@ class ClusterDirectory:
         nodes = self.root / "nodes"
         return sorted(path.name for path in nodes.iterdir()) if nodes.is_dir() else []
 
-    def move_aside(self, node: str, timestamp: str) -> Path | None:
+    def archive_node_files(self, node: str, timestamp: str) -> Path | None:
         """Move a node's files into a new subdirectory. Return it, or None if there were no files.
 
         The files stay inside the node's directory, because that may be a mount point.
         """
         directory = self.node_directory(node)
         entries = _list_entries(directory) if directory.exists() else []
-        entries = [path for path in entries if not path.name.startswith(_REPLACED_PREFIX)]
+        entries = [path for path in entries if not path.name.startswith(_REPLACED_DIRECTORY_PREFIX)]
         if not entries:
             return None
-        aside = directory / f"{_REPLACED_PREFIX}{timestamp}"
+        aside = directory / f"{_REPLACED_DIRECTORY_PREFIX}{timestamp}"
         aside.mkdir(mode=0o700)
         # Move CURRENT first, so that an interruption leaves nothing that looks like a database.
         for path in sorted(entries, key=lambda path: path.name != "CURRENT"):
@@ -134,8 +134,8 @@ class ClusterDirectory:
 
     def replaced_directories(self, node: str) -> list[Path]:
         """Return the old databases that ``stele replace`` has kept for a node, oldest first."""
-        renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED_PREFIX}*"))
-        return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED_PREFIX}*"))]
+        renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED_DIRECTORY_PREFIX}*"))
+        return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED_DIRECTORY_PREFIX}*"))]
 
     def log_file(self, node: str) -> Path:
         return self.root / "log" / f"{node}.log"
@@ -148,22 +148,22 @@ class ClusterDirectory:
         return sorted(path.stem for path in (self.root / "run").glob("*.pid"))
 
     @property
-    def supervisor_lock(self) -> Path:
+    def supervisor_lock_file(self) -> Path:
         return self.root / "run" / "lock"
 
     def edge_nodes_file(self, region: str) -> Path:
         return self.root / "run" / f"edge-nodes-{region}.json"
 
     @property
-    def edge_file(self) -> Path:
+    def edge_config_file(self) -> Path:
         return self.root / "run" / "edge.json"
 
-    def process_path(self, name: str) -> Path:
+    def command_line_path(self, name: str) -> Path:
         """Return the path that appears in a process's command line, and so identifies the process.
 
         For a node this is its data directory, and for the load balancer its configuration file.
         """
-        return (self.edge_file if name == EDGE else self.node_directory(name)).resolve()
+        return (self.edge_config_file if name == EDGE else self.node_directory(name)).resolve()
 
     def has_cluster(self) -> bool:
         return self.cluster_file.exists()
@@ -282,8 +282,8 @@ class ClusterDirectory:
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         if mounted := ", ".join(str(place) for place in paths if place.is_mount()):
             raise UsageError(
-                f"{mounted} is a mount point, so nothing was removed. Stop the cluster and unmount "
-                "the disk first; its data is kept."
+                f"{mounted} is a mount point, so nothing was removed. Stop the cluster, unmount "
+                "the disk, and try again. The data on that disk will not be deleted."
             )
 
     def remove(self) -> list[Path]:

@@ -16,30 +16,31 @@ from typing import Final
 from cluster.errors import UsageError
 from kvnode.config.encodings import UTF_8, Unreadable
 
-#: The size limit of a line, row or object. ``entry_bytes_max`` raises it for large documents.
-ENTRY_BYTES_MAX: Final = 64 * 1024
+#: The size limit of a line, row or object. ``input_record_bytes_max`` raises it for large
+#: documents.
+INPUT_RECORD_BYTES_MAX: Final = 64 * 1024
 LINE_SEARCH_BYTES_MAX: Final = 16 * 1024 * 1024
 #: A line's number, counted from 1, and its bytes.
 Line = tuple[int, bytes]
-_VALUE_CHARS_MAX: Final = 40
+_SHOWN_VALUE_CHARS_MAX: Final = 40
 #: Python codecs that are not file encodings, or that would interpret escapes in the text.
 _NON_FILE_CODECS: Final = ("idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined")
 
 
-def entry_bytes_max(content_bytes_max: int) -> int:
+def input_record_bytes_max(content_bytes_max: int) -> int:
     """Return the size limit for one line, CSV row or JSON object in an input file.
 
     It is much larger than the content limit, because a JSON escape takes up to six bytes per byte
     of content.
     """
-    return max(ENTRY_BYTES_MAX, 6 * content_bytes_max + 32 * 1024)
+    return max(INPUT_RECORD_BYTES_MAX, 6 * content_bytes_max + 32 * 1024)
 
 
 def format_value(value: object) -> str:
     """Format an input value for a message: shortened, and without control characters."""
     text = json.dumps(value, default=str, ensure_ascii=False)
     text = "".join(char if char.isprintable() else "?" for char in text)
-    return text if len(text) <= _VALUE_CHARS_MAX else f"{text[:_VALUE_CHARS_MAX]}..."
+    return text if len(text) <= _SHOWN_VALUE_CHARS_MAX else f"{text[:_SHOWN_VALUE_CHARS_MAX]}..."
 
 
 def canonical_encoding(name: str | None) -> str | None:
@@ -70,8 +71,8 @@ def to_utf_8(blocks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
             yield text.encode()
     except UnicodeError as error:
         raise Unreadable(
-            f"the text is not valid {encoding} from here on; check whether the file is truncated, "
-            "or pass another --encoding"
+            f"part of the text is not valid {encoding}; check whether the file is truncated, or "
+            "pass another --encoding"
         ) from error
 
 
@@ -89,7 +90,7 @@ def count_line_breaks(text: str) -> int:
     return text.count("\n") + text.count("\r") - text.count("\r\n")
 
 
-def split_lines(blocks: Iterable[bytes], limit: int = ENTRY_BYTES_MAX) -> Iterator[Line]:
+def split_lines(blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX) -> Iterator[Line]:
     """Split a text into numbered lines. Raises Unreadable if a line never ends."""
     number = 1
     partial_line = b""
@@ -104,6 +105,10 @@ def split_lines(blocks: Iterable[bytes], limit: int = ENTRY_BYTES_MAX) -> Iterat
             partial_line = line[: limit + 1]
             dropped += len(line) - len(partial_line)
             if dropped > LINE_SEARCH_BYTES_MAX:
-                raise Unreadable(f"no line break within {LINE_SEARCH_BYTES_MAX:,} bytes", number)
+                raise Unreadable(
+                    f"no line break within {LINE_SEARCH_BYTES_MAX:,} bytes; check that this is a "
+                    "text file",
+                    number,
+                )
     if partial_line:
         yield number, partial_line

@@ -24,24 +24,23 @@ class CommandError(Exception):
     command reports a ``ConfigError`` like a ``UsageError``.
     """
 
-    #: The default exit code.
-    code: ClassVar[int] = EXIT_DEGRADED
+    default_exit_code: ClassVar[int] = EXIT_DEGRADED
 
     def __init__(self, message: str = "", exit_code: int | None = None) -> None:
         super().__init__(*filter(None, (message,)))
-        self.exit_code = self.code if exit_code is None else exit_code
+        self.exit_code = self.default_exit_code if exit_code is None else exit_code
 
 
 class UsageError(CommandError):
     """An argument, a file or a directory is invalid."""
 
-    code = EXIT_USAGE
+    default_exit_code = EXIT_USAGE
 
 
 class Interrupted(CommandError):
     """The user interrupted the command. The message states what is done and what still runs."""
 
-    code = 130
+    default_exit_code = 130
 
 
 @contextmanager

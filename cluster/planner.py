@@ -124,8 +124,8 @@ def plan_new_node(
     region_nodes = settings.region_nodes(chosen_region)
     if not region_nodes:
         raise UsageError(
-            f"cannot tell which region {name} is for. Pass --region, or append ,region=NAME to "
-            f"its host. The regions are {', '.join(regions)}."
+            f"cannot tell which region node {name} belongs to. Pass --region, or use the form "
+            f"{name}=HOST,region=NAME. The regions are {', '.join(regions)}."
         )
     zone_sizes = Counter(node.zone for node in region_nodes)
     host = host or region_nodes[-1].host
@@ -163,7 +163,7 @@ def node_number(name: str) -> int:
     return int(name[len(name.rstrip("0123456789")) :] or 0)
 
 
-def rebase_host_settings(
+def reapply_host_overrides(
     own: Mapping[str, object], before: ClusterSettings, after: ClusterSettings, source: str
 ) -> ClusterSettings:
     """Return the settings ``after``, with one host's own overrides applied on top.

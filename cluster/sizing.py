@@ -114,7 +114,7 @@ def plan(workload: Workload) -> Plan:
         for nodes in range(workload.copies, nodes_max + 1):
             if (usage := node_usage(part, nodes)).is_within_limits:
                 return Plan(clusters, nodes, usage)
-    raise AssertionError("unreachable, because the loop over cluster counts is endless")
+    raise AssertionError("unreachable: the loop above ends only by returning")
 
 
 def node_usage(workload: Workload, nodes: int) -> NodeUsage:

@@ -50,9 +50,9 @@ class _TLSContexts(NamedTuple):
     """The TLS contexts with which an operator connects to a node."""
 
     #: For the operations listener.
-    operations_port: ssl.SSLContext
+    operations_context: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
-    client_port: ssl.SSLContext
+    http_api_context: ssl.SSLContext
 
 
 class WrongNode(OSError):
@@ -104,7 +104,7 @@ def is_secure(node: NodeSettings) -> bool:
 def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
     """Return the TLS context for a node's HTTP API, or None if the cluster has no TLS."""
     contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
-    return None if contexts is None else contexts.client_port
+    return None if contexts is None else contexts.http_api_context
 
 
 def url(node: NodeSettings, port: int) -> str:
@@ -117,11 +117,11 @@ def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTP
     contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
     if contexts is None:
         return http.client.HTTPConnection(node.host, port, timeout=timeout_s)
-    if port == node.http_port and contexts.client_port is not contexts.operations_port:
+    if port == node.http_port and contexts.http_api_context is not contexts.operations_context:
         return http.client.HTTPSConnection(
-            node.host, port, timeout=timeout_s, context=contexts.client_port
+            node.host, port, timeout=timeout_s, context=contexts.http_api_context
         )
-    return _NodeConnection(node, port, timeout_s, contexts.operations_port)
+    return _NodeConnection(node, port, timeout_s, contexts.operations_context)
 
 
 class ResponseTimeout(TimeoutError):

@@ -24,7 +24,7 @@ _CONCURRENCY_MAX: Final = 128
 class Unreachable(CommandError):
     """No node responds."""
 
-    code = EXIT_UNREACHABLE
+    default_exit_code = EXIT_UNREACHABLE
 
 
 def map_in_threads(function: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
@@ -55,16 +55,16 @@ class Responses(Generic[_Result]):
 
 def first_response(nodes: Sequence[NodeSettings], request: Request[_Result]) -> _Result:
     """Query the nodes in turn, and return the first response. Raises Unreachable."""
-    missing: list[NoResponse] = []
+    errors: list[NoResponse] = []
     for node in nodes:
         response = try_request(node, request)
         if not isinstance(response, NoResponse):
             return response
-        missing.append(response)
-    raise unreachable_error(nodes, *missing)
+        errors.append(response)
+    raise unreachable_error(nodes, *errors)
 
 
-def send_action(
+def send_admin_request(
     node: NodeSettings,
     path: str,
     response_type: type[_Result],

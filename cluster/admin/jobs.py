@@ -35,8 +35,8 @@ def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress
     progress = Progress(console=console, transient=True, disable=not console.is_terminal)
     with interruptible(f"the nodes continue in the background; {advice}"), progress:
         task = progress.add_task("")
-        while work := poll():
-            description, done, total = work
+        while job_progress := poll():
+            description, done, total = job_progress
             progress.update(task, description=description, completed=done, total=total)
             time.sleep(_POLL_INTERVAL_S)
 
@@ -70,7 +70,7 @@ def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     return list(views.values())
 
 
-def first_member(settings: ClusterSettings, region: str) -> NodeSettings:
+def layout_change_initiator(settings: ClusterSettings, region: str) -> NodeSettings:
     """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
     return find_node(settings, current_layout(settings, region).begins_at)
 
@@ -84,7 +84,7 @@ def follow_layout_change(
         after: The epoch (version number) of the layout before the change.
     """
 
-    def work() -> JobProgress | None:
+    def poll_progress() -> JobProgress | None:
         views = layout_views(settings, region)
         view = newest_view(views)
         if view.own.is_stable and view.own.epoch > after:
@@ -92,7 +92,7 @@ def follow_layout_change(
         total = max(view.moves_total for view in views)
         return f"region {region}: {describe_phase(view)}", replicas_moved(views), total
 
-    _show_progress(console, "`stele layout --watch` shows the progress", work)
+    _show_progress(console, "`stele layout --watch` shows the progress", poll_progress)
     return current_layout(settings, region)
 
 
@@ -108,20 +108,20 @@ def follow_jobs(
         jobs: The job of each node. It is updated in place with the latest states.
         describe: Returns a job's text for the progress bar.
     """
-    lost = list[str]()
+    unresponsive = list[str]()
 
     def fetch_job(node: NodeSettings, timeout_s: float) -> JobView:
         return api.get(f"/admin/jobs/{jobs[node.id].id}", JobView)(node, timeout_s)
 
-    def work() -> JobProgress | None:
-        known = {name: job for name, job in jobs.items() if name not in lost}
+    def poll_progress() -> JobProgress | None:
+        known = {name: job for name, job in jobs.items() if name not in unresponsive}
         running = [node for node in nodes if node.id in known and known[node.id].state == "running"]
         if not running:
             return None
         responses = Responses(running, fetch_job)
         for name, error in responses.errors.items():
             print_text(console, f"{name} stopped responding ({error})")
-        lost.extend(responses.errors)
+        unresponsive.extend(responses.errors)
         jobs.update(responses.received)
         done, total = (
             sum(getattr(job, field) for job in known.values()) for field in ("done", "total")
@@ -132,5 +132,5 @@ def follow_jobs(
             total,
         )
 
-    _show_progress(console, "`stele doctor` shows what is left", work)
-    return lost
+    _show_progress(console, "`stele doctor` shows what is left", poll_progress)
+    return unresponsive

@@ -42,7 +42,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED, Index, Records
+from cluster.backup.index import ERASED_FAMILY, Index, RecordDigests
 from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import NodeFailed, Nodes
 from cluster.backup.reading import Backup, decode_line
@@ -73,7 +73,7 @@ _RANGES_PER_REQUEST_MAX: Final = 1024
 CLOCK_SKEW_MS: Final = 10_000
 #: If the backup has no complete layer, its documents are assumed to have been alive at this time.
 #: It is earlier than any deletion, but later than 1970 by more than any request timeout.
-_EARLIEST_ALIVE_TIME_MS: Final = 86_400_000
+_DEFAULT_KNOWN_ALIVE_AT_MS: Final = 86_400_000
 #: The number of partitions that ``compare`` processes at a time.
 _PARTITIONS_PER_GROUP: Final = 16
 #: The limit on missing documents that are listed by id.
@@ -92,18 +92,18 @@ class Comparison:
     write_line: Callable[[int, bytes], None]
 
     def __post_init__(self) -> None:
-        self._cluster_info = self.nodes.about
+        self._cluster_info = self.nodes.cluster_info
         self._digests_by_partition = {
             partition: self.index.digests(partition) for partition in self.partitions
         }
-        self._records_by_range: dict[TreeRange, Records] = {}
+        self._records_by_range: dict[TreeRange, RecordDigests] = {}
         #: The ids of the tombstones in the loaded tree ranges.
         self._deleted_ids: set[bytes] = set()
         #: The subset of ``_deleted_ids`` that was erased.
         self._erased_ids: set[bytes] = set()
         self._changed_ranges: set[TreeRange] = set()
         #: By partition and family, the first bucket that has not ended.
-        self._first_open_bucket: Counter[tuple[int, int]] = Counter()
+        self._first_current_bucket: Counter[tuple[int, int]] = Counter()
         #: By partition, the nodes that were read completely.
         self.nodes_read_by_partition: dict[int, list[str]] = {}
         #: The nodes that could not be read completely, each with the reason.
@@ -154,7 +154,7 @@ class Comparison:
         In these partitions, either too few replicas were read, or the replicas could not determine
         a document's state.
         """
-        cluster_info = self.nodes.about
+        cluster_info = self.nodes.cluster_info
 
         def has_quorum(read: Sequence[str]) -> bool:
             regions = [
@@ -173,12 +173,12 @@ class Comparison:
             if partition in self.undetermined_partitions or not has_quorum(read)
         ]
 
-    def changed_ranges(self) -> dict[TreeRange, Records]:
+    def changed_ranges(self) -> dict[TreeRange, RecordDigests]:
         """Return the Merkle tree ranges that this run changed, sorted, each with its records."""
         return {
             tree_range: {
                 document_id: digest
-                for document_id, digest in self._records_in(tree_range).items()
+                for document_id, digest in self._backup_records(tree_range).items()
                 if tree_range.family != EXPIRING or document_id not in self._expired_ids
             }
             for tree_range in sorted(self._changed_ranges)
@@ -195,12 +195,12 @@ class Comparison:
             self.errors_by_node[node] = str(error)
 
     async def _fetch_trees(self, *, leaves: bool) -> dict[str, list[Tree]]:
-        trees: dict[str, list[Tree]] = {node: [] for node in self.nodes.up()}
+        trees: dict[str, list[Tree]] = {node: [] for node in self.nodes.available_nodes()}
         request = TreesRequest(list(self._digests_by_partition), leaves)
 
         async def fetch(node: str) -> None:
             with self._catch_node_failure(node):
-                trees[node] = (await self.nodes.ask(node, request, Trees)).trees
+                trees[node] = (await self.nodes.query(node, request, Trees)).trees
 
         await asyncio.gather(*map(fetch, trees))
         return trees
@@ -214,7 +214,9 @@ class Comparison:
                     with self._catch_node_failure(node):
                         async for page in self._fetch_pages(node, HintedRequest(tree.partition)):
                             hinted[node] += [
-                                row for row in page if self._is_current_range(self._range_of(row))
+                                row
+                                for row in page
+                                if self._is_current_range(self._range_of_row(row))
                             ]
         return hinted
 
@@ -223,7 +225,7 @@ class Comparison:
     ) -> AsyncIterator[list[Row]]:
         """Yield all pages of the response to a request. Raises NodeFailed."""
         while True:
-            response = await self.nodes.ask(node, request, Rows)
+            response = await self.nodes.query(node, request, Rows)
             yield response.rows
             if isinstance(request, PageRequest) and response.places:
                 request = replace(request, places=response.places, after=response.after)
@@ -239,7 +241,7 @@ class Comparison:
         for tree in trees:
             for family, first in ((EXPIRING, tree.first_expiring), (DELETED, tree.first_deleted)):
                 bucket = tree.partition, family
-                self._first_open_bucket[bucket] = max(first, self._first_open_bucket[bucket])
+                self._first_current_bucket[bucket] = max(first, self._first_current_bucket[bucket])
         for digests in self._digests_by_partition.values():
             for tree_range in [
                 tree_range for tree_range in digests if not self._is_current_range(tree_range)
@@ -255,7 +257,9 @@ class Comparison:
 
     def _is_current_range(self, tree_range: TreeRange) -> bool:
         """Return True, unless the range is a time bucket that the nodes have dropped."""
-        return tree_range.number >= self._first_open_bucket[tree_range.partition, tree_range.family]
+        return (
+            tree_range.number >= self._first_current_bucket[tree_range.partition, tree_range.family]
+        )
 
     async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
         """Download each partition that is not in the backup yet from one of its replicas.
@@ -298,16 +302,16 @@ class Comparison:
         # Load the tombstones first, so that a stale live copy on this node cannot undo a delete.
         for tree_range in differing:
             if tree_range.family == DELETED:
-                self._records_in(tree_range)
+                self._backup_records(tree_range)
         for start in range(0, len(differing), _RANGES_PER_REQUEST_MAX):
             ranges = differing[start : start + _RANGES_PER_REQUEST_MAX]
-            listed: dict[TreeRange, Records] = {tree_range: {} for tree_range in ranges}
+            listed: dict[TreeRange, RecordDigests] = {tree_range: {} for tree_range in ranges}
             async for rows in self._fetch_pages(node, PageRequest([*ranges])):
                 for row in rows:
-                    listed.setdefault(self._range_of(row), {})[row.id] = row.digest
+                    listed.setdefault(self._range_of_row(row), {})[row.id] = row.digest
             differing_ids: list[bytes] = []
             for tree_range, on_node in listed.items():
-                in_backup = self._records_in(tree_range)
+                in_backup = self._backup_records(tree_range)
                 self._absence_counts_by_range[tree_range].update(
                     document_id for document_id in in_backup if document_id not in on_node
                 )
@@ -332,7 +336,8 @@ class Comparison:
             # Purged content is removed from the backup, so a cluster that has lost its disks must
             # not be mistaken for one that has purged, even without a complete layer.
             alive_ms = max(
-                self.index.deletions_complete_to_ms(tree_range.partition), _EARLIEST_ALIVE_TIME_MS
+                self.index.deletions_complete_to_ms(tree_range.partition),
+                _DEFAULT_KNOWN_ALIVE_AT_MS,
             )
             if tree_range.family == DELETED:
                 alive_ms = 0
@@ -362,7 +367,7 @@ class Comparison:
             current_range = self._current_range_by_id.get(document_id)
             for tree_range in ranges:
                 is_gone = document_id in purged or current_range not in (None, tree_range)
-                if is_gone and document_id in self._records_in(tree_range):
+                if is_gone and document_id in self._backup_records(tree_range):
                     self._set_record_digest(tree_range, document_id, None)
 
     def _range_digests(self, tree: Tree) -> dict[TreeRange, int]:
@@ -395,7 +400,7 @@ class Comparison:
         start = 0
         while start < len(differing_ids):
             ids = differing_ids[start : start + IDS_MAX]
-            response = await self.nodes.ask(node, RecordsRequest([*ids], alive_ms, VERSION), Rows)
+            response = await self.nodes.query(node, RecordsRequest([*ids], alive_ms, VERSION), Rows)
             ids = ids[: len(ids) - response.skipped]
             start += len(ids)
             absent.update(response.absent)
@@ -415,10 +420,10 @@ class Comparison:
     def _partition_of(self, document_id: bytes) -> int:
         return partition_of(document_id, self._cluster_info.partitions)
 
-    def _range_of(self, row: Row) -> TreeRange:
+    def _range_of_row(self, row: Row) -> TreeRange:
         return TreeRange(self._partition_of(row.id), row.family, row.number)
 
-    def _records_in(self, tree_range: TreeRange) -> Records:
+    def _backup_records(self, tree_range: TreeRange) -> RecordDigests:
         """Return the backup's records in a Merkle tree range, loading them on first use.
 
         The result is the cached dictionary, which the caller may modify.
@@ -427,15 +432,15 @@ class Comparison:
             self._records_by_range[tree_range] = self.index.records(tree_range)
             if tree_range.family == DELETED:
                 self._deleted_ids.update(self._records_by_range[tree_range])
-                self._erased_ids.update(self._records_in(_erased_ids_range(tree_range)))
+                self._erased_ids.update(self._backup_records(_erased_ids_range(tree_range)))
         return self._records_by_range[tree_range]
 
     def _is_in_backup(self, row: Row) -> bool:
-        return self._records_in(self._range_of(row)).get(row.id) == row.digest
+        return self._backup_records(self._range_of_row(row)).get(row.id) == row.digest
 
     def _add_record(self, row: Row) -> None:
         """Add a record to the backup, unless the backup has it already or has a newer state."""
-        tree_range = self._range_of(row)
+        tree_range = self._range_of_row(row)
         if tree_range.family != DELETED and row.id in self._deleted_ids:
             return
         is_erased = tree_range.family == DELETED and decode_line(row.line).erased
@@ -445,7 +450,7 @@ class Comparison:
         self._current_range_by_id[row.id] = tree_range
         if is_known:
             return
-        if tree_range.family == EXPIRING and self._has_expired(row):
+        if tree_range.family == EXPIRING and self._is_expired_and_not_in_backup(row):
             # Keep its digest for this run, because the other replicas have the record too.
             self._expired_ids.add(row.id)
             self._set_record_digest(tree_range, row.id, row.digest, changed=False)
@@ -455,14 +460,14 @@ class Comparison:
             self._set_record_digest(tree_range, row.id, row.digest)
             if is_erased:
                 self._erased_ids.add(row.id)
-                self._records_in(_erased_ids_range(tree_range))[row.id] = 0
+                self._backup_records(_erased_ids_range(tree_range))[row.id] = 0
                 self._changed_ranges.add(_erased_ids_range(tree_range))
 
-    def _has_expired(self, row: Row) -> bool:
+    def _is_expired_and_not_in_backup(self, row: Row) -> bool:
         """Return whether a document has expired and is not in the backup yet."""
         now_ms = self._cluster_info.now_ms
-        if row.number > now_ms // self._cluster_info.bucket_ms or row.id in self._records_in(
-            self._range_of(row)
+        if row.number > now_ms // self._cluster_info.bucket_ms or row.id in self._backup_records(
+            self._range_of_row(row)
         ):
             return False
         return decode_line(row.line).expires_at_ms <= now_ms
@@ -476,7 +481,7 @@ class Comparison:
             changed: Whether the range must be written to the backup's index.
         """
         records, digests = (
-            self._records_in(tree_range),
+            self._backup_records(tree_range),
             self._digests_by_partition[tree_range.partition],
         )
         before = records.pop(document_id, 0)
@@ -491,7 +496,7 @@ class Comparison:
 
 def _erased_ids_range(bucket: TreeRange) -> TreeRange:
     """Given a time bucket of tombstones, return the index range that lists its erased documents."""
-    return replace(bucket, family=ERASED)
+    return replace(bucket, family=ERASED_FAMILY)
 
 
 class Differences(msgspec.Struct):
@@ -523,12 +528,12 @@ async def compare(
         report: The progress callback. It receives the number of partitions just compared.
     """
     manifest, differences = backup.manifest, Differences()
-    if reason := describe_cluster_mismatch(backup.storage, manifest, nodes.about):
+    if reason := describe_cluster_mismatch(backup.storage, manifest, nodes.cluster_info):
         raise BackupError(f"{reason}. Choose the cluster that was backed up with --cluster.")
     index = Index(backup.storage, manifest.layers)
     known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_MS
 
-    def classify(_: int, text: bytes) -> None:
+    def count_difference(_: int, text: bytes) -> None:
         line = decode_line(text)
         if line.purged:
             differences.purged += 1
@@ -541,7 +546,7 @@ async def compare(
 
     for first in range(0, manifest.partitions, _PARTITIONS_PER_GROUP):
         partitions = range(first, min(first + _PARTITIONS_PER_GROUP, manifest.partitions))
-        comparison = Comparison(nodes, index, partitions, classify)
+        comparison = Comparison(nodes, index, partitions, count_difference)
         await comparison.run()
         differences.lost += len(comparison.lost_ids)
         differences.doubtful += len(comparison.incomplete_partitions())

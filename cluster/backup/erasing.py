@@ -31,11 +31,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED, Index, IndexWriter, Records, read_ranges
+from cluster.backup.index import ERASED_FAMILY, Index, IndexWriter, RecordDigests, read_ranges
 from cluster.backup.manifest import File, Layer, Manifest, Part
 from cluster.backup.reading import Backup, check_file, document_id_of, read_lines
-from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, BackupError, Storage
-from cluster.backup.writing import commit_file, earliest, write_file
+from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError, Storage
+from cluster.backup.writing import commit_file, earliest_nonzero_time, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, tail_of
 from kvnode.services.backup.lines import line_to_record
@@ -45,15 +45,17 @@ _REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
 _NO_DIGESTS: Final[frozenset[int]] = frozenset()
 
 
-def apply_erasure(storage: Storage, manifest: Manifest, now_ms: int) -> tuple[list[Layer], int]:
+def remove_obsolete_content(
+    storage: Storage, manifest: Manifest, now_ms: int
+) -> tuple[list[Layer], int]:
     """Write new versions of the backup files that hold erased, expired or purged content.
 
     Returns the layers to put into the manifest, and the number of lines that lost their content.
     """
-    erasure = _Erasure(storage, manifest, now_ms)
+    erasure = _ObsoleteContentRemover(storage, manifest, now_ms)
     erasure.plan()
     layers = [
-        replace(layer, parts=[*map(erasure.apply, layer.parts)], erasure_applied=True)
+        replace(layer, parts=[*map(erasure.rewrite_part, layer.parts)], erasure_applied=True)
         if layer.kind == "records"
         else layer
         for layer in manifest.layers
@@ -61,10 +63,10 @@ def apply_erasure(storage: Storage, manifest: Manifest, now_ms: int) -> tuple[li
     return layers, erasure.removed_count
 
 
-class _Erasure:
+class _ObsoleteContentRemover:
     """Removes erased, expired and purged content from a backup.
 
-    Call ``plan`` once to find that content, and then ``apply`` for each part.
+    Call ``plan`` once to find that content, and then ``rewrite_part`` for each part.
     """
 
     def __init__(self, storage: Storage, manifest: Manifest, now_ms: int) -> None:
@@ -81,7 +83,7 @@ class _Erasure:
         self._outdated_index_files: set[str] = set()
         self._files_to_rewrite: set[str] = set()
         #: By data file, its next ``review_at_ms``.
-        self._next_review_ms_by_file: dict[str, int] = {}
+        self._next_expiry_check_ms_by_file: dict[str, int] = {}
         self.removed_count = 0
 
     def plan(self) -> None:
@@ -104,8 +106,8 @@ class _Erasure:
             self._mark_outdated_index_files(partition, keep, buckets)
         for part in (part for layer in self._layers for part in layer.parts):
             if part.review_at_ms is None or 0 < part.review_at_ms <= self._now_ms:
-                self._mark_expired_and_purged(part)
-        self._mark_index_files_with_expired()
+                self._mark_expired_and_purged_documents(part)
+        self._mark_index_files_with_expired_records()
 
     def _mark_outdated_index_files(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
@@ -124,7 +126,7 @@ class _Erasure:
                         self._kept_digests_by_id[document_id] = keep[document_id]
                         self._outdated_index_files.add(name)
 
-    def _mark_expired_and_purged(self, part: Part) -> None:
+    def _mark_expired_and_purged_documents(self, part: Part) -> None:
         """Read a part's data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
@@ -137,7 +139,7 @@ class _Erasure:
                 if not self._is_expired_or_purged(partition, line):
                     # Tombstones are purged by the bucket, so there is nothing to do before it ends.
                     due_ms = (bucket + 1) * bucket_ms if is_deleted else line.ends_at_ms
-                    review_at_ms = earliest(review_at_ms, due_ms)
+                    review_at_ms = earliest_nonzero_time(review_at_ms, due_ms)
                     continue
                 if line.content is not None:
                     self._files_to_rewrite.add(part.data.name)
@@ -146,10 +148,10 @@ class _Erasure:
                 elif bucket == self._current_bucket:
                     self._expired_ids.add(document_id_of(line))
             if purged:
-                self._mark_versions_of_purged(partition, purged)
-        self._next_review_ms_by_file[part.data.name] = review_at_ms
+                self._mark_versions_of_purged_documents(partition, purged)
+        self._next_expiry_check_ms_by_file[part.data.name] = review_at_ms
 
-    def _mark_versions_of_purged(self, partition: int, purged: set[bytes]) -> None:
+    def _mark_versions_of_purged_documents(self, partition: int, purged: set[bytes]) -> None:
         """Schedule the removal of all earlier versions of the ``purged`` documents."""
         buckets = self._index.buckets(partition)
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
@@ -158,11 +160,11 @@ class _Erasure:
             purged.difference_update(self._index.records(tree_range))
         self._mark_outdated_index_files(partition, dict.fromkeys(purged, _NO_DIGESTS), buckets)
 
-    def _mark_index_files_with_expired(self) -> None:
+    def _mark_index_files_with_expired_records(self) -> None:
         for partition in range(self._manifest.partitions):
             for tree_range in self._index.buckets(partition):
                 if self._is_obsolete_bucket(tree_range):
-                    self._files_to_rewrite.update(self._index.files_listing(tree_range))
+                    self._files_to_rewrite.update(self._index.index_files_with_records(tree_range))
                 elif self._expired_ids and self._is_current_expiry_bucket(tree_range):
                     for name, records in self._index.history(tree_range):
                         if not self._expired_ids.isdisjoint(records):
@@ -188,13 +190,13 @@ class _Erasure:
     def _is_current_expiry_bucket(self, tree_range: TreeRange) -> bool:
         return tree_range.family == EXPIRING and tree_range.number == self._current_bucket
 
-    def apply(self, part: Part) -> Part:
+    def rewrite_part(self, part: Part) -> Part:
         """Remove the content that ``plan`` found from one part (a data file and its index file).
 
         Files that change are written under new names. Returns the part's new entry for the
         manifest.
         """
-        review_at_ms = self._next_review_ms_by_file.get(part.data.name, part.review_at_ms)
+        review_at_ms = self._next_expiry_check_ms_by_file.get(part.data.name, part.review_at_ms)
         part = replace(part, review_at_ms=review_at_ms)
         has_outdated_index = part.index.name in self._outdated_index_files
         if part.data.name in self._files_to_rewrite or (
@@ -205,7 +207,7 @@ class _Erasure:
             part = replace(part, index=self._rewrite_index(part.index))
         return part
 
-    def _classify_lines(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
+    def _lines_with_obsolete_flag(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
         """Yield (decoded line, JSON, whether to remove its content) for a part's lines."""
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
@@ -218,14 +220,14 @@ class _Erasure:
             yield line, text, is_obsolete
 
     def _has_obsolete_content(self, part: Part) -> bool:
-        return any(is_obsolete for _, _, is_obsolete in self._classify_lines(part))
+        return any(is_obsolete for _, _, is_obsolete in self._lines_with_obsolete_flag(part))
 
     def _rewrite_data(self, part: Part) -> Part:
         self._require_intact(part.data)
-        name, count = _next_revision_name(part.data.name, LINES_SUFFIX), 0
+        name, count = _next_revision_name(part.data.name, DATA_FILE_SUFFIX), 0
         with self._storage.create(name) as file:
             compressor = zstd.ZstdCompressor()
-            for line, text, is_obsolete in self._classify_lines(part):
+            for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
                 self.removed_count += is_obsolete
                 kept = _tombstone_json(line) if is_obsolete else text
                 count += bool(kept)
@@ -241,8 +243,8 @@ class _Erasure:
         name = _next_revision_name(index.name, INDEX_SUFFIX)
         return write_file(self._storage, name, writer.content())
 
-    def _kept_records(self, tree_range: TreeRange, records: Records) -> Records:
-        if tree_range.family == ERASED:
+    def _kept_records(self, tree_range: TreeRange, records: RecordDigests) -> RecordDigests:
+        if tree_range.family == ERASED_FAMILY:
             return records
         if self._is_obsolete_bucket(tree_range):
             return {}
@@ -262,7 +264,8 @@ class _Erasure:
         if fault := check_file(self._storage, file):
             raise BackupError(
                 f"{self._storage}/{file.name} {fault}, so erased and expired content can't be "
-                "removed; replace the file from a copy, or start a new backup and delete this one."
+                "removed from it. Restore that file from a copy, or start a new backup and "
+                "delete this one."
             )
 
 

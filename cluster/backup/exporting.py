@@ -135,7 +135,7 @@ def _create_stream_writer(
     if file_format is ExportFormat.JSONL:
 
         def write_json(line: Line) -> bool:
-            value: object = line if with_ids else _as_load_input(line, now_ms)
+            value: object = line if with_ids else _to_load_format(line, now_ms)
             stream.write(msgspec.json.encode(value).decode() + "\n")
             return True
 
@@ -146,7 +146,7 @@ def _create_stream_writer(
     rows.writerow(DOCUMENT_FIELDS)
 
     def write_row(line: Line) -> bool:
-        fields, content = _as_load_input(line, now_ms), line.content or ""
+        fields, content = _to_load_format(line, now_ms), line.content or ""
         if not _is_plain_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
             return False
         rows.writerow([fields.get(name, "") for name in DOCUMENT_FIELDS])
@@ -163,7 +163,7 @@ def _write_text_file(directory: Path, line: Line) -> bool:
     return True
 
 
-def _as_load_input(line: Line, now_ms: int) -> dict[str, object]:
+def _to_load_format(line: Line, now_ms: int) -> dict[str, object]:
     """Return a document as the JSON object that ``cluster.loading`` reads."""
     stored = decode_attributes(line.attributes)
     content = line.data if line.encoding else line.content or ""

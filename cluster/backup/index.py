@@ -12,8 +12,8 @@ Rules
 2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. An entry without records means that the range has become empty.
 4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have one
-   extra family, ERASED. Such a range lists the erased documents of the DELETED bucket with the same
-   number, so that a stale replica can't bring their content back.
+   extra family, ERASED_FAMILY. Such a range lists the erased documents of the DELETED bucket with
+   the same number, so that a stale replica can't bring their content back.
 
     file    := count(4) range*count record*
     range   := family(1) partition(2) number(8) digest(8) records(4)
@@ -26,18 +26,18 @@ from functools import reduce
 from operator import xor
 from typing import Final, NamedTuple
 
-from cluster.backup.manifest import File, Layer, deletions_complete_to
+from cluster.backup.manifest import File, Layer, deletion_coverage_lookup
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
 
 #: The family of ranges that list erased documents (rule 4).
-ERASED: Final = 3
+ERASED_FAMILY: Final = 3
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
 _RANGE_STRUCT: Final = struct.Struct(">BHQQI")
 _RECORD_STRUCT: Final = struct.Struct(">16sQ")
 
 #: Record digests by document id.
-Records = dict[bytes, int]
+RecordDigests = dict[bytes, int]
 
 
 class _RangeEntry(NamedTuple):
@@ -57,7 +57,7 @@ class Index:
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
         self._entries_by_partition: dict[int, dict[TreeRange, _RangeEntry]] = {}
-        self.deletions_complete_to_ms = deletions_complete_to(layers)
+        self.deletions_complete_to_ms = deletion_coverage_lookup(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for tree_range, entry in _read_entries(storage, part.index):
                 entries = self._entries_by_partition.setdefault(tree_range.partition, {})
@@ -69,10 +69,10 @@ class Index:
         return {
             tree_range: entry.digest
             for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
-            if entry.record_count and tree_range.family != ERASED
+            if entry.record_count and tree_range.family != ERASED_FAMILY
         }
 
-    def records_by_range(self, partitions: Iterable[int]) -> dict[TreeRange, Records]:
+    def records_by_range(self, partitions: Iterable[int]) -> dict[TreeRange, RecordDigests]:
         """Return all Merkle tree ranges of these partitions, sorted, each with its records."""
         return {
             tree_range: self.records(tree_range)
@@ -98,17 +98,17 @@ class Index:
         """Return the number of records in a Merkle tree range."""
         return next((entry.record_count for entry in self._entries_newest_first(tree_range)), 0)
 
-    def records(self, tree_range: TreeRange) -> Records:
+    def records(self, tree_range: TreeRange) -> RecordDigests:
         """Return the records in a Merkle tree range. Raises BackupError if they are corrupt."""
         entry = next(self._entries_newest_first(tree_range), None)
         return {} if entry is None else _read_records(self._storage, entry)
 
-    def history(self, tree_range: TreeRange) -> Iterator[tuple[str, Records]]:
+    def history(self, tree_range: TreeRange) -> Iterator[tuple[str, RecordDigests]]:
         """Yield each version of a Merkle tree range, newest first, as (index file, records)."""
         for entry in self._entries_newest_first(tree_range):
             yield entry.file, _read_records(self._storage, entry)
 
-    def files_listing(self, tree_range: TreeRange) -> list[str]:
+    def index_files_with_records(self, tree_range: TreeRange) -> list[str]:
         """Return the names of the index files that list any record in a Merkle tree range."""
         return [
             entry.file for entry in self._entries_newest_first(tree_range) if entry.record_count
@@ -139,7 +139,7 @@ class Index:
         return documents, deletions
 
 
-def read_ranges(storage: Storage, file: File) -> Iterator[tuple[TreeRange, Records]]:
+def read_ranges(storage: Storage, file: File) -> Iterator[tuple[TreeRange, RecordDigests]]:
     """Yield each Merkle tree range in an index file with its records. Raises BackupError."""
     for tree_range, entry in _read_entries(storage, file):
         yield tree_range, _read_records(storage, entry)
@@ -167,7 +167,7 @@ def _read_entries(storage: Storage, file: File) -> list[tuple[TreeRange, _RangeE
     return entries
 
 
-def _read_records(storage: Storage, entry: _RangeEntry) -> Records:
+def _read_records(storage: Storage, entry: _RangeEntry) -> RecordDigests:
     if not entry.record_count:
         return {}
     packed = storage.read_at(entry.file, entry.offset, entry.record_count * _RECORD_STRUCT.size)
@@ -177,7 +177,7 @@ def _read_records(storage: Storage, entry: _RangeEntry) -> Records:
     return records
 
 
-def digest_of(records: Records) -> int:
+def digest_of(records: RecordDigests) -> int:
     """Return the XOR of the records' digests, which is the digest of their Merkle tree range."""
     return reduce(xor, records.values(), 0)
 
@@ -192,7 +192,7 @@ class IndexWriter:
     def __len__(self) -> int:
         return len(self._packed_ranges) // _RANGE_STRUCT.size
 
-    def add(self, ranges: Mapping[TreeRange, Records]) -> None:
+    def add(self, ranges: Mapping[TreeRange, RecordDigests]) -> None:
         for tree_range, records in ranges.items():
             digest = digest_of(records)
             self._packed_ranges += _RANGE_STRUCT.pack(

@@ -133,7 +133,7 @@ def describe_cluster_mismatch(
     )
 
 
-def describe_file(name: str, file: IO[bytes]) -> File:
+def checksum_file(name: str, file: IO[bytes]) -> File:
     """Return the size and SHA-256 of an open file."""
     file.seek(0)
     digest = hashlib.sha256()
@@ -142,7 +142,7 @@ def describe_file(name: str, file: IO[bytes]) -> File:
     return File(name, file.tell(), digest.hexdigest())
 
 
-def deletions_complete_to(layers: Sequence[Layer]) -> Callable[[int], int]:
+def deletion_coverage_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
     """Return a function that tells, for a partition, how current the backup's deletes are.
 
     The function returns a time in milliseconds. The backup has every delete in that partition

@@ -54,7 +54,7 @@ class Nodes(AbstractContextManager["Nodes"]):
         reports = responses.received.values()
         #: The cluster's description. Its clock decides what has expired and is removed from the
         #: backup, so one node's wrong clock must not count.
-        self.about = replace(
+        self.cluster_info = replace(
             next(iter(reports)),
             access=access,
             now_ms=median_low(info.now_ms for info in reports),
@@ -62,7 +62,7 @@ class Nodes(AbstractContextManager["Nodes"]):
         )
         #: The error of each node that did not respond.
         self.failed = {name: str(error) for name, error in responses.errors.items()}
-        for name in self.about.members.keys() - self._nodes.keys():
+        for name in self.cluster_info.members.keys() - self._nodes.keys():
             self.failed[name] = "the node is not in the cluster file"
         now_s = time.monotonic()
         self._skip_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_NODE_S)
@@ -78,7 +78,7 @@ class Nodes(AbstractContextManager["Nodes"]):
             while connections:
                 connections.pop().close()
 
-    def up(self) -> list[str]:
+    def available_nodes(self) -> list[str]:
         """Return the nodes that have not failed recently."""
         now_s = time.monotonic()
         return [name for name in self._nodes if self._skip_until_s.get(name, 0.0) <= now_s]
@@ -94,7 +94,7 @@ class Nodes(AbstractContextManager["Nodes"]):
             reason = f"{node} does not respond ({error})"
             return RestoreResult(missed=len(batch.lines), reason=reason)
 
-    async def ask(
+    async def query(
         self, name: str, request: BackupRequest, response_type: type[_Response]
     ) -> _Response:
         """Query a node for digests or records. Raises NodeFailed."""

@@ -28,7 +28,7 @@ from typing import IO, Final
 import msgspec
 
 from cluster.backup.locations import Location, storage_at
-from cluster.backup.manifest import MANIFEST, File, Manifest, describe_file, read_manifest
+from cluster.backup.manifest import MANIFEST, File, Manifest, checksum_file, read_manifest
 from cluster.backup.storage import BackupError, Storage
 from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
@@ -37,7 +37,7 @@ from kvnode.views.backup import Line
 #: The magic number of zstd. The module ``tarfile`` recognises it only from Python 3.14 on.
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 #: How much of one partition's lines is held in memory.
-_PARTITION_BYTES_MAX: Final = 16 * 1024 * 1024
+_PARTITION_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 
 decode_line: Final = msgspec.json.Decoder(Line).decode
 
@@ -51,7 +51,7 @@ class Backup:
     #: Whether a backup run may replace files meanwhile (rule 3).
     may_change_concurrently: bool = False
 
-    def newest(self) -> Iterator[Line]:
+    def newest_lines(self) -> Iterator[Line]:
         """Yield the newest state of each document, deleted and expired ones included."""
         for _, lines in self.by_partition():
             yield from (line for line in lines if not line.purged)
@@ -76,7 +76,7 @@ class Backup:
             else:
                 return
 
-    def faults(self) -> Iterator[tuple[File, str]]:
+    def verify_files(self) -> Iterator[tuple[File, str]]:
         """Verify each file's size and checksum. Yield (file, error); the error is "" if intact."""
         manifest, checked = self.manifest, set[File]()
         files = manifest.files()[::-1]
@@ -125,17 +125,17 @@ def _last_line_per_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes])
     spool.seek(0)
     for _, line, text in rows:
         size += len(text)
-        if size <= _PARTITION_BYTES_MAX:
+        if size <= _PARTITION_MEMORY_BYTES_MAX:
             last[line.id] = line
         else:
             last[line.id] = spool.tell()
             spool.write(text.rstrip() + b"\n")
 
-    def read_back(offset: int) -> Line:
+    def read_spooled_line(offset: int) -> Line:
         spool.seek(offset)
         return decode_line(spool.readline())
 
-    return (read_back(line) if isinstance(line, int) else line for line in last.values())
+    return (read_spooled_line(line) if isinstance(line, int) else line for line in last.values())
 
 
 def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[int, Line, bytes]]:
@@ -164,7 +164,7 @@ def check_file(storage: Storage, file: File) -> str:
     """Return how a file differs from its entry in the manifest, or "" if it is intact."""
     try:
         with storage.open(file.name) as stream:
-            actual = describe_file(file.name, stream)
+            actual = checksum_file(file.name, stream)
     except OSError as error:
         return f"can't be read ({error.strerror or error})"
     if actual.bytes != file.bytes:

@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.backup.manifest import deletions_complete_to
+from cluster.backup.manifest import deletion_coverage_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
@@ -29,10 +29,10 @@ from kvnode.views.backup import LINES_MAX, Batch, Line, RestoreResult
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
 _BATCH_BYTES: Final = 256 * 1024
 #: Batches in flight per node. The next batch is read while the previous one is being synced.
-_BATCHES_PER_NODE: Final = 2
+_BATCHES_IN_FLIGHT_PER_NODE: Final = 2
 _CONCURRENCY_MAX: Final = 16
 #: How long a node is avoided after a failed batch, if there is another replica.
-_AVOID_FAILED_S: Final = 2.0
+_AVOID_FAILED_NODE_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.5
 
 #: Sends a batch to a node. If there is no response, all its lines count as missed.
@@ -59,16 +59,16 @@ def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[Rest
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
-    complete_to = deletions_complete_to(backup.manifest.layers)
+    complete_to = deletion_coverage_lookup(backup.manifest.layers)
 
-    def select(*, deleted: bool) -> Iterator[RestoreItem]:
-        for line in backup.newest():
+    def restore_items(*, deleted: bool) -> Iterator[RestoreItem]:
+        for line in backup.newest_lines():
             if (line.deleted_at_ms is not None) is deleted:
                 yield RestoreItem(
                     line, complete_to(_partition_of_line(line, backup.manifest.partitions))
                 )
 
-    return select(deleted=False), select(deleted=True)
+    return restore_items(deleted=False), restore_items(deleted=True)
 
 
 def _partition_of_line(line: Line, partitions: int) -> int:
@@ -123,16 +123,18 @@ class Restorer:
     total: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
     _avoid_until_s: dict[str, float] = field(default_factory=dict)
-    _last_progress_s: float = 0.0
+    _last_progress_at_s: float = 0.0
 
     async def run(self, *phases: Iterable[RestoreItem]) -> None:
         """Send all documents, finishing each phase before the next. Raises RestoreError."""
         nodes = len({node for replicas in self.owners for node in replicas})
         concurrency = (
-            min(_BATCHES_PER_NODE * nodes, _CONCURRENCY_MAX) if self.duty_cycle == 1 else 1
+            min(_BATCHES_IN_FLIGHT_PER_NODE * nodes, _CONCURRENCY_MAX)
+            if self.duty_cycle == 1
+            else 1
         )
         for phase in phases:
-            self._last_progress_s = time.monotonic()
+            self._last_progress_at_s = time.monotonic()
             await for_each_concurrently(
                 self._deliver_batch, batches(phase, self.owners), concurrency
             )
@@ -147,7 +149,7 @@ class Restorer:
             response = await self.send(node, batch)
             now_s = time.monotonic()
             if not response.missed:
-                self._last_progress_s = now_s
+                self._last_progress_at_s = now_s
                 self.total.add(response)
                 self.report_progress(len(batch.lines))
                 # Throttle, to leave the nodes time for clients.
@@ -155,7 +157,7 @@ class Restorer:
                 return
             if response.is_full:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")
-            if now_s - self._last_progress_s > self.retry_for_s:
+            if now_s - self._last_progress_at_s > self.retry_for_s:
                 raise RestoreError(response.reason)
-            self._avoid_until_s[node] = now_s + _AVOID_FAILED_S
+            self._avoid_until_s[node] = now_s + _AVOID_FAILED_NODE_S
             await asyncio.sleep(_RETRY_DELAY_S)

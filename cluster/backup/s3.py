@@ -8,7 +8,7 @@ Rules
    creates its own lock object and then lists all lock objects. Listings are strongly consistent, so
    if two writers do this at once, at least one sees the other's object and backs off.
 2. The lock's holder rewrites its lock object periodically. A lock object that is older than
-   LOCK_EXPIRES_S, by the server's clock, was left by a process that died.
+   LOCK_TTL_S, by the server's clock, was left by a process that died.
 3. If the holder could not renew its lock for half of that time, it stops writing and deleting,
    because another writer may have taken over.
 """
@@ -30,7 +30,7 @@ from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
 from cluster.backup.storage import LAYER_SUFFIXES, BackupError, Locked, RemoteStorage
 
-LOCK_EXPIRES_S: Final = 90.0
+LOCK_TTL_S: Final = 90.0
 _LOCK_RENEWAL_INTERVAL_S: Final = 10.0
 _LOCK_PREFIX: Final = ".locks/"
 _CLIENT_CONFIG: Final = Config(
@@ -160,12 +160,12 @@ class S3(RemoteStorage):
         written_s = dict(self._list_objects(_LOCK_PREFIX))
         if own_lock not in written_s:
             raise BackupError(
-                f"{self} does not list an object that was just written, so it can't be locked; "
-                "use storage with read-after-write consistency."
+                f"{self} can't be locked, because a newly written object was missing from the "
+                "bucket's listing. Use storage with read-after-write consistency."
             )
         now_s = written_s.pop(own_lock)
         for name, at_s in written_s.items():
-            if now_s - at_s <= LOCK_EXPIRES_S:
+            if now_s - at_s <= LOCK_TTL_S:
                 raise Locked
             self._delete(name)
 
@@ -179,11 +179,11 @@ class S3(RemoteStorage):
                 self._lock_renewed_at_s = started_s
 
     def _holds_lock(self) -> bool:
-        return time.time() - self._lock_renewed_at_s < LOCK_EXPIRES_S / 2
+        return time.time() - self._lock_renewed_at_s < LOCK_TTL_S / 2
 
     def _require_lock(self) -> None:
         if not self._holds_lock():
-            raise OSError(errno.ENOLCK, "the lock could not be renewed in time", str(self))
+            raise OSError(errno.ENOLCK, "the backup's lock could not be renewed in time", str(self))
 
     def _list_objects(self, prefix: str) -> Iterator[tuple[str, float]]:
         """Yield the name and modification time of each object whose name starts with a prefix."""

@@ -26,7 +26,7 @@ from typing import IO, Final
 from cluster.errors import EXIT_USAGE, CommandError
 from kvnode.storage.disk import FILESYSTEM_ENTRIES, replace_file, sync_directory
 
-LINES_SUFFIX: Final = ".jsonl.zst"
+DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
 LAYER_SUFFIX: Final = ".records"
 #: The endings of layer directories. Older releases also wrote journals of deletions.
@@ -37,7 +37,7 @@ _LOCK_FILE: Final = ".records.lock"
 class BackupError(CommandError):
     """A backup can't be read or continued."""
 
-    code = EXIT_USAGE
+    default_exit_code = EXIT_USAGE
 
 
 class Locked(Exception):
@@ -133,7 +133,7 @@ class Directory(Storage):
                 continue
             # Some shares add directories of their own, such as @eaDir.
             for path in list(layer.iterdir()):
-                is_ours = path.name.endswith((LINES_SUFFIX, INDEX_SUFFIX))
+                is_ours = path.name.endswith((DATA_FILE_SUFFIX, INDEX_SUFFIX))
                 if is_ours and f"{layer.name}/{path.name}" not in keep:
                     path.unlink()
                     sync_directory(layer)

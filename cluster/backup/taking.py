@@ -32,7 +32,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.comparing import Comparison
-from cluster.backup.erasing import apply_erasure
+from cluster.backup.erasing import remove_obsolete_content
 from cluster.backup.index import Index
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
@@ -74,7 +74,7 @@ class RunResult(msgspec.Struct, frozen=True):
     erased_count: int
 
 
-async def take(
+async def take_backup(
     nodes: Nodes,
     location: Location,
     now_ms: Callable[[], int],
@@ -89,11 +89,11 @@ async def take(
     """
     storage = storage_at(location)
     async with _locked(storage):
-        before = _read_or_create_manifest(storage, nodes.about)
-        before = replace(before, access=merge_entries(before.access, nodes.about.access))
+        before = _read_or_create_manifest(storage, nodes.cluster_info)
+        before = replace(before, access=merge_entries(before.access, nodes.cluster_info.access))
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)
-        started_ms = min(now_ms(), nodes.about.now_ms)
+        started_ms = min(now_ms(), nodes.cluster_info.now_ms)
 
         writer: LayerWriter
 
@@ -110,7 +110,7 @@ async def take(
         layer = replace(writer.layer, finished_ms=now_ms())
         manifest, erased = _add_layer(storage, before, layer), 0
         if not is_first:
-            layers, erased = apply_erasure(storage, manifest, started_ms)
+            layers, erased = remove_obsolete_content(storage, manifest, started_ms)
             manifest = _commit_layers(storage, manifest, layers)
         manifest = _merge_small_layers(storage, manifest)
     return RunResult(layer, manifest, writer.line_count, writer.size_bytes, erased)
@@ -123,10 +123,10 @@ async def _read_all_partitions(
     report: Callable[[int, int], None],
 ) -> None:
     """Read all partitions from the nodes, several groups at a time, and write them in order."""
-    total = nodes.about.partitions
+    total = nodes.cluster_info.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
-    records = _RECORDS_PER_GROUP * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
-    size = min(TREES_MAX, records // max(1, nodes.about.records), total // _GROUPS_MIN)
+    records = _RECORDS_PER_GROUP * V1_CONTENT_BYTES_MAX // nodes.cluster_info.content_bytes_max
+    size = min(TREES_MAX, records // max(1, nodes.cluster_info.records), total // _GROUPS_MIN)
     group_starts = deque(range(0, total, max(1, size)))
     running: deque[asyncio.Task[PartitionGroup]] = deque()
     try:

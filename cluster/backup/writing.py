@@ -28,15 +28,15 @@ from typing import IO, Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import Index, IndexWriter, Records
-from cluster.backup.manifest import File, Layer, Manifest, Part, describe_file
+from cluster.backup.index import Index, IndexWriter, RecordDigests
+from cluster.backup.manifest import File, Layer, Manifest, Part, checksum_file
 from cluster.backup.reading import Backup, decode_line
-from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, Storage
+from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, Storage
 from cluster.zstd import zstd
 from kvnode.views.backup import TreeRange
 
 #: A part is closed once its compressed lines reach this size.
-PART_BYTES: Final = 32 * 1024 * 1024
+PART_TARGET_BYTES: Final = 32 * 1024 * 1024
 LAYERS_MAX: Final = 16
 #: How much is compressed into one frame. A group that is larger is spooled to disk.
 _FRAME_BYTES: Final = 2 * 1024 * 1024
@@ -53,7 +53,7 @@ class PartitionGroup:
     #: The first partition after this group.
     next_partition: int
     #: The tree ranges that have changed, each with all its records.
-    changed_ranges: Mapping[TreeRange, Records] = field(default_factory=dict)
+    changed_ranges: Mapping[TreeRange, RecordDigests] = field(default_factory=dict)
     #: These become ``doubtful``, ``unread`` and ``lost`` in the ``Layer``.
     incomplete_partitions: Sequence[int] = ()
     errors_by_node: Mapping[str, str] = field(default_factory=dict)
@@ -85,7 +85,7 @@ class PartitionGroup:
         self._document_ids.add(line.id)
         self.line_count = len(self._document_ids)
         self.record_version = max(self.record_version, line.record_version)
-        self.review_at_ms = earliest(self.review_at_ms, line.ends_at_ms)
+        self.review_at_ms = earliest_nonzero_time(self.review_at_ms, line.ends_at_ms)
         self._buffers[partition] += text + b"\n"
         self._buffered_bytes += len(text)
         if self._buffered_bytes >= _FRAME_BYTES:
@@ -179,7 +179,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         data, self._data_file = self._data_file, None
         try:
             if group.line_count or group.changed_ranges:
-                data = data or self.storage.create(self._part_name + LINES_SUFFIX)
+                data = data or self.storage.create(self._part_name + DATA_FILE_SUFFIX)
                 data.writelines(group.drain_frames())
         except BaseException:
             if data is not None:
@@ -190,7 +190,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self.line_count += group.line_count
         self._index_writer.add(group.changed_ranges)
         self._record_version = max(self._record_version, group.record_version)
-        self._review_at_ms = earliest(self._review_at_ms, group.review_at_ms)
+        self._review_at_ms = earliest_nonzero_time(self._review_at_ms, group.review_at_ms)
         self.layer = replace(
             self.layer,
             doubtful=[*self.layer.doubtful, *group.incomplete_partitions],
@@ -199,7 +199,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         )
         self.next_partition = group.next_partition
         self._data_file = data
-        if data is not None and data.tell() >= PART_BYTES:
+        if data is not None and data.tell() >= PART_TARGET_BYTES:
             self._commit_part()
             self._start_part()
 
@@ -212,7 +212,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
             if not lines:
                 # A zstd file needs at least one frame.
                 file.write(zstd.compress(b""))
-            data = commit_file(self.storage, self._part_name + LINES_SUFFIX, file)
+            data = commit_file(self.storage, self._part_name + DATA_FILE_SUFFIX, file)
         index = write_file(
             self.storage, self._part_name + INDEX_SUFFIX, self._index_writer.content()
         )
@@ -225,7 +225,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
 
 def commit_file(storage: Storage, name: str, file: IO[bytes]) -> File:
     """Make a new file durable, and return its entry for the manifest."""
-    described = describe_file(name, file)
+    described = checksum_file(name, file)
     storage.commit(name, file)
     return described
 
@@ -237,7 +237,7 @@ def write_file(storage: Storage, name: str, content: bytes) -> File:
         return commit_file(storage, name, file)
 
 
-def earliest(a_ms: int, b_ms: int) -> int:
+def earliest_nonzero_time(a_ms: int, b_ms: int) -> int:
     """Return the earlier of two times, where 0 means never."""
     return min(a_ms, b_ms) or max(a_ms, b_ms)
 

@@ -111,7 +111,8 @@ class DocumentInvocation(Invocation):
             typer.Option(
                 "-c",
                 "--consistency",
-                help="Consistency level: one, two, quorum or all (default: the cluster's).",
+                help="How many replicas must respond: one, two, quorum or all (default: as "
+                "configured in the cluster).",
             ),
         ] = None,
         tenant: TenantOption = "",

@@ -26,7 +26,7 @@ from cluster.backup.manifest import Layer, Manifest
 from cluster.backup.nodes import Nodes
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import Storage, TarStream
-from cluster.backup.taking import RunResult, take
+from cluster.backup.taking import RunResult, take_backup
 from cluster.commands.options import Invocation
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
@@ -54,13 +54,19 @@ def backup(
     ],
     deletions: Annotated[bool, typer.Option("--deletions", hidden=True)] = False,  # noqa: ARG001
     live: Annotated[
-        bool, typer.Option("--live", help="With verify: also compare the backup with the cluster.")
+        bool,
+        typer.Option(
+            "--live", help="When verifying, also compare the backup with the running cluster."
+        ),
     ] = False,
 ) -> None:
     """Back up a running cluster, or verify a backup.
 
-    The first run to a target writes all documents. Later runs add the changes, and remove erased
-    and expired content. After an interruption, run the same command to continue.
+    Backups are incremental. The first backup to a TARGET copies all documents. Later backups add
+    the changes, and remove the content of erased and expired documents. After an interruption, run
+    the same command to continue.
+
+    `stele backup verify TARGET` checks the backup's checksums.
     """
     verifying = len(arguments) == 2 and arguments[0] == _VERIFY_SUBCOMMAND
     if not verifying and (len(arguments) != 1 or live):
@@ -134,8 +140,8 @@ def run_backup(
         Nodes(settings) as nodes,
         progress_bars(console) as start_bar,
     ):
-        report = start_bar("reading", nodes.about.partitions)
-        return asyncio.run(take(nodes, storage, now_ms, report=report))
+        report = start_bar("reading", nodes.cluster_info.partitions)
+        return asyncio.run(take_backup(nodes, storage, now_ms, report=report))
 
 
 def now_ms() -> int:
@@ -188,13 +194,13 @@ def _quote_location(location: str) -> str:
 def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
     """Verify a backup's checksums and, if ``live`` is set, compare the backup with the cluster."""
     opened_backup = open_backup(storage)
-    faults = {file.name: fault for file, fault in opened_backup.faults() if fault}
+    faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
     differences, alive, deleted, at_ms = None, 0, 0, now_ms()
     if live and not faults:
         with Nodes(call.settings) as nodes, progress_bars(call.console) as start_bar:
-            report = start_bar("comparing", nodes.about.partitions)
+            report = start_bar("comparing", nodes.cluster_info.partitions)
             differences = asyncio.run(compare(nodes, opened_backup, report))
-    for line in opened_backup.newest() if not faults else ():
+    for line in opened_backup.newest_lines() if not faults else ():
         deleted += line.deleted_at_ms is not None
         alive += is_live(line, at_ms)
     value = {

@@ -30,10 +30,10 @@ def capacity(
         int, typer.Option(min=1, max=CONTENT_BYTES_MAX, help="Average document size in bytes.")
     ] = 1024,
 ) -> None:
-    """Estimate how many nodes a workload needs, and which resource limits them.
+    """Estimate how many nodes a workload needs, and which resource is the bottleneck.
 
-    The estimate is based on measurements on one machine; see docs/capacity.md. CPU was measured
-    with documents of 1 KB, so it is underestimated for much larger ones.
+    The estimate is based on measurements on one machine; see docs/capacity.md. The measurements
+    used 1 KB documents, so much larger documents need more CPU than estimated.
     """
     plan = sizing.plan(sizing.Workload(reads, writes, documents, regions, copies, size))
     use, shares, nodes = (
@@ -57,7 +57,7 @@ def capacity(
         ("network, GB/s", use.network_bytes / _GB, "network"),
     )
 
-    def total(amount: float) -> str:
+    def format_total(amount: float) -> str:
         return f"{amount:,.0f}" if amount >= 100 else f"{amount:,.1f}"
 
     rows = [
@@ -66,7 +66,7 @@ def capacity(
             (
                 label,
                 f"{used:,.3g}",
-                total(used * nodes),
+                format_total(used * nodes),
                 f"{shares[resource]:.0%}" if resource else "",
             )
             for label, used, resource in resources

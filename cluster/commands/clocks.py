@@ -17,11 +17,13 @@ def clocks(
         bool, typer.Option("--confirm", help="Confirm that the time shown is correct.")
     ] = False,
 ) -> None:
-    """Show each node's clock, or confirm a jump of all clocks.
+    """Show each node's clock, or confirm that a clock jump is correct.
 
-    If all clocks jump ahead, nodes wait for up to a day before they trust the new time for removing
-    documents. --confirm ends the wait. Check the date first: documents that have expired according
-    to the new time are removed permanently.
+    If the clocks of all nodes jump ahead, documents could expire too early. The nodes therefore
+    wait for up to a day before they remove documents based on the new time.
+
+    --confirm ends that wait. Check the date first, because documents that have expired according to
+    the new time are removed permanently.
     """
     nodes = call.select_nodes(names=None)
     responses = Responses(nodes, api.get("/admin/clock", ClockView))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster.commands.options import Invocation, Reporter, parse_address
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
-from cluster.edge.policy import SecureEdge
+from cluster.edge.policy import EdgeTlsFiles
 from cluster.errors import EXIT_USAGE, CommandError, UsageError
 from cluster.planner import plan_cluster
 from cluster.terminal import print_json
@@ -26,7 +26,9 @@ _STATISTICS_PORT: Final = 9901
 
 ClusterFileOption = Annotated[
     Path | None,
-    typer.Option(help="Read this cluster file instead of the cluster directory's.", metavar="FILE"),
+    typer.Option(
+        help="Cluster file to read (default: the one in the cluster directory).", metavar="FILE"
+    ),
 ]
 CACertificateOption = Annotated[
     str,
@@ -40,10 +42,10 @@ def check_config(
     call: Reporter,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="TOML file to check.")],
 ) -> None:
-    """Validate a cluster file, or a settings file of the kind that `stele up --config` takes.
+    """Validate a cluster file (cluster.toml), or a settings file for `stele up --config`.
 
-    Reports the first error with its key, the allowed values and the actual value. Exit code 2: the
-    file is invalid.
+    Reports the first invalid setting, with its value and the allowed values. Exits with code 2 if
+    the file is invalid.
     """
     try:
         if not {"cluster_id", "node"} & parse_toml(read_text(file), file).keys():
@@ -75,7 +77,8 @@ def configure_edge(
     listen: Annotated[
         str,
         typer.Option(
-            help="Address to listen on (default: from [edge] in the cluster file).",
+            help="Address for the load balancer to listen on (default: from the [edge] section "
+            "of the cluster file).",
             metavar="HOST:PORT",
         ),
     ] = "",
@@ -89,13 +92,15 @@ def configure_edge(
     key: Annotated[
         str,
         typer.Option(
-            help="Private key of --certificate, if it is in a separate file.", metavar="FILE"
+            help="Private key for --certificate, unless that file already contains it.",
+            metavar="FILE",
         ),
     ] = "",
 ) -> None:
     """Print a load balancer configuration for this cluster.
 
-    Envoy's configuration is always JSON. With -o json, HAProxy's is wrapped in a JSON object.
+    For Envoy, the output is always JSON. For HAProxy it is the text of haproxy.cfg, or with -o
+    json, a JSON object that contains that text.
     """
     settings = read_cluster_file(file) if file else call.settings
     if listen:
@@ -117,7 +122,7 @@ def configure_edge(
                 "the load balancer of a secure cluster needs a TLS certificate for clients. Pass "
                 "--certificate and --key."
             )
-        secure = SecureEdge(ca, certificate, key or certificate)
+        secure = EdgeTlsFiles(ca, certificate, key or certificate)
     if balancer == "envoy":
         print_json(envoy_configuration(settings, secure=secure))
         return

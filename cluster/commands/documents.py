@@ -42,7 +42,7 @@ KeyOption = Annotated[
     str | None,
     typer.Option(
         metavar="KEY",
-        help="The document's key, instead of an id.",
+        help="Select the document by its key instead of its id.",
         callback=decode_key_as_utf_8,
     ),
 ]
@@ -55,7 +55,7 @@ def get(
 ) -> None:
     """Read a document, and print its content.
 
-    With -o json, all its fields are printed.
+    With -o json, prints all of the document's fields.
     """
     _check_id_or_key(document, key)
     with explain_client_errors():
@@ -71,9 +71,10 @@ def take(
     document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
     key: KeyOption = None,
 ) -> None:
-    """Read a document once: print it, and erase it.
+    """Print a document and erase it, so that it can be read only once.
 
-    At most one caller ever gets the document. With -o json, all its fields are printed.
+    Even with concurrent requests, at most one caller gets the document. With -o json, prints all of
+    the document's fields.
     """
     _check_id_or_key(document, key)
     with explain_client_errors():
@@ -123,8 +124,8 @@ def rm(
 ) -> None:
     """Delete documents.
 
-    An unknown or already deleted document is not an error. Deleting a key that was never used
-    blocks that key for 30 days.
+    It is not an error if a document is unknown or already deleted. A deleted key cannot be used for
+    a new document for 30 days (by default), even if it had no document before.
     """
     _check_id_or_key(documents, key)
     with explain_client_errors("it is safe to repeat the command"):
@@ -156,9 +157,9 @@ def parse_acks(response: Answer) -> dict[str, int]:
 
     It counts the acknowledgements received and required, the replicas, and the hints.
     """
-    document_read = _ACKS_HEADER_PATTERN.fullmatch(response.headers["stele-acks"])
-    assert document_read is not None, response.headers["stele-acks"]
-    return {name: int(count) for name, count in document_read.groupdict().items()}
+    match = _ACKS_HEADER_PATTERN.fullmatch(response.headers["stele-acks"])
+    assert match is not None, response.headers["stele-acks"]
+    return {name: int(count) for name, count in match.groupdict().items()}
 
 
 def describe_acks(response: Answer) -> str:

@@ -30,19 +30,25 @@ def erase(
     document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
     key: Annotated[
         str | None,
-        typer.Option("--key", metavar="KEY", help="The document's key, instead of an id."),
+        typer.Option(
+            "--key", metavar="KEY", help="Select the document by its key instead of its id."
+        ),
     ] = None,
     tenant: TenantOption = "",
     timeout_s: Annotated[
-        float, typer.Option(min=0, metavar="SECONDS", help="How long to wait for busy nodes.")
+        float,
+        typer.Option(
+            min=0, metavar="SECONDS", help="How long to wait for the nodes to finish erasing."
+        ),
     ] = 600.0,
 ) -> None:
     """Erase a document from every node's files now, and print a receipt.
 
-    This cannot be undone. It also works for a document that is already deleted or has expired.
-    Backups keep the content until their next `stele backup`.
+    This cannot be undone. It also works for a document that is already deleted or has expired. Each
+    backup keeps the content until you next run `stele backup` for it.
 
-    Exit code 1: not every node has confirmed. It is safe to run the command again.
+    Exits with code 1 if some node has not confirmed the erasure. It is safe to run the command
+    again.
     """
     if (document is None) == (key is None):
         raise UsageError("specify either a document id or --key KEY.")
@@ -82,17 +88,17 @@ def _wait_for_nodes(
 def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
     """Send the request to the first node that accepts it. Raises Rejected, Unreachable."""
     send = api.post("/admin/erase", Receipt, request)
-    missing: list[api.NoResponse] = []
+    errors: list[api.NoResponse] = []
     rejections: list[api.Rejected] = []
     for node in nodes:
         try:
             return send(node, _REQUEST_TIMEOUT_S)
         except api.NoResponse as error:
-            missing.append(error)
+            errors.append(error)
         except api.Rejected as error:
             # The node may be leaving its region, or have a wrong clock.
             rejections.append(error)
-    raise rejections[0] if rejections else fanout.unreachable_error(nodes, *missing)
+    raise rejections[0] if rejections else fanout.unreachable_error(nodes, *errors)
 
 
 def _describe_remaining_steps(node: NodeReceipt) -> list[str]:

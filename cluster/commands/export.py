@@ -31,11 +31,19 @@ def _parse_time_ms(text: str) -> int:
     return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
-TimeOption = Annotated[
+SinceOption = Annotated[
     int | None,
     typer.Option(
         metavar="TIME",
-        help="Creation time in UTC: 2026-12-31 or 2026-12-31T23:59.",
+        help="Export only documents created at or after this UTC time, such as 2026-12-31T23:59.",
+        parser=_parse_time_ms,
+    ),
+]
+UntilOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="TIME",
+        help="Export only documents created before this UTC time, such as 2026-12-31.",
         parser=_parse_time_ms,
     ),
 ]
@@ -64,21 +72,26 @@ def export(
     ] = None,
     with_ids: Annotated[
         bool,
-        typer.Option("--with-ids", help="Include ids and times, for `stele load --with-ids`."),
+        typer.Option(
+            "--with-ids",
+            help="Include each document's id and timestamps, so that `stele load` can preserve "
+            "them.",
+        ),
     ] = False,
     excel: Annotated[
         bool,
         typer.Option(
-            "--excel", help="Start CSV with a byte-order mark, so that Excel reads UTF-8."
+            "--excel",
+            help="Start the CSV file with a byte-order mark, so that Excel recognises it as UTF-8.",
         ),
     ] = False,
-    since: TimeOption = None,
-    until: TimeOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
 ) -> None:
-    """Export all live documents to files.
+    """Export documents to files.
 
-    The formats are JSON lines, CSV, and one text file per document. --since and --until select
-    documents by their creation time.
+    The formats are JSON lines, CSV, and one text file per document. Deleted and expired documents
+    are not exported.
     """
     export_format = file_format or _format_from_name(target)
     if with_ids and export_format is not ExportFormat.JSONL:
@@ -100,7 +113,9 @@ def export(
         _open_source(call, source) as backup,
         open_export(target, export_format, at_ms, with_ids=with_ids, with_bom=excel) as write,
     ):
-        counts = Counter(map(write, live_documents(backup.newest(), at_ms, since or 0, until)))
+        counts = Counter(
+            map(write, live_documents(backup.newest_lines(), at_ms, since or 0, until))
+        )
         written, left_out = counts[True], counts[False]
         incomplete = warn_if_incomplete(backup.manifest.newest_layers, call.console)
     if call.is_json and target != STANDARD_STREAM:
@@ -124,8 +139,8 @@ def _format_from_name(target: Path) -> ExportFormat:
         return ExportFormat(target.suffix.removeprefix("."))
     except ValueError:
         raise UsageError(
-            f"cannot tell the format from the name {target}. End it with .jsonl or .csv, or add "
-            "--format."
+            f"cannot tell the format from the name {target}. Use the extension .jsonl or .csv, or "
+            "add --format."
         ) from None
 
 
@@ -141,7 +156,7 @@ def _open_source(call: Invocation, source: str | None) -> Iterator[Backup]:
             result = run_backup(call.settings, Directory(Path(directory)), call.console)
         if result.layer.doubtful:
             raise UsageError(
-                "some documents have fewer than a majority of their replicas available. Try "
+                "cannot export, because too few replicas of some documents are available. Try "
                 "again once `stele status` shows all nodes as ready, or export a backup with "
                 "--from."
             )

@@ -52,8 +52,8 @@ CertificateNamesOption = Annotated[
     typer.Option(
         metavar="HOST",
         help=(
-            "Extra host name or address for all certificates, such as a load balancer's. May be "
-            "repeated."
+            "Additional host name or IP address to include in every node's certificate, such as "
+            "a load balancer's. May be repeated."
         ),
     ),
 ]
@@ -72,9 +72,10 @@ def new(
         typer.Option(
             metavar="NODE=HOST",
             help=(
-                "A node and its host, such as a1=10.0.0.1 or a1=node1.example. Optionally append "
-                ",region=eu or ,zone=z1 or ,weight=2, and ,advertise=HOST if peers reach it at "
-                "another address than it listens on. May be repeated."
+                "A node's name and its host, such as a1=10.0.0.1 or a1=node1.example. Repeat "
+                "the option for each host. Attributes may follow, as in "
+                "a1=10.0.0.1,region=eu,zone=z1,weight=2. If peers must connect to a different "
+                "address, as with NAT, add advertise=HOST."
             ),
         ),
     ] = None,
@@ -82,7 +83,8 @@ def new(
     port_base: Annotated[
         int,
         typer.Option(
-            help="Port for clients. The RPC port is 1000 higher, and the operations port 2000."
+            help="HTTP port for clients. Nodes also use this port + 1000 for RPC, and + 2000 for "
+            "the admin API and metrics."
         ),
     ] = PORT_BASE_DEFAULT,
     config: ConfigOption = None,
@@ -90,8 +92,9 @@ def new(
         Path | None,
         typer.Option(
             "--from",
-            help="Convert this local cluster instead of creating an empty one.",
-            metavar="VAR",
+            help="Convert the local cluster in this directory, instead of creating an empty "
+            "cluster.",
+            metavar="DIR",
         ),
     ] = None,
     like: ReuseIdentityOption = None,
@@ -99,20 +102,26 @@ def new(
         bool,
         typer.Option(
             "--same-ca",
-            help="With --like, also keep the certificate authority, so that the nodes of both "
-            "directories trust each other. Never use it for a restore drill.",
+            help="With --like, also reuse the old cluster's certificate authority, so that old "
+            "and new nodes trust each other. Never use this option when you test a restore.",
         ),
     ] = False,
     name: CertificateNamesOption = None,
 ) -> None:
-    """Create the CA, operator file and node files of a secure cluster.
+    """Create the configuration files and certificates for a secure cluster.
 
-    Starts nothing. With --from, the nodes of a local cluster keep their names, settings and
-    documents; without --node they stay on this host.
+    The command writes a certificate authority, one node file for each host, and an operator file
+    with your admin credentials. It does not start any nodes.
+
+    With --from, it converts a local cluster. The nodes keep their names, settings and documents.
+    They stay on this host unless you pass --node.
     """
     specs = [parse_host_spec(spec) for spec in node or ()]
     if same_ca and like is None:
-        raise UsageError("--same-ca needs the cluster whose CA to keep. Add --like OLD.")
+        raise UsageError(
+            "--same-ca works only together with --like. Add --like OLD, where OLD is the "
+            "directory of the cluster whose CA you want to reuse."
+        )
     signing = ClusterFiles(ClusterDirectory(like)).signing_key() if same_ca and like else None
     if source is not None:
         if per_host != 1 or config is not None or like is not None:
@@ -226,7 +235,7 @@ def add(
 ) -> None:
     """Add a host to a secure cluster, and rebalance the data.
 
-    The other hosts need no changes.
+    You do not need to reconfigure or restart the other hosts.
     """
     spec = parse_host_spec(place)
     if not call.var.is_remote:
@@ -273,11 +282,13 @@ def renew(
     name: CertificateNamesOption = None,
     region: Annotated[str | None, typer.Option(help="Renew only this region's nodes.")] = None,
 ) -> None:
-    """Rotate the nodes' TLS certificates without a restart.
+    """Renew the nodes' TLS certificates without a restart.
 
-    Works even if they have expired. Without NODE, renews the certificates of all nodes, and the one
-    in your operator file. --name replaces the certificates' extra host names. Exit code 1: a node
-    could not be reached.
+    This works even if the certificates have expired. If you name no NODE, the command renews the
+    certificates of all nodes and your own operator certificate.
+
+    The certificates keep their additional host names, unless you pass new ones with --name. Exits
+    with code 1 if a node could not be reached.
     """
     cluster_files = ClusterFiles(call.var)
     if nodes and name:

@@ -23,9 +23,9 @@ from cluster.commands.options import (
 from cluster.commands.tables import (
     FittingTable,
     Printable,
-    data_url,
     event_line,
     format_range,
+    http_api_url,
     node_table,
 )
 from cluster.errors import EXIT_DEGRADED, UsageError
@@ -50,11 +50,11 @@ def show_ring(
     partitions: Annotated[
         bool, typer.Option("--partitions", help="Also list the replicas of each partition.")
     ] = False,
-    every: ShowAllOption = False,
+    show_all: ShowAllOption = False,
 ) -> None:
-    """Show how the ring's partitions are assigned to nodes.
+    """Show how the hash ring's partitions are assigned to nodes.
 
-    Exit code 1: a replica is down, or nodes disagree about the ring.
+    Exits with code 1 if a replica is down, or if nodes disagree about the ring.
     """
     settings = call.settings
     owners: dict[str, Sequence[Sequence[str]]] = {}
@@ -81,7 +81,7 @@ def show_ring(
     output = [
         part
         for ring in regions.values()
-        for part in _format_ring(ring, owners=partitions, every=every)
+        for part in _format_ring(ring, owners=partitions, show_all=show_all)
     ]
     if others:
         output.append(
@@ -96,7 +96,7 @@ def show_ring(
     call.finish(value, *output, exit_code=is_degraded or bool(others))
 
 
-def _format_ring(ring: RegionRing, *, owners: bool, every: bool) -> list[Printable]:
+def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Printable]:
     replicas = ring.partitions * ring.copies
     output: list[Printable] = [
         node_table(
@@ -107,8 +107,8 @@ def _format_ring(ring: RegionRing, *, owners: bool, every: bool) -> list[Printab
                 "partitions": lambda group: format_range(node.owned for node in group),
                 "share": lambda group: f"{sum(node.owned for node in group) / replicas:.1%}",
             },
-            show_all=every,
-            spare=("weight",),
+            show_all=show_all,
+            optional_columns=("weight",),
         )
     ]
     if owners:
@@ -128,9 +128,9 @@ def show_owners(
     document: Annotated[str, typer.Argument(metavar="ID", help="Document id.")],
     tenant: TenantOption = "",
 ) -> None:
-    """Show a document's replicas and what each of them holds.
+    """Show which nodes store a document, and the state of each copy.
 
-    Exit code 1: the replicas differ, or one does not respond.
+    Exits with code 1 if the copies differ, or if one of these nodes does not respond.
     """
     check_document_id(document)
     replicas_view = first_response(call.settings.node, routes.owners(document, tenant))
@@ -151,13 +151,13 @@ def _format_replicas(replicas_view: OwnersView) -> list[Printable]:
     return [tables.replicas(replicas_view), where]
 
 
-def show_hints(call: Invocation, every: ShowAllOption = False) -> None:
-    """Show the hints (writes for unavailable nodes) that await handoff.
+def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
+    """Show pending hints: writes that are queued for unavailable nodes.
 
-    Exit code 1: a node does not respond.
+    Exits with code 1 if a node does not respond.
     """
     responses = Responses(call.settings.node, routes.hints)
-    limit = LARGE_CLUSTER_NODES * len(responses.received) if every else tables.ROWS_MAX
+    limit = LARGE_CLUSTER_NODES * len(responses.received) if show_all else tables.ROWS_MAX
     table = tables.hints(responses.received, limit)
     findings = [
         make_finding("silent", name, why=str(reason)) for name, reason in responses.errors.items()
@@ -184,7 +184,7 @@ def list_traces(
 ) -> None:
     """List the newest or slowest traced requests.
 
-    Exit code 1: a node does not respond.
+    Exits with code 1 if a node does not respond.
     """
     query = f"?order={'slowest' if slowest else 'newest'}&limit={limit}"
     responses = Responses(call.settings.node, routes.traces(query))
@@ -208,15 +208,18 @@ def show_trace(
         list[str] | None,
         typer.Option(
             "--at",
-            help="Also query the operations port of a standalone document service.",
+            help="Also fetch traces from a document service that runs separately from the nodes. "
+            "Give the address of its operations port.",
             metavar="HOST:PORT",
         ),
     ] = None,
 ) -> None:
     """Show the trace of a request, or all traces of a document.
 
-    For a document, also shows its events and replicas. Only a sample of requests is traced; if
-    there is no trace, the command shows how to request one. Exit code 1: no node knows the id.
+    For a document, the command also shows its logged events and its replicas.
+
+    Only a sample of requests is traced. If there is no trace, the command explains how to have a
+    request traced. Exits with code 1 if no node knows the id.
     """
     nodes = call.settings.node
     argument, wanted = wanted, wanted.lower()
@@ -271,7 +274,7 @@ def _print_trace_advice(call: Invocation, result: TracesView, wanted: str) -> No
     print_stderr(
         f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
         f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
-        f"{data_url(responder)}/documents/{wanted if is_document else 'ID'}\n"
+        f"{http_api_url(responder)}/documents/{wanted if is_document else 'ID'}\n"
         f"  {call.var.command(f'stele trace {trace_id}').strip('`')}"
     )
 

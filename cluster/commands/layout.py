@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from cluster.admin import jobs, routes
-from cluster.admin.fanout import Responses, Unreachable, send_action
+from cluster.admin.fanout import Responses, Unreachable, send_admin_request
 from cluster.commands.options import (
     Invocation,
     NodeArgument,
@@ -18,7 +18,7 @@ from cluster.commands.options import (
     WatchOption,
     complete_node,
 )
-from cluster.commands.status import print_state
+from cluster.commands.status import print_lifecycle_result
 from cluster.commands.tables import FittingTable, format_range, node_table
 from cluster.directory import nodes_by_name
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
@@ -45,7 +45,10 @@ _WATCH_INTERVAL_S: Final = 1.0
 _Share = TypeVar("_Share", bound=MemberShare)
 
 RegionOption = Annotated[
-    str | None, typer.Option("--region", help="Region, such as b. Required if it is ambiguous.")
+    str | None,
+    typer.Option(
+        "--region", help="Region to change, such as b. Needed only if the command cannot infer it."
+    ),
 ]
 
 
@@ -57,8 +60,8 @@ def show_layout(
 ) -> None:
     """Show or change how partitions are distributed over nodes.
 
-    Without a subcommand, shows each node's share, staged changes and the progress of rebalancing.
-    Exit code 1: a layout change has stalled.
+    Without a subcommand, shows each node's share of the data, any changes that are staged (prepared
+    but not started), and the progress of rebalancing. Exits with code 1 if rebalancing has stalled.
     """
     if context.invoked_subcommand is not None:
         # Pass ``--cluster`` on, in case it was given before the subcommand.
@@ -91,7 +94,10 @@ def stage(
     call: Invocation,
     add: Annotated[
         list[str] | None,
-        typer.Option(metavar="NODE", help="Create and start this node, and stage it to join."),
+        typer.Option(
+            metavar="NODE",
+            help="Create and start this node. It joins when the change is committed.",
+        ),
     ] = None,
     zone: Annotated[
         str | None,
@@ -100,25 +106,31 @@ def stage(
     remove: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NODE", help="Stage this node to leave.", autocompletion=complete_node
+            metavar="NODE",
+            help="Remove this node when the change is committed.",
+            autocompletion=complete_node,
         ),
     ] = None,
     weight: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NODE=W",
-            help="Set a node's relative share of the data. A bare W applies to the new nodes.",
+            help="Set a node's relative share of the data, such as a1=2. A number without NODE= "
+            "applies to the nodes given with --add.",
         ),
     ] = None,
     region: RegionOption = None,
 ) -> None:
-    """Stage a layout change, in addition to those already staged.
+    """Prepare to add, remove or reweight nodes, without moving data yet.
 
-    No data moves until `stele layout commit`.
+    The change is added to any that are already staged. Start them all with `stele layout commit`.
     """
     weights, new_weight = _parse_weights(weight or [])
     if new_weight is not None and not add:
-        raise UsageError(f"--weight {new_weight:g} names no node. Use --weight a1={new_weight:g}.")
+        raise UsageError(
+            f"--weight {new_weight:g} does not say which node it applies to. Use a form such as "
+            f"--weight a1={new_weight:g}."
+        )
     if not add and not remove and not weights:
         raise UsageError("nothing to stage. Pass --add NODE, --remove NODE or --weight NODE=W.")
     if add and call.var.is_remote:
@@ -135,8 +147,8 @@ def stage(
     )
     added = changes.add_local_nodes(call.var, new, call.console) if new else []
     change = Staged(tuple(added), tuple(map(NodeId, remove or [])), weights)
-    staged = send_action(
-        jobs.first_member(call.settings, target_region), "layout/stage", Staged, change
+    staged = send_admin_request(
+        jobs.layout_change_initiator(call.settings, target_region), "layout/stage", Staged, change
     )
     call.report(
         "staged; preview the change with `stele layout plan`, and start it with `stele layout "
@@ -147,13 +159,15 @@ def stage(
 
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
-    view = send_action(_node_with_staged_change(call.settings, region), "layout/plan", PlanView)
+    view = send_admin_request(
+        _node_with_staged_change(call.settings, region), "layout/plan", PlanView
+    )
     extra_columns: dict[str, Callable[[Sequence[MemberShare]], str]] = {
         "gains": lambda group: f"{sum(member.gained for member in group):,}",
         "loses": lambda group: f"{sum(member.lost for member in group):,}",
         "share": lambda group: f"{sum(member.at_end for member in group) / view.partitions:.0%}",
     }
-    table = _share_table(view.nodes, view.region, extra_columns, show_all=False)
+    table = _partition_share_table(view.nodes, view.region, extra_columns, show_all=False)
     lines = [
         f"\nregion {view.region}, epoch {view.epoch}: would move {_describe_plan(view)}; share is "
         "the part of the region's documents that a node will hold"
@@ -165,14 +179,14 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
 
 
 def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = True) -> None:
-    """Start the staged layout change and follow the rebalancing.
+    """Start the staged layout change, and show the progress of rebalancing.
 
-    The change cannot be cancelled, and continues across node restarts.
+    The change cannot be cancelled. It continues even if nodes restart.
     """
     first = _node_with_staged_change(call.settings, region)
-    view = send_action(first, "layout/plan", PlanView)
+    view = send_admin_request(first, "layout/plan", PlanView)
     _warn_about_zones(call, view.nodes)
-    send_action(first, "layout/commit", JobView, {"epoch": view.epoch})
+    send_admin_request(first, "layout/commit", JobView, {"epoch": view.epoch})
     call.report(f"region {view.region}: moving {_describe_plan(view)}")
     _follow_change(call, view.region, view.epoch, wait=wait)
 
@@ -180,9 +194,11 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
 def revert(call: Invocation, region: RegionOption = None) -> None:
     """Discard the staged layout change.
 
-    Nodes that were created for it keep running, but do not join.
+    Nodes that `stele layout stage --add` has started keep running, but do not join the cluster.
     """
-    staged = send_action(_node_with_staged_change(call.settings, region), "layout/revert", Staged)
+    staged = send_admin_request(
+        _node_with_staged_change(call.settings, region), "layout/revert", Staged
+    )
     call.report("discarded the staged change")
     call.finish(staged)
 
@@ -195,10 +211,10 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
     leaving, settings = nodes_by_name(call.var, [node]), call.settings
     region = _common_region(leaving)
     if region in changes.gone_regions(settings):
-        show_all = " ".join(node.id for node in settings.region_nodes(region))
+        region_node_ids = " ".join(node.id for node in settings.region_nodes(region))
         raise CommandError(
-            f"region {region} was declared gone, so there is no data to hand over. Remove it with "
-            f"`stele forget {show_all}`."
+            f"region {region} was declared gone, so there is no data to hand over. Remove its "
+            f"nodes with `stele forget {region_node_ids}`."
         )
     view = jobs.current_layout(settings, region)
     found_member = next((member for member in view.own.members if member.id == node), None)
@@ -207,9 +223,9 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
             call.report(f"{node} is already leaving region {region}")
         else:
             staying = [member for member in view.own.members if member is not found_member]
-            first = jobs.first_member(settings, region)
+            first = jobs.layout_change_initiator(settings, region)
             _warn_about_zones(call, [replace(found_member, leaving=True), *staying])
-            job = send_action(first, f"nodes/{node}/leave", JobView)
+            job = send_admin_request(first, f"nodes/{node}/leave", JobView)
             call.report(f"{node} is leaving region {region}: moving {job.total} replicas")
         _follow_change(call, region, view.own.epoch, wait=wait)
     if wait or found_member is None:
@@ -221,10 +237,10 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
 def forget(call: Invocation, nodes: NodesArgument) -> None:
     """Remove stopped nodes from the cluster file.
 
-    The nodes must have left their region, or never have joined it.
+    Each node must have been decommissioned with `stele leave`, unless it never joined the cluster.
     """
     changes.forget(call.var, nodes, call.console)
-    print_state(call)
+    print_lifecycle_result(call)
 
 
 def _warn_about_zones(call: Invocation, members: Sequence[MemberShare]) -> None:
@@ -291,7 +307,7 @@ def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> N
     If ``region`` is None, use the only region that has a staged change.
     """
     regions = [check_region(settings, region)] if region else settings.region_names
-    first_members = [jobs.first_member(settings, name) for name in regions]
+    first_members = [jobs.layout_change_initiator(settings, name) for name in regions]
     if len(first_members) == 1:
         return first_members[0]
     responses = Responses(first_members, routes.layout)
@@ -307,8 +323,9 @@ def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> N
         return staged[0]
     if responses.errors:
         raise Unreachable(
-            f"cannot reach {', '.join(responses.errors)}, where changes are staged. Start the "
-            "nodes that are down, or choose another region with --region."
+            "cannot check for staged changes, because there is no response from "
+            f"{', '.join(responses.errors)}. Start the nodes that are down, or choose another "
+            "region with --region."
         )
     raise CommandError("no change is staged. Stage one with `stele layout stage`.")
 
@@ -323,7 +340,7 @@ def _print_layout(
         views: The reports of all responding nodes. Only one of them includes the staged change.
     """
     own = view.own
-    call.console.print(_share_table(own.members, view.region, {}, show_all=show_all))
+    call.console.print(_partition_share_table(own.members, view.region, {}, show_all=show_all))
     call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_phase(view)}")
     if not own.is_stable:
         call.report(f"{replicas_moved(views)} of {view.moves_total} replicas have been moved")
@@ -340,7 +357,7 @@ def _print_layout(
             call.report(f"staged: {', '.join(phrases)}")
 
 
-def _share_table(
+def _partition_share_table(
     members: Sequence[_Share],
     region: str,
     extra_columns: Mapping[str, Callable[[Sequence[_Share]], str]],
@@ -362,7 +379,9 @@ def _share_table(
         },
         show_all=show_all,
         text_columns=("",),
-        spare=[name for name in ("weight", "share") if name == "weight" or name in extra_columns],
+        optional_columns=[
+            name for name in ("weight", "share") if name == "weight" or name in extra_columns
+        ],
     )
 
 

@@ -59,18 +59,26 @@ SeparatorOption = Annotated[
 ]
 ColumnOption = Annotated[
     str | None,
-    typer.Option(help="Column or field with the content. Unknown columns are then ignored."),
+    typer.Option(
+        help="Name of the CSV column or JSON field that holds the content. With this option, "
+        "unknown columns are ignored instead of rejected."
+    ),
 ]
 IdsOption = Annotated[
     Path | None,
     typer.Option(
-        "--ids", help="Write each document's id, file, line and key to FILE.", metavar="FILE"
+        "--ids",
+        help="Write a list of the stored documents to FILE, with each one's id, key, source file "
+        "and line number.",
+        metavar="FILE",
     ),
 ]
 WithIdsOption = Annotated[
     bool,
     typer.Option(
-        "--with-ids", help="Load the output of `stele export --with-ids`, keeping ids and times."
+        "--with-ids",
+        help="Load files that were exported with --with-ids, and preserve the documents' ids and "
+        "timestamps.",
     ),
 ]
 
@@ -97,38 +105,53 @@ def load(
     max_bytes: Annotated[
         int | None,
         typer.Option(
-            min=1, max=CONTENT_BYTES_MAX, help="Size limit of a document (default: the cluster's)."
+            min=1,
+            max=CONTENT_BYTES_MAX,
+            help="Reject documents larger than this (default: the cluster's size limit).",
         ),
     ] = None,
     keep_equal: Annotated[
-        bool, typer.Option("--keep-equal", help="Store duplicates as separate documents.")
+        bool,
+        typer.Option(
+            "--keep-equal",
+            help="Store identical documents separately. By default they are stored only once.",
+        ),
     ] = False,
     ids: IdsOption = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Print what would be stored, as JSON lines.")
+        bool,
+        typer.Option(
+            "--dry-run", help="Print the documents as JSON lines instead of storing them."
+        ),
     ] = False,
     tenant: TenantOption = "",
     with_ids: WithIdsOption = False,
     patience_s: Annotated[
-        float, typer.Option(help="Seconds without progress before giving up.")
+        float, typer.Option(help="Give up after this many seconds without progress.")
     ] = 60.0,
     consistency: Annotated[
-        str, typer.Option(help="Write consistency: one, two, quorum or all.")
+        str,
+        typer.Option(
+            help="How many replicas must acknowledge each write: one, two, quorum or all."
+        ),
     ] = "quorum",
     strict: Annotated[bool, typer.Option("--strict", hidden=True)] = False,  # noqa: ARG001
 ) -> None:
     """Load documents from files and verify them. Safe to repeat.
 
-    JSON: an array of objects, or one object per line, such as {"content": "...", "idempotency_key":
-    "...", "ttl_seconds": 60}. The last two fields are optional, and may be named "key" and "ttl".
-    CSV and TSV: columns with the same names. Fortune: texts separated by lines of %. With --format
-    text or binary each file is one document, and with --format lines each line is.
+    A JSON file holds an array of objects, or one object per line. Each object has the field
+    "content", and optionally "idempotency_key" (or "key") and "ttl_seconds" (or "ttl"). A CSV or
+    TSV file has columns with these names. In a fortune file, documents are separated by lines that
+    contain only %.
+
+    With --format text or --format binary, each file is one document. With --format lines, each line
+    is one document.
 
     Files compressed with gzip or zstd are decompressed, except with --format binary. Directories
-    are loaded recursively, without hidden files.
+    are loaded recursively, and their hidden files are skipped.
 
-    Exit code 0: all documents were stored and read back. 1: some were not, and they are listed. 2:
-    there was nothing to store, or an option is invalid.
+    Exits with code 1 if some documents could not be stored or verified, and lists them. Exits with
+    code 2 if there was nothing to store, or if an option is invalid.
     """
     if with_ids and (url or ids or dry_run or keep_equal):
         raise UsageError(
@@ -221,7 +244,7 @@ def _store_documents(
             with ids.open("w") as listing:
                 listing.writelines(f"{line}\n" for line in _id_lines(scan, loader))
     except KeyboardInterrupt:
-        failure, code = "interrupted", Interrupted.code
+        failure, code = "interrupted", Interrupted.default_exit_code
     except sending.LoadError as error:
         failure = str(error).rstrip(".")
         code = error.exit_code
@@ -271,7 +294,7 @@ def _print_rejections(
 def _id_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
     for document in scan.read_with_duplicates():
-        if document_id := loader.id_of(document.idempotency_key):
+        if document_id := loader.id_for_key(document.idempotency_key):
             file, line, item = document.position
             row = {"id": document_id, "file": file, "line": line or None, "object": item or None}
             yield json.dumps(row | {"idempotency_key": document.idempotency_key})

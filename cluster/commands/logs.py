@@ -77,7 +77,7 @@ def _print_lines(
 def follow_events(
     call: Invocation,
     since: Annotated[
-        str, typer.Option(help="Show events from this long ago: 90s, 10m, 2h or 1d.")
+        str, typer.Option(help="How far back to start, such as 90s, 10m, 2h or 1d.")
     ] = "10m",
     follow: Annotated[bool, typer.Option(help="Keep printing new events until Ctrl-C.")] = True,
 ) -> None:
@@ -128,7 +128,7 @@ def show_logs(
         list[str] | None,
         typer.Argument(
             metavar="[NODE...]",
-            help="Node ids such as a2, or edge for the load balancer (default: all).",
+            help="Node ids, such as a2 (default: all). Use `edge` for the load balancer.",
             autocompletion=complete_node,
         ),
     ] = None,
@@ -141,7 +141,8 @@ def show_logs(
 ) -> None:
     """Show the last lines of the nodes' log files in time order.
 
-    Includes nodes that are down. Exit code 1: a node has no log on this machine.
+    This also works for nodes that are down. Exits with code 1 if a named node has no log on this
+    machine.
     """
     node_ids = [node.id for node in call.settings.node]
     nodes_by_name(call.var, [name for name in nodes or () if name != EDGE])

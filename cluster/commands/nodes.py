@@ -10,11 +10,11 @@ from cluster.admin import api
 from cluster.commands.options import (
     ConfigOption,
     Invocation,
-    NodesArgument,
+    ProcessesArgument,
     ReuseIdentityOption,
 )
-from cluster.commands.status import print_state
-from cluster.commands.tables import FittingTable, Printable, data_url
+from cluster.commands.status import print_lifecycle_result
+from cluster.commands.tables import FittingTable, Printable, http_api_url
 from cluster.directory import ClusterDirectory
 from cluster.errors import interruptible
 from cluster.hosts.files import read_identity
@@ -27,13 +27,19 @@ from kvnode.views.cluster import EdgeView, NodeState, NodeView
 def up(
     call: Invocation,
     nodes: Annotated[
-        int | None, typer.Option(help="Nodes per region of a new cluster (default: 3).")
+        int | None,
+        typer.Option(help="Number of nodes per region, when creating a cluster (default: 3)."),
     ] = None,
     port_base: Annotated[
-        int | None, typer.Option(help="Base of all port numbers of a new cluster (default: 8000).")
+        int | None,
+        typer.Option(
+            help="Number from which all ports are derived, when creating a cluster (default: "
+            "8000, which puts the first node on port 8101)."
+        ),
     ] = None,
     regions: Annotated[
-        int | None, typer.Option(help="Regions of a new cluster, 1 to 8 (default: 2).")
+        int | None,
+        typer.Option(help="Number of regions, from 1 to 8, when creating a cluster (default: 2)."),
     ] = None,
     config: ConfigOption = None,
     like: ReuseIdentityOption = None,
@@ -46,7 +52,9 @@ def up(
     identity = read_identity(ClusterDirectory(like)) if like is not None else None
     settings = launch.up(call.var, given, config, identity, call.console)
     core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
-    print_state(call, *describe_endpoints(settings, balancer.edge_view(call.var, settings)), *core)
+    print_lifecycle_result(
+        call, *describe_endpoints(settings, balancer.edge_view(call.var, settings)), *core
+    )
 
 
 def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
@@ -63,7 +71,7 @@ def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
 def describe_endpoints(settings: ClusterSettings, edge: EdgeView | None) -> list[Printable]:
     """Return the URLs of a started cluster, and example commands to paste."""
     output: list[Printable] = []
-    first, last = data_url(settings.node[0]), data_url(settings.node[-1])
+    first, last = http_api_url(settings.node[0]), http_api_url(settings.node[-1])
     where = ", from any node,"
     if edge and edge.state is NodeState.READY:
         first, last, where = edge.url, edge.url, ""
@@ -73,12 +81,12 @@ def describe_endpoints(settings: ClusterSettings, edge: EdgeView | None) -> list
         output.append("")
     head = ("node", "region", "zone", "documents", "operations")
     rows = [
-        (node.id, node.region, node.zone, data_url(node), api.url(node, node.ops_port))
+        (node.id, node.region, node.zone, http_api_url(node), api.url(node, node.ops_port))
         for node in settings.node
     ]
     return [
         *output,
-        FittingTable(head, rows, spare=("region", "zone")),
+        FittingTable(head, rows, optional_columns=("region", "zone")),
         f"\nInteractive API documentation: {first}/docs",
         f"Console: {rows[0][-1]}/ui\n",
         f"Create a document, then read it{where} by the id in the response:",
@@ -118,28 +126,28 @@ def clean(call: Invocation) -> None:
     call.finish({"var": str(call.var.root), "state": "removed"})
 
 
-def start(call: Invocation, nodes: NodesArgument) -> None:
-    """Start nodes of a running or stopped cluster."""
+def start(call: Invocation, nodes: ProcessesArgument) -> None:
+    """Start the named nodes of a local cluster."""
     _require_local(call, "start", nodes)
     _start(call, nodes)
 
 
 def stop(
     call: Invocation,
-    nodes: NodesArgument,
+    nodes: ProcessesArgument,
     kill: Annotated[bool, typer.Option("--kill", help="Use SIGKILL, to simulate a crash.")] = False,
 ) -> None:
-    """Stop nodes gracefully.
+    """Stop the named nodes of a local cluster gracefully.
 
-    Each node first leaves the load balancer's rotation.
+    The load balancer stops sending requests to each node before it shuts down.
     """
     _require_local(call, "stop", nodes)
     launch.stop(call.var, nodes, call.console, kill=kill)
-    print_state(call)
+    print_lifecycle_result(call)
 
 
-def restart(call: Invocation, nodes: NodesArgument) -> None:
-    """Restart nodes, which then reload cluster.toml."""
+def restart(call: Invocation, nodes: ProcessesArgument) -> None:
+    """Restart the named nodes, for example to apply changes to cluster.toml."""
     _require_local(call, "restart", nodes)
     stop_for_restart(call, nodes)
     _start(call, nodes)
@@ -169,6 +177,6 @@ def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
 def _start(call: Invocation, nodes: Sequence[str]) -> None:
     unready = launch.start(call.var, nodes, call.console)
     report_readiness(call, unready, f"{', '.join(nodes)} ready")
-    if unready and (reason := survey.deadlock_reason(call.var, call.settings)):
+    if unready and (reason := survey.never_ready_reason(call.var, call.settings)):
         call.report(reason)
-    print_state(call, is_late=bool(unready))
+    print_lifecycle_result(call, is_unfinished=bool(unready))

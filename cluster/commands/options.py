@@ -118,7 +118,7 @@ ClusterDirectoryOption = Annotated[
         "--var",
         "--cluster",
         envvar=["STELE_CLUSTER", "STELE_VAR"],
-        help="Cluster directory or operator file.",
+        help="The cluster's directory, or an operator file such as operator.stele.",
         metavar="DIR",
         callback=_resolve_cluster_option,
     ),
@@ -173,11 +173,11 @@ def with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def run(**arguments: Any) -> None:  # noqa: ANN401 (as their options say)
-        result = kind(**{name: arguments.pop(name) for name in given})
+        call = kind(**{name: arguments.pop(name) for name in given})
         try:
-            command(result, **arguments)
+            command(call, **arguments)
         except (CommandError, ConfigError) as error:
-            error.args = tuple(map(result.var.add_cluster_option_to_commands, error.args))
+            error.args = tuple(map(call.var.add_cluster_option_to_commands, error.args))
             raise
 
     parameters = [
@@ -197,13 +197,17 @@ def complete_node(context: typer.Context, incomplete: str) -> list[str]:
     return [node.id for node in nodes if node.id.startswith(incomplete)]
 
 
-NodesArgument = Annotated[
+ProcessesArgument = Annotated[
     list[str],
     typer.Argument(
         metavar="NODE...",
-        help="Node ids such as a2, or edge for the load balancer.",
+        help="Node ids, such as a2. Use `edge` for the load balancer.",
         autocompletion=complete_node,
     ),
+]
+NodesArgument = Annotated[
+    list[str],
+    typer.Argument(metavar="NODE...", help="Node ids, such as a2.", autocompletion=complete_node),
 ]
 NodeArgument = Annotated[
     str, typer.Argument(metavar="NODE", help="Node id, such as a2.", autocompletion=complete_node)
@@ -215,20 +219,24 @@ OptionalNodesArgument = Annotated[
 ShowAllOption = Annotated[
     bool,
     typer.Option(
-        "--all", help=f"List every node, even if there are more than {LARGE_CLUSTER_NODES}."
+        "--all",
+        help=f"List every node. By default, a cluster of more than {LARGE_CLUSTER_NODES} nodes is "
+        "summarised.",
     ),
 ]
 RegionsOption = Annotated[
-    list[str] | None, typer.Option("--region", help="Only nodes in this region.", metavar="REGION")
+    list[str] | None,
+    typer.Option("--region", help="Show only the nodes in this region.", metavar="REGION"),
 ]
 ZonesOption = Annotated[
-    list[str] | None, typer.Option("--zone", help="Only nodes in this zone.", metavar="ZONE")
+    list[str] | None,
+    typer.Option("--zone", help="Show only the nodes in this zone.", metavar="ZONE"),
 ]
 NodeOption = Annotated[
     list[str] | None,
     typer.Option(
         "--node",
-        help="Only this node. May be repeated.",
+        help="Show only this node. May be repeated.",
         metavar="NODE",
         autocompletion=complete_node,
     ),
@@ -244,8 +252,8 @@ ReuseIdentityOption = Annotated[
     typer.Option(
         metavar="OLD",
         help=(
-            "Reuse the id and secret of the cluster in directory OLD, in order to restore its "
-            "backup."
+            "Give the new cluster the same id and secret as the cluster in directory OLD. Use "
+            "this if you will restore a backup of that cluster."
         ),
     ),
 ]
@@ -258,7 +266,8 @@ TenantOption = Annotated[
 EncodingOption = Annotated[
     str | None,
     typer.Option(
-        help="Text encoding, such as cp1252 (default: UTF-8, or as the byte-order mark says).",
+        help="Encoding of the input, such as cp1252 (default: UTF-8, unless a byte-order mark "
+        "indicates another).",
         metavar="NAME",
         callback=canonical_encoding,
     ),
@@ -268,7 +277,10 @@ EncodingOption = Annotated[
 def check_document_id(document: str) -> None:
     """Raise UsageError if the argument is not a document id."""
     if parse_document_id(document) is None:
-        raise UsageError(f"{document} is not a document id. Use the UUID that the create returned.")
+        raise UsageError(
+            f"{document} is not a document id. Use the UUID that was returned when the document "
+            "was created."
+        )
 
 
 def parse_address(argument: str, option: str) -> tuple[str, int]:

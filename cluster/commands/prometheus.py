@@ -65,14 +65,16 @@ def configure_prometheus(
     token: Annotated[
         Path,
         typer.Option(
-            help="File with a token that has the metrics scope (secure clusters only).",
+            help="File from which Prometheus reads its access token (secure clusters only). The "
+            "token needs the scope `metrics`.",
             metavar="FILE",
         ),
     ] = Path("prometheus.token"),
 ) -> None:
-    """Print prometheus.yml for this cluster.
+    """Print a prometheus.yml for this cluster.
 
-    It reads the scrape targets from targets.json in the same directory.
+    The configuration expects the output of `stele prometheus targets` in a file targets.json in the
+    same directory.
     """
     settings = read_cluster_file(file) if file else call.settings
     text = prometheus_configuration(settings, ca, str(token))
@@ -108,7 +110,10 @@ def show_backup_age(
         ),
     ] = None,
 ) -> None:
-    """Print a backup's timestamp for node_exporter's textfile collector."""
+    """Print the time of the last complete backup as a Prometheus metric.
+
+    The output is meant for the textfile collector of node_exporter.
+    """
     opened_backup = open_backup(backup)
     backup, complete_to_s = str(opened_backup.storage), opened_backup.manifest.complete_to_ms / 1000
     label = backup.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

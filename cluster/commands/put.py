@@ -86,14 +86,16 @@ def put(
     key: Annotated[
         str | None,
         typer.Option(
-            help="Idempotency key. Repeating the command with it creates no duplicate.",
+            help="Idempotency key. Repeating the command with the same key does not create a "
+            "duplicate.",
             callback=decode_key_as_utf_8,
         ),
     ] = None,
 ) -> None:
     """Create a document, and print its id.
 
-    If the outcome is unknown, the error includes the idempotency key. Retry with that --key.
+    After some errors, such as a timeout, the document may or may not have been created. The error
+    message then gives a value for --key, with which you can retry without creating a duplicate.
     """
     key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
@@ -132,8 +134,8 @@ def _read_content(
         [source] = find_sources([file or Path(STANDARD_INPUT)], stdin)
     except (SourceError, OSError) as error:
         raise UsageError(
-            f"file {str(file)[:_FILE_NAME_CHARS_MAX]} does not exist. To store this text itself, "
-            "pipe it into `stele put`."
+            f"file {str(file)[:_FILE_NAME_CHARS_MAX]} does not exist. If you meant the argument "
+            "as the document's content, pipe it into `stele put` instead."
         ) from error
     with closing(source):
         [item] = read_items([source], input_options)

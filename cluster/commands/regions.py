@@ -16,7 +16,7 @@ from cluster.errors import CommandError, UsageError
 from cluster.hosts import members as changes
 from cluster.local.launch import is_running
 from cluster.local.startup import wait_for_remote_nodes
-from cluster.local.survey import deadlock_reason
+from cluster.local.survey import never_ready_reason
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import format_list
 from kvnode.views.nodes import RegionsView
@@ -34,11 +34,13 @@ def declare_gone(
         bool, typer.Option("--yes", help="Proceed, and accept the loss of data.")
     ] = False,
 ) -> None:
-    """Declare a region permanently lost, so that the others stop waiting for it.
+    """Declare a region permanently lost, so that the other regions stop waiting for it.
 
-    Documents that exist only in that region are lost. If its nodes are still running, they stop
-    serving requests as soon as they learn of the declaration, until they are rebuilt from another
-    region. Without --yes, the command only explains the consequences.
+    Documents that exist only in that region are lost. Any of its nodes that still run stop serving
+    requests once they learn of the declaration. They serve again only after they are rebuilt from
+    another region.
+
+    Without --yes, the command only explains the consequences.
     """
     settings = call.settings
     nodes = _region_nodes(settings, region)
@@ -66,7 +68,7 @@ def declare_gone(
 
 
 def readmit(call: Invocation, region: RegionArgument) -> None:
-    """Readmit a region that was declared gone, and wait until it is rebuilt."""
+    """Readmit a region after `stele region gone`, and wait until its data is rebuilt."""
     settings = call.settings
     nodes = _region_nodes(settings, region)
     responses = _announce_region_state(settings, region, gone=False)
@@ -84,7 +86,7 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
         others = ", ".join(f"`stele region back {name}`" for name in others_gone)
         obstacle = f"region {', '.join(others_gone)} was also declared gone; next, run {others}"
     else:
-        obstacle = deadlock_reason(call.var, settings)
+        obstacle = never_ready_reason(call.var, settings)
     if obstacle:
         call.report(obstacle)
     elif running:

@@ -8,7 +8,7 @@ import typer
 
 from cluster import directory
 from cluster.admin import api, routes
-from cluster.admin.fanout import Responses, first_response, send_action, unreachable_error
+from cluster.admin.fanout import Responses, first_response, send_admin_request, unreachable_error
 from cluster.admin.jobs import follow_jobs
 from cluster.commands import hosts
 from cluster.commands.nodes import report_readiness, stop_for_restart
@@ -21,7 +21,7 @@ from cluster.commands.options import (
     WaitOption,
     check_document_id,
 )
-from cluster.commands.status import print_state
+from cluster.commands.status import print_lifecycle_result
 from cluster.errors import CommandError, interruptible
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
@@ -42,16 +42,19 @@ def replace(
     ] = False,
     wait: WaitOption = True,
 ) -> None:
-    """Rebuild nodes from their peers after a disk is lost or suspect.
+    """Rebuild nodes from their peers after a disk has failed or may be corrupt.
 
-    A stopped node starts with an empty database, and its old files are moved aside. If you name all
-    nodes of a region, they are rebuilt from another region. For a lost host, pass NODE=HOST, such
-    as a2=10.0.0.9, to create the node file for its replacement; the address may be the old one.
+    Stop the node first, unless you pass --in-place. It is started with an empty database, and its
+    old files are kept in a subdirectory. If you name all nodes of a region, they are rebuilt from
+    another region.
+
+    If a whole host is lost, pass NODE=HOST, such as a2=10.0.0.9. The command then creates the node
+    file for the replacement host, which may have the same address as the old one.
     """
     unready: Sequence[StartingProcess] = ()
     if in_place:
         for node in directory.nodes_by_name(call.var, nodes):
-            job = {node.id: send_action(node, f"nodes/{node.id}/replace", JobView)}
+            job = {node.id: send_admin_request(node, f"nodes/{node.id}/replace", JobView)}
             if follow_jobs([node], job, call.console, lambda _: "(partitions)"):
                 raise unreachable_error([node])
             call.report(f"{node.id} was rebuilt from its peers: {job[node.id].total} partitions")
@@ -61,7 +64,7 @@ def replace(
         unready = launch.replace(call.var, nodes, call.console)
         was = "was rebuilt and is ready" if len(nodes) == 1 else "were rebuilt and are ready"
         report_readiness(call, unready, f"{', '.join(nodes)} {was}")
-    print_state(call, is_late=bool(unready))
+    print_lifecycle_result(call, is_unfinished=bool(unready))
 
 
 def repair(
@@ -69,7 +72,10 @@ def repair(
     nodes: OptionalNodesArgument = None,
     wait: WaitOption = True,
 ) -> None:
-    """Run anti-entropy repair now, on the given nodes or on all."""
+    """Run anti-entropy repair now: compare replicas and fix their differences.
+
+    Runs on the named nodes, or on all nodes if you name none.
+    """
     selected = call.select_nodes(names=nodes)
     responses = Responses(selected, api.post("/admin/repair", JobView))
     jobs, unreachable = responses.received, list(responses.errors)
@@ -112,8 +118,8 @@ def drain(
 ) -> None:
     """Take nodes out of service without stopping them.
 
-    Clients move to other nodes, and pending hints are delivered. A drained node serves clients
-    again after --back or a restart.
+    Clients move to other nodes, and each drained node delivers the writes that it has queued for
+    others. To put a node back in service, pass --back or restart it.
     """
     selected, names, arguments = (
         directory.nodes_by_name(call.var, nodes),
@@ -124,7 +130,9 @@ def drain(
     if back:
         message = f"{names} ready again"
         for node in selected:
-            readiness = send_action(node, f"nodes/{node.id}/drain", Readiness, method="DELETE")
+            readiness = send_admin_request(
+                node, f"nodes/{node.id}/drain", Readiness, method="DELETE"
+            )
             if not readiness.ready:
                 unready.append(node.id)
                 call.report(
@@ -136,7 +144,10 @@ def drain(
             f"{names} drained, with no clients and no pending writes; run `stele stop "
             f"{arguments}`, or undo it with `stele drain --back {arguments}`"
         )
-        jobs = {node.id: send_action(node, f"nodes/{node.id}/drain", JobView) for node in selected}
+        jobs = {
+            node.id: send_admin_request(node, f"nodes/{node.id}/drain", JobView)
+            for node in selected
+        }
         if wait:
             follow_jobs(selected, jobs, call.console, _describe_drain)
         for name, job in jobs.items():
@@ -147,7 +158,7 @@ def drain(
             unready, message = [], f"{names} draining; `stele doctor` shows when it has finished"
     if not unready:
         call.report(message)
-    print_state(call, is_late=bool(unready))
+    print_lifecycle_result(call, is_unfinished=bool(unready))
 
 
 def _describe_drain(job: JobView) -> str:
@@ -167,21 +178,23 @@ def trust(
 ) -> None:
     """Force a node to serve its data, although it may have missed deletes.
 
-    Use this only when `stele doctor` suggests it: all replicas of a partition are fenced, or the
-    node runs on copied files. Documents that were deleted and purged while the node was away may
-    reappear.
+    A node whose data may be out of date normally stops serving it until its peers have rebuilt it.
+    Use this command only if `stele doctor` suggests it, for example because no peer has a current
+    copy.
+
+    Documents that were deleted while the node was offline may reappear.
     """
     (selected,) = directory.nodes_by_name(call.var, [node])
     if not yes:
         raise CommandError(
-            f"documents that were deleted while {node} was away may come back. To proceed, run "
+            f"documents that were deleted while {node} was offline may come back. To proceed, run "
             f"`stele trust --yes {node}`."
         )
-    if count := send_action(selected, "trust", JobView).total:
+    if count := send_admin_request(selected, "trust", JobView).total:
         call.report(f"{node} serves {count} partitions again; its peers rebuild from it")
     else:
         call.report(f"the data files of {node} are now accepted as current")
-    print_state(call)
+    print_lifecycle_result(call)
 
 
 def recover(
@@ -192,11 +205,14 @@ def recover(
     ] = None,
     tenant: TenantOption = "",
 ) -> None:
-    """Copy a deleted document's content into a new document.
+    """Recover a deleted document as a new document, and print the new id.
 
-    Prints the new id. This works until the content is erased (lifecycle.recovery_window_s). Without
-    an ID, the command instead recovers the databases that older releases moved aside after a power
-    cut, and starts the cluster.
+    This works until the deleted content is erased, which the setting lifecycle.recovery_window_s
+    controls.
+
+    Without an ID, the command recovers whole databases instead, and then starts the cluster. Use it
+    if an older release mistook a database for corrupt after a power cut, and replaced it with an
+    empty one.
     """
     if document is None:
         _recover_databases(call)
@@ -241,9 +257,9 @@ def _recover_databases(call: Invocation) -> None:
             for name in launch.process_names(settings, console)
             if not processes.find(var, name)
         ]
-        with launch.starting(var, stopped, console) as starting:
+        with launch.start_with_rollback(var, stopped, console) as starting:
             unready = wait_until_ready(
                 starting, launch.NO_PROGRESS_TIMEOUT_S, console, extend_on_progress=True
             )
     report_readiness(call, unready, "the cluster is ready")
-    print_state(call, is_late=bool(unready))
+    print_lifecycle_result(call, is_unfinished=bool(unready))

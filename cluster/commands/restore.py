@@ -74,13 +74,16 @@ def restore(
         bool,
         typer.Option(
             "--new-identity",
-            help="Restore even if the cluster's secret differs, which hides tenants' documents.",
+            help="Restore even if this cluster has a different secret than the one that was "
+            "backed up. Clients will then not find documents that belong to tenants.",
         ),
     ] = False,
     retry_for_s: Annotated[
         float,
         typer.Option(
-            "--patience", metavar="SECONDS", help="Seconds without progress before giving up."
+            "--patience",
+            metavar="SECONDS",
+            help="Give up after this many seconds without progress.",
         ),
     ] = 60.0,
 ) -> None:
@@ -142,11 +145,12 @@ def open_source(argument: str | Path) -> Iterator[Backup]:
 
 def check_intact(backup: Backup) -> None:
     """Verify all data files first, so that nothing is restored from a corrupt backup."""
-    for file, fault in backup.faults():
+    for file, fault in backup.verify_files():
         if fault and not file.name.endswith(INDEX_SUFFIX):
             raise UsageError(
                 f"{backup.storage}/{file.name} {fault}, so nothing was restored. Use another copy "
-                "of the backup, or remove this part from manifest.json to restore the rest."
+                "of the backup. To restore everything except this file, remove its entry from "
+                "`parts` in manifest.json."
             )
 
 
@@ -158,9 +162,9 @@ def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
     """
     if record_version > cluster_info.record_version:
         raise CommandError(
-            "the input has erased, binary or large documents, or documents with attributes, and "
-            "this cluster's format is too old for them; nothing was restored. Upgrade every node, "
-            "run `stele upgrade finalize`, and try again."
+            "nothing was restored, because this cluster's format is too old for some of the "
+            "documents (erased, binary or large ones, or ones with attributes). Upgrade every "
+            "node, run `stele upgrade finalize`, and try again."
         )
 
 

@@ -40,7 +40,10 @@ def run(
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option(metavar="TOML", help="Settings to merge into FILE before starting."),
+        typer.Option(
+            metavar="TOML",
+            help="TOML file with settings to write into the node file before starting.",
+        ),
     ] = None,
 ) -> None:
     """Run this host's nodes in the foreground."""
@@ -64,7 +67,8 @@ def unit(
 ) -> None:
     """Print a systemd unit that runs the nodes of this host.
 
-    If the data directory is a mount point now, the service requires that mount at every start.
+    If the data directory is currently a mount point, the service will refuse to start while that
+    disk is not mounted.
     """
     if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
         raise UsageError(

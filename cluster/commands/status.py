@@ -21,8 +21,8 @@ from cluster.commands.options import (
 from cluster.commands.tables import (
     FittingTable,
     Printable,
-    data_url,
     findings_json,
+    http_api_url,
     node_table,
     print_findings,
     show,
@@ -31,7 +31,7 @@ from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles
 from cluster.local import balancer, survey
-from cluster.local.survey import unlisted_members
+from cluster.local.survey import members_missing_from_file
 from cluster.terminal import create_console, live_display, print_json, watch
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views import tables
@@ -86,8 +86,8 @@ def show_status(
 ) -> None:
     """Show the state of every node.
 
-    Large clusters are summarised by zone. Exit code 1: the cluster is degraded; 3: no node
-    responds.
+    Large clusters are summarised by zone. Exits with code 1 if the cluster is degraded, and with
+    code 3 if no node responds.
     """
     nodes = call.select_nodes(region, zone, node) if region or zone or node else None
     if keep_watching:
@@ -100,11 +100,13 @@ def show_status(
 def _sync_files_and_survey(call: Invocation, *, full: bool = False) -> HealthSnapshot:
     """Check the cluster's health. If the operator file is outdated, update it and check again."""
     snapshot = survey_cluster(call, full=full)
-    answering = [view.node for view in snapshot.views if view.status]
-    is_complete = len(answering) == len(snapshot.views) and not unlisted_members(snapshot.views)
-    if is_complete or not answering or not (call.var.is_remote and call.settings.secure):
+    responding = [view.node for view in snapshot.views if view.status]
+    is_complete = len(responding) == len(snapshot.views) and not members_missing_from_file(
+        snapshot.views
+    )
+    if is_complete or not responding or not (call.var.is_remote and call.settings.secure):
         return snapshot
-    is_newer = members.sync_files(call.var, answering, call.console)
+    is_newer = members.sync_files(call.var, responding, call.console)
     return survey_cluster(call, full=full) if is_newer else snapshot
 
 
@@ -135,26 +137,28 @@ def survey_cluster(
 def _settings_and_certificate_findings(
     var: ClusterDirectory, settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
-    if answering := [view.node for view in views if view.status]:
+    if responding := [view.node for view in views if view.status]:
         # Nodes of older releases do not report their settings.
         with suppress(Unreachable):
-            yield from settings_findings(Responses(answering, routes.settings).received)
+            yield from settings_findings(Responses(responding, routes.settings).received)
     if settings.secure:
         expiring = ClusterFiles(var).expiring_certificates(time.time())
         yield from certificate_findings(str(var.cluster_file), expiring)
 
 
-def print_state(call: Invocation, *output: Printable, is_late: bool = False) -> None:
+def print_lifecycle_result(
+    call: Invocation, *output: Printable, is_unfinished: bool = False
+) -> None:
     """Print the result of a command that has started or stopped nodes.
 
     Text output shows ``output``. JSON output shows the cluster's status instead.
 
     Args:
-        is_late: Whether some nodes have not reached the requested state yet. The exit code is then
-            1.
+        is_unfinished: Whether some nodes have not reached the requested state yet. The exit code is
+            then 1.
     """
     state = status_json(call.var, survey_cluster(call)) if call.is_json else None
-    call.finish(state, *output, exit_code=is_late)
+    call.finish(state, *output, exit_code=is_unfinished)
 
 
 def _watch(
@@ -201,7 +205,9 @@ def format_status(
     if len(problems) > _SHOWN_FINDINGS_MAX:
         output.append(f"and {len(problems) - _SHOWN_FINDINGS_MAX} more problems")
     if newer := [
-        name for name in unlisted_members(views) if name not in snapshot.configured_node_ids
+        name
+        for name in members_missing_from_file(views)
+        if name not in snapshot.configured_node_ids
     ]:
         advice = "get a newer copy from the operator who changed the cluster"
         output.append(
@@ -235,7 +241,7 @@ def _node_table(
     def single_node_cell(show: Callable[[NodeView], str]) -> Callable[[Sequence[NodeView]], str]:
         return lambda group: show(group[0]) if len(group) == 1 else ""
 
-    def up(group: Sequence[NodeView]) -> str:
+    def uptime_cell(group: Sequence[NodeView]) -> str:
         ages_s = [view.process.age_s() for view in group if view.process]
         return duration(min(ages_s)) if ages_s else placeholder * (len(group) == 1)
 
@@ -244,11 +250,11 @@ def _node_table(
         lambda view: (view.node.id, view.node.region, view.node.zone),
         {
             "state": _state_cell,
-            "url": single_node_cell(lambda view: data_url(view.node)),
+            "url": single_node_cell(lambda view: http_api_url(view.node)),
             "pid": single_node_cell(
                 lambda view: str(view.process.pid) if view.process else placeholder
             ),
-            "up": up,
+            "up": uptime_cell,
             "docs": status_cell(
                 lambda statuses: f"{sum(status.documents_estimate or 0 for status in statuses):,}"
             ),
@@ -268,7 +274,7 @@ def _node_table(
         },
         show_all=show_all,
         text_columns=("state", "url", "members"),
-        spare=("ring", "pid", "hints", "up", "disk free", "docs"),
+        optional_columns=("ring", "pid", "hints", "up", "disk free", "docs"),
     )
 
 
@@ -299,7 +305,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
             "zone": view.node.zone,
             "region": view.node.region,
             "state": view.state.value,
-            "http_url": data_url(view.node),
+            "http_url": http_api_url(view.node),
             "ops_url": api.url(view.node, view.node.ops_port),
             "pid": view.process.pid if view.process else None,
             "advice": _format_advice(var, view.trouble)
@@ -335,8 +341,8 @@ def _format_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
 def show_doctor(call: Invocation) -> None:
     """Diagnose problems and suggest a fix for each.
 
-    Exit code 1: there is a warning or a critical finding. docs/troubleshooting.md explains every
-    finding.
+    Exits with code 1 if any finding is a warning or critical. docs/troubleshooting.md explains
+    every finding.
     """
     findings = _sync_files_and_survey(call, full=True).findings
     if not call.is_json:

@@ -38,7 +38,7 @@ _ZONE_ROWS_MAX: Final = 24
 
 _LEVEL_COLOURS: Final = {"error": "red", "warning": "yellow"}
 #: Event fields that are shown as the line's prefix or colour.
-_PREFIX_FIELDS: Final = ("node", "event", "level", "timestamp")
+_EVENT_PREFIX_FIELDS: Final = ("node", "event", "level", "timestamp")
 
 #: The width of the severity column in front of each finding.
 _INDENT: Final = " " * 9
@@ -58,7 +58,7 @@ class FittingTable:
     Args:
         head: The column headings.
         numbers: The headings of right-aligned columns.
-        spare: The headings of optional columns, in the order in which they are dropped.
+        optional_columns: The headings of the columns that may be dropped, in that order.
         more: The number of omitted rows, which is shown below the table.
     """
 
@@ -67,10 +67,14 @@ class FittingTable:
         head: Sequence[str],
         rows: Iterable[Sequence[str | Text]] = (),
         numbers: Sequence[str] = (),
-        spare: Sequence[str] = (),
+        optional_columns: Sequence[str] = (),
         more: int = 0,
     ) -> None:
-        self._headings, self._numeric_columns, self._optional_columns = head, numbers, spare
+        self._headings, self._numeric_columns, self._optional_columns = (
+            head,
+            numbers,
+            optional_columns,
+        )
         self._caption = f"and {more:,} more" if more else None
         self.rows: list[Sequence[Text]] = []
         for row in rows:
@@ -128,7 +132,7 @@ def node_table(
     *,
     show_all: bool,
     text_columns: Sequence[str] = (),
-    spare: Sequence[str] = (),
+    optional_columns: Sequence[str] = (),
 ) -> FittingTable:
     """Build a table with one row per node, or one row per zone if the cluster is large.
 
@@ -139,7 +143,7 @@ def node_table(
     """
     numbers = ["nodes", *(name for name in columns if name not in text_columns)]
     if show_all or len(items) <= LARGE_CLUSTER_NODES:
-        head, spare = ["node", "zone"], [*spare, "zone"]
+        head, optional_columns = ["node", "zone"], [*optional_columns, "zone"]
         groups = [([locate(item)[0], locate(item)[2]], [item]) for item in items]
     else:
         head = ["region", "zone", "nodes"]
@@ -147,7 +151,7 @@ def node_table(
             ([*names, f"{len(group):,}"], group) for names, group in _group_by_zone(items, locate)
         ]
     rows = [(*first, *(cell(group) for cell in columns.values())) for first, group in groups]
-    return FittingTable([*head, *columns], rows, numbers, spare)
+    return FittingTable([*head, *columns], rows, numbers, optional_columns)
 
 
 def _group_by_zone(
@@ -180,7 +184,7 @@ def show(console: Console, *parts: Printable) -> None:
             console.print(part, soft_wrap=isinstance(part, Text))
 
 
-def data_url(node: NodeSettings) -> str:
+def http_api_url(node: NodeSettings) -> str:
     """Return the base URL of a node's HTTP API."""
     return api.url(node, node.http_port)
 
@@ -192,7 +196,9 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
     """
     at = datetime.fromisoformat(event["timestamp"]).astimezone(UTC)
     day = "" if at.date() == datetime.now(UTC).date() else f"{at:%Y-%m-%d} "
-    fields = [f"{name}={value}" for name, value in event.items() if name not in _PREFIX_FIELDS]
+    fields = [
+        f"{name}={value}" for name, value in event.items() if name not in _EVENT_PREFIX_FIELDS
+    ]
     message = printable(f"{event['event']:<20} {' '.join(fields)}".rstrip())
     style = _LEVEL_COLOURS.get(event.get("level", ""), "")
     return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (message, style))

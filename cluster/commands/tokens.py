@@ -20,13 +20,16 @@ from kvnode.views.nodes import AccessView, Quota
 
 _Response = TypeVar("_Response")
 TokenArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Token name, usually that of the application.")
+    str,
+    typer.Argument(
+        metavar="NAME", help="Name of the token, usually the name of the application that uses it."
+    ),
 ]
 OperatorArgument = Annotated[str, typer.Argument(metavar="NAME", help="Operator name.")]
 
 
 def new_operator(call: Invocation, name: OperatorArgument) -> None:
-    """Create an operator file for another person."""
+    """Create a credentials file that gives another person operator access."""
     path = ClusterFiles(call.var).new_operator(name)
     status = ClusterDirectory(path).command("stele status")
     message = f"{path} gives {name} operator access; try it with {status}"
@@ -34,7 +37,10 @@ def new_operator(call: Invocation, name: OperatorArgument) -> None:
 
 
 def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
-    """Revoke all operator files issued under a name so far."""
+    """Revoke an operator's access.
+
+    This revokes every operator file that has been created for NAME up to now.
+    """
     access = _send_access_request(call, routes.revoke(name_of_operator(name)))
     call.finish(access, f"the files of operator {name} are now revoked")
 
@@ -66,15 +72,16 @@ def new_token(
 
 
 def list_tokens(call: Invocation) -> None:
-    """List issued tokens, revocations and tenant quotas.
+    """List issued tokens, revocations and tenant rate limits.
 
-    The tokens themselves are not stored. Tokens issued by nodes of earlier releases are not listed.
+    The list has each token's name, scopes and dates. It cannot show the secret value, because that
+    is not stored. Tokens issued by nodes of earlier releases are not listed.
     """
     _print_access(call, _send_access_request(call, routes.access))
 
 
 def revoke_token(call: Invocation, name: TokenArgument) -> None:
-    """Revoke all tokens issued under a name so far, on every node."""
+    """Revoke all existing tokens with this name, on every node."""
     access = _send_access_request(call, routes.revoke(name))
     message = f"the tokens of {name} are now revoked; the name can be used for a new token"
     call.finish(access, message)
@@ -87,14 +94,18 @@ def limit_tenant(
         typer.Argument(metavar="TENANT", help="Tenant name, or _default for the default tenant."),
     ],
     requests_per_s: Annotated[
-        float, typer.Option(min=0, help="Request rate limit per node (0 = unlimited).")
+        float,
+        typer.Option(min=0, help="Maximum requests per second, on each node (0 = unlimited)."),
     ] = 0,
     bytes_per_s: Annotated[
         float,
-        typer.Option(min=0, help="Limit on document bytes per second and node (0 = unlimited)."),
+        typer.Option(
+            min=0,
+            help="Maximum bytes of document content per second, on each node (0 = unlimited).",
+        ),
     ] = 0,
 ) -> None:
-    """Set a tenant's rate limits. Requests over a limit get 429."""
+    """Set a tenant's rate limits. Requests over a limit get HTTP status 429."""
     quota = Quota(requests_per_s, bytes_per_s)
     _print_access(call, _send_access_request(call, routes.set_quota(tenant, quota)))
 

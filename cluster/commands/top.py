@@ -40,8 +40,10 @@ def show_top(
 ) -> None:
     """Show live request rates, error rates and latencies for each node.
 
-    Press q or Ctrl-C to exit. Large clusters are summarised by zone. Exit code 1: a node does not
-    respond; 3: no node responds.
+    Press q or Ctrl-C to exit. Large clusters are summarised by zone.
+
+    Exits with code 3 if no node responds. With --once, exits with code 1 if only some nodes
+    respond.
     """
     nodes = call.select_nodes(region, zone, node)
     poller = Poller(nodes)
@@ -53,7 +55,7 @@ def show_top(
             _rates_json(poller), _rates_table(poller, show_all=show_all), exit_code=not is_complete
         )
         return
-    with _key_reader() as wait_for_key, live_display() as draw:
+    with _key_press_reader() as wait_for_key, live_display() as draw:
 
         def refresh() -> None:
             poll_nodes(poller)
@@ -97,7 +99,7 @@ def _rates_table(poller: Poller, *, show_all: bool) -> FittingTable:
         {name: cell(column) for column, name in enumerate(columns)},
         show_all=show_all,
         # Columns to drop, in this order, so that the table fits a narrow terminal.
-        spare=("zone", "hints", "docs", "deletes", "creates", "reads", "p50"),
+        optional_columns=("zone", "hints", "docs", "deletes", "creates", "reads", "p50"),
     )
 
 
@@ -121,7 +123,7 @@ def _format_rate_cells(group: Sequence[PolledNode]) -> list[str]:
 
 
 @contextmanager
-def _key_reader() -> Iterator[Callable[[float], str]]:
+def _key_press_reader() -> Iterator[Callable[[float], str]]:
     """Yield a function that waits for a key press. Without a terminal, it always times out."""
     terminals = [sys.stdin.fileno()] if sys.stdin.isatty() else []
     before = [termios.tcgetattr(terminal) for terminal in terminals]

@@ -17,7 +17,7 @@ _STATE_LABELS: Final = {"ready": "up to date", "outdated": "runs an older releas
 
 
 def status(call: Invocation) -> None:
-    """Show the cluster's format, and which nodes still run an older release."""
+    """Show the data format version in use, and which nodes still run an older release."""
     view = _query_upgrade(call, api.get("/admin/upgrade", UpgradeView))
     listed_nodes = [
         node
@@ -38,11 +38,14 @@ def status(call: Invocation) -> None:
 
 
 def finalize(call: Invocation) -> None:
-    """Enable the newest format once every node is upgraded. This cannot be undone.
+    """Switch to the newest data format after all nodes are upgraded. This cannot be undone.
 
-    Erasure, take, attributes, and binary or large content need it. Afterwards the earlier release
-    no longer starts on the nodes' data and cannot join the cluster. Exits with 1 and changes
-    nothing if a member is down or runs an older release.
+    The newest format is required for erasure, read-once documents (`stele take`), attributes, and
+    binary or large content. After the switch, the previous release can no longer open the nodes'
+    data or join the cluster.
+
+    If a node is down or still runs an older release, the command changes nothing and exits with
+    code 1.
     """
     view = _query_upgrade(call, api.post("/admin/upgrade/finalize", UpgradeView))
     if view.finalized:

@@ -10,7 +10,7 @@ from typing import Final
 
 from cluster.edge import policy
 from cluster.edge.envoy_replies import JsonObject, header_matcher, reply_mappers
-from cluster.edge.policy import SecureEdge, is_dns_name
+from cluster.edge.policy import EdgeTlsFiles, is_dns_name
 from kvnode.config import ports
 from kvnode.config.ports import Listener
 from kvnode.security.identity import ANY_NODE
@@ -22,7 +22,7 @@ _TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
 #: this many times.
 _HOST_SELECTION_ATTEMPTS_MAX: Final = 5
 #: The limits on requests and bytes in flight on one HTTP/2 connection.
-_STREAMS_MAX: Final = 100
+_HTTP2_STREAMS_MAX: Final = 100
 _STREAM_WINDOW_BYTES: Final = 64 * 1024
 _CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
 #: An address that is reserved for documentation (RFC 5737), so no client has it.
@@ -39,8 +39,8 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
     "enforcing_consecutive_5xx": 0,
     "enforcing_success_rate": 0,
     "interval": _format_duration(policy.CHECK_INTERVAL_S),
-    "base_ejection_time": _format_duration(policy.EJECTION_S),
-    "max_ejection_time": _format_duration(policy.EJECTION_S),
+    "base_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
+    "max_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
     "max_ejection_percent": policy.EJECTED_PERCENT_MAX,
     # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
@@ -50,7 +50,7 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
 def envoy_configuration(
     settings: ClusterSettings,
     nodes_files: Mapping[str, str] | None = None,
-    secure: SecureEdge | None = None,
+    secure: EdgeTlsFiles | None = None,
 ) -> JsonObject:
     """Return Envoy's bootstrap configuration for a cluster.
 
@@ -95,7 +95,7 @@ def envoy_nodes(settings: ClusterSettings, region: str) -> JsonObject:
 
 
 def _listener(
-    settings: ClusterSettings, listener: Listener, secure: SecureEdge | None
+    settings: ClusterSettings, listener: Listener, secure: EdgeTlsFiles | None
 ) -> JsonObject:
     chain: JsonObject = {"filters": [_http_connection_manager(settings, listener)]}
     if secure:
@@ -128,7 +128,7 @@ def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> J
             "ignore_http_11_upgrade": [{"safe_regex": {"regex": ".*"}}],
         },
         "http2_protocol_options": {
-            "max_concurrent_streams": _STREAMS_MAX,
+            "max_concurrent_streams": _HTTP2_STREAMS_MAX,
             "initial_stream_window_size": _STREAM_WINDOW_BYTES,
             "initial_connection_window_size": _CONNECTION_WINDOW_BYTES,
         },
@@ -241,14 +241,14 @@ def _retry_policy(on: str, **more: object) -> JsonObject:
 
 
 def _upstream_cluster(
-    settings: ClusterSettings, region: str, secure: SecureEdge | None
+    settings: ClusterSettings, region: str, secure: EdgeTlsFiles | None
 ) -> JsonObject:
     """Return the Envoy cluster for a region: its nodes, with all other nodes as a fallback."""
     per_node = policy.connections_per_node(settings)
     limits = ("max_connections", "max_requests", "max_pending_requests")
     thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
     thresholds["retry_budget"] = {
-        "budget_percent": {"value": policy.RETRY_SHARE_PERCENT},
+        "budget_percent": {"value": policy.RETRY_BUDGET_PERCENT},
         "min_retry_concurrency": policy.CONCURRENT_RETRIES_MIN,
     }
     upstream_tls = {}

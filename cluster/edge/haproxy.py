@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.policy import Problem, SecureEdge, is_dns_name
+from cluster.edge.policy import EdgeTlsFiles, Problem, is_dns_name
 from docservice.http.problems import MEDIA_TYPE
 from kvnode.config import ports
 from kvnode.config.ports import Listener
@@ -55,7 +55,7 @@ _PREAMBLE: Final = """\
 """
 
 
-def haproxy_configuration(settings: ClusterSettings, secure: SecureEdge | None = None) -> str:
+def haproxy_configuration(settings: ClusterSettings, secure: EdgeTlsFiles | None = None) -> str:
     """Return the text of haproxy.cfg for a cluster.
 
     Args:
@@ -84,7 +84,7 @@ def haproxy_configuration(settings: ClusterSettings, secure: SecureEdge | None =
 Section = tuple[str, list[str]]
 
 
-def _defaults_section(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
+def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> Section:
     http = settings.http
     verified = []
     if secure:
@@ -136,7 +136,7 @@ def _health_check_lines(settings: ClusterSettings, path: str) -> list[str]:
 
 
 def _frontend_section(
-    settings: ClusterSettings, listener: Listener, secure: SecureEdge | None
+    settings: ClusterSettings, listener: Listener, secure: EdgeTlsFiles | None
 ) -> Section:
     tls = f" ssl crt {_quoted(secure.certificate)} alpn h2,http/1.1" if secure else ""
     here = policy.backend_name(listener.region)
@@ -199,7 +199,7 @@ def _no_server_up_acl(backend: str) -> str:
     return f"{{ nbsrv({backend}) lt 1 }}"
 
 
-def _statistics_section(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
+def _statistics_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> Section:
     return "frontend statistics", [
         f"bind {host_and_port(policy.statistics_host(settings, secure), settings.edge.admin_port)}",
         "http-request use-service prometheus-exporter if { path /metrics }",

@@ -50,13 +50,13 @@ CONNECT_TIMEOUT_S: Final = 0.5
 #: node.
 HEDGE_AFTER_S: Final = 0.5
 RETRIES_MAX: Final = 2
-RETRY_SHARE_PERCENT: Final = 25
+RETRY_BUDGET_PERCENT: Final = 25
 #: This many concurrent retries are always allowed, because a share of low traffic would round to
 #: zero.
 CONCURRENT_RETRIES_MIN: Final = 64
-#: A node is ejected after this many consecutive connection failures, for EJECTION_S.
+#: A node is ejected after this many consecutive connection failures, for EJECTION_DURATION_S.
 FAILURES_BEFORE_EJECTION: Final = 5
-EJECTION_S: Final = 3.0
+EJECTION_DURATION_S: Final = 3.0
 #: At most this share of nodes is ejected. If all are slow, ejecting most would make things worse.
 EJECTED_PERCENT_MAX: Final = 50
 #: The load balancer waits this much longer than a node's deadline.
@@ -91,7 +91,7 @@ PREFLIGHT_RESPONSE_HEADERS: Final = {
 Problem = dict[str, Any]
 
 
-class SecureEdge(msgspec.Struct, frozen=True):
+class EdgeTlsFiles(msgspec.Struct, frozen=True):
     """The TLS files that the load balancer of a secure cluster needs, as paths on its machine."""
 
     #: The certificate of the cluster's authority.
@@ -164,7 +164,7 @@ def is_dns_name(host: str) -> bool:
     return not (is_address(host) or is_loopback(host))
 
 
-def statistics_host(settings: ClusterSettings, secure: SecureEdge | None) -> str:
+def statistics_host(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> str:
     """Return the address of the statistics listener, which is loopback in a secure cluster."""
     return "127.0.0.1" if secure else settings.edge.host
 

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from cluster.directory import OPERATOR_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.plan import Host
-from cluster.planner import rebase_host_settings
+from cluster.planner import reapply_host_overrides
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.commands import stele_program
 from kvnode.config.nodefile import TrustBundle, read_tables_and_bundle, read_trust_bundle
@@ -160,7 +160,7 @@ class ClusterFiles:
         if not var.settings().secure:
             raise UsageError(
                 f"{var.root} is not a secure cluster, so it has no certificates. Convert a local "
-                f"cluster with `{stele_program()} cluster new NAME --from VAR`."
+                f"cluster with `{stele_program()} cluster new NAME --from DIR`."
             )
         self._directory = var
         self.root = var.cluster_file.parent
@@ -182,8 +182,8 @@ class ClusterFiles:
         path = self.root / CA_KEY_FILE
         if not path.exists():
             raise UsageError(
-                f"{path} is missing, and is needed to sign certificates. Copy it there, or run "
-                "this command where it is kept."
+                f"{path} is missing, and is needed to sign certificates. Copy the key to that "
+                "path, or run this command on the machine that has it."
             )
         try:
             return msgspec.convert(parse_toml(read_text(path), path), SigningKey)
@@ -232,7 +232,7 @@ class ClusterFiles:
                 if credentials.kind != "node" or credentials.name in names
             ]
             if remaining:
-                updated = rebase_host_settings(own_tables, before, settings, str(path))
+                updated = reapply_host_overrides(own_tables, before, settings, str(path))
                 write_credentials_file(path, updated, replace(bundle, credentials=tuple(remaining)))
             else:
                 path.unlink()

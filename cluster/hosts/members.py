@@ -22,7 +22,7 @@ from msgspec.structs import asdict, replace
 from rich.console import Console
 
 from cluster.admin import api, jobs, routes
-from cluster.admin.fanout import Responses, Unreachable, first_response, send_action
+from cluster.admin.fanout import Responses, Unreachable, first_response, send_admin_request
 from cluster.admin.jobs import current_layout, layout_views, newest_view
 from cluster.admin.routes import readiness
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
@@ -63,7 +63,7 @@ def add_local_nodes(
     """Add nodes to a local cluster's file, create their databases and start them."""
     with interruptible(), var.locked():
         settings, nodes = var.settings(), list[NodeSettings]()
-        launch.check_started_here(
+        launch.check_started_from_directory(
             var, nodes_by_name(var, [*Responses(settings.node, readiness).received])
         )
         for spec in specs:
@@ -85,7 +85,7 @@ def add_local_nodes(
         startup.initialise_nodes(var, empty, var.cluster_file)
         stopped = [node.id for node in nodes if not processes.find(var, node.id)]
         if stopped:
-            with launch.starting(var, stopped, console) as starting:
+            with launch.start_with_rollback(var, stopped, console) as starting:
                 startup.wait_until_ready(starting, launch.START_TIMEOUT_S, console)
                 if unresponsive := [
                     process.id
@@ -122,7 +122,7 @@ def add_host(
     # Fail on a missing CA key before the change is staged.
     files.signing_key()
     first = find_node(settings, layout.begins_at)
-    send_action(first, "layout/stage", Staged, Staged(add=host.nodes))
+    send_admin_request(first, "layout/stage", Staged, Staged(add=host.nodes))
     # A node with this name may have had another address, which the other hosts' files still have.
     _announce_addresses([first], host.nodes)
     added = tuple(node for node in host.nodes if node not in settings.node)
@@ -140,11 +140,14 @@ def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -
     settings, nodes = var.settings(), nodes_by_name(var, names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
-    first, deadline_s = jobs.first_member(settings, region), time.monotonic() + _CONNECT_TIMEOUT_S
+    first, deadline_s = (
+        jobs.layout_change_initiator(settings, region),
+        time.monotonic() + _CONNECT_TIMEOUT_S,
+    )
     while True:
-        epoch = send_action(first, "layout/plan", PlanView).epoch
+        epoch = send_admin_request(first, "layout/plan", PlanView).epoch
         try:
-            send_action(first, "layout/commit", JobView, {"epoch": epoch})
+            send_admin_request(first, "layout/commit", JobView, {"epoch": epoch})
         except CommandError:
             # The first member may not have connected to the new node yet.
             if time.monotonic() >= deadline_s:
@@ -287,7 +290,7 @@ def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> Non
         for name in names:
             var.pid_file(name).unlink(missing_ok=True)
             print_text(console, f"removed {name} from {var.cluster_file}")
-        launch.move_data_aside(var, names, console)
+        launch.archive_old_data(var, names, console)
         balancer.update_edge(var, updated)
 
 
@@ -318,7 +321,7 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
             # Unstage the node, or the next commit would wait for it.
             if view.node == view.begins_at and node in view.staged.add:
                 first = find_node(settings, view.node)
-                send_action(first, "layout/stage", Staged, Staged(remove=(node.node_id,)))
+                send_admin_request(first, "layout/stage", Staged, Staged(remove=(node.node_id,)))
     return members
 
 

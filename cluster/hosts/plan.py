@@ -43,7 +43,7 @@ _PORT_BASE_MAX: Final = PORT_MAX - _OPS_PORT_OFFSET - 99
 _RESERVED_OPERATOR_PREFIX: Final = "operator"
 _DEFAULT_REGION: Final = "a"
 _DEFAULT_ZONE: Final = "z1"
-_OPTION_NAMES: Final = ("region", "zone", "weight", "advertise")
+_HOST_OPTION_NAMES: Final = ("region", "zone", "weight", "advertise")
 _DNS_LABEL_PATTERN: Final = "[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 #: Docker allows underscores in host names. A name that ends in a number is a mistyped address.
 _HOST_NAME_PATTERN: Final = re.compile(
@@ -87,8 +87,8 @@ def parse_host_spec(argument: str) -> HostSpec:
     options: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
-        if key not in _OPTION_NAMES or not value:
-            known = ", ".join(f"{option}=..." for option in _OPTION_NAMES)
+        if key not in _HOST_OPTION_NAMES or not value:
+            known = ", ".join(f"{option}=..." for option in _HOST_OPTION_NAMES)
             raise UsageError(
                 f"{argument}: unknown option {pair!r}. The options after the host are {known}."
             )
@@ -176,8 +176,8 @@ def plan_conversion(
     names = [node.id for node in settings.node]
     if specs and set(by_name) != set(names):
         raise UsageError(
-            "--from needs a --node for each node of that cluster, under its old name: "
-            f"{', '.join(names)}."
+            "with --from, pass one --node for each node of the old cluster, using the same "
+            f"names: {', '.join(names)}."
         )
     hosts = [Host(node.id, (node,)) for node in settings.node]
     if specs:

@@ -27,7 +27,7 @@ from typing import IO, BinaryIO, Final
 
 import msgspec
 
-from cluster.encodings import Line, entry_bytes_max, split_lines
+from cluster.encodings import Line, input_record_bytes_max, split_lines
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.loading import formats
 from cluster.loading.documents import (
@@ -56,14 +56,14 @@ _SPOOL_BYTES_MAX: Final = 8 * 1024**3
 #: The highest compression ratio that is accepted.
 _COMPRESSION_RATIO_MAX: Final = 200
 #: Up to this decompressed size, any compression ratio is accepted.
-_RATIO_CHECK_THRESHOLD_BYTES: Final = 256 * 1024**2
+_COMPRESSION_CHECK_AFTER_BYTES: Final = 256 * 1024**2
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
 class SourceError(CommandError):
     """A path does not exist, or contains no files to load."""
 
-    code = EXIT_USAGE
+    default_exit_code = EXIT_USAGE
 
 
 class Source:
@@ -135,7 +135,7 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
         elif not path.exists():
             raise SourceError(f"{path} does not exist.")
         elif path.is_dir():
-            for file in _files_in(path):
+            for file in _walk_files(path):
                 found_sources.setdefault(Path(file.name).resolve(), file)
         elif path.is_file():
             found_sources[resolved] = Source(path)
@@ -148,7 +148,7 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
     return list(found_sources.values())
 
 
-def _files_in(directory: Path) -> Iterator[Source]:
+def _walk_files(directory: Path) -> Iterator[Source]:
     """Yield a directory's files recursively.
 
     Symlinks come last, so that a file which also has a link is found under its real name first.
@@ -280,7 +280,7 @@ def _read_source(source: Source, options: InputOptions) -> Iterator[ParsedItem]:
 def read_lines(source: Source) -> Iterator[Line]:
     """Yield the lines of a UTF-8 source. Raises Unreadable or OSError."""
     with source.open() as stream:
-        yield from split_lines(_decompress(stream), entry_bytes_max(CONTENT_BYTES_MAX))
+        yield from split_lines(_decompress(stream), input_record_bytes_max(CONTENT_BYTES_MAX))
 
 
 def _decompress(stream: BufferedReader) -> Iterator[bytes]:
@@ -295,7 +295,7 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
     try:
         while block := unpacked.read(_BLOCK_BYTES):
             length += len(block)
-            allowed = max(_RATIO_CHECK_THRESHOLD_BYTES, _COMPRESSION_RATIO_MAX * stream.tell())
+            allowed = max(_COMPRESSION_CHECK_AFTER_BYTES, _COMPRESSION_RATIO_MAX * stream.tell())
             if unpacked is not stream and length > allowed:
                 raise Unreadable(
                     f"the file expands to more than {_COMPRESSION_RATIO_MAX} times its size, "

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.encodings import Line, entry_bytes_max, split_lines, to_utf_8
+from cluster.encodings import Line, input_record_bytes_max, split_lines, to_utf_8
 from cluster.loading import jsonfiles, tables
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
@@ -111,7 +111,7 @@ def _read_any_format(
         yield Skipped(Position(name), "the file is empty")
         return
     file_format = options.file_format or detect_format(name, head)
-    all_blocks, limit = chain([head], text), entry_bytes_max(options.content_bytes_max)
+    all_blocks, limit = chain([head], text), input_record_bytes_max(options.content_bytes_max)
     lines = split_lines(all_blocks, limit)
     match file_format:
         case InputFormat.JSON | InputFormat.JSONL if is_json_lines(head):
@@ -150,7 +150,8 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     first = next((line for line in lines if line.strip()), b"")
     if is_json and has_separator and not jsonfiles.is_complete_object(first):
         raise Unreadable(
-            "the file looks like JSON but has lines of %; pass --format json or --format fortune"
+            "the file looks like JSON, but also has the % separator lines of a fortune file; "
+            "pass --format json or --format fortune"
         )
     if is_json:
         return InputFormat.JSON
@@ -193,9 +194,9 @@ def _without_comments(lines: list[bytes]) -> bytes:
 def _starts_with_header(body: bytes) -> bool:
     """Return whether the first line is a CSV header with ``content`` and other known columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
-    by_extension = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
+    candidates = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES}
-    return any("content" in names and len(names) > 1 and names <= known for names in by_extension)
+    return any("content" in names and len(names) > 1 and names <= known for names in candidates)
 
 
 def _is_fortune_separator(line: bytes) -> bool:

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from cluster.encodings import (
-    ENTRY_BYTES_MAX,
+    INPUT_RECORD_BYTES_MAX,
     Line,
     count_line_breaks,
     format_value,
@@ -56,7 +56,7 @@ _REPORTED_FIELDS_MAX: Final = 100
 _LEADING_COMMENTS: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
 _TRAILING_COMMA: Final = re.compile(r",\s*}")
 #: The characters allowed between objects. Concatenated files may have a byte-order mark there.
-_BETWEEN_OBJECTS: Final = re.compile(r"[\s,\[\]\ufeff]*")
+_BETWEEN_OBJECTS_PATTERN: Final = re.compile(r"[\s,\[\]\ufeff]*")
 
 
 def is_complete_object(line: bytes) -> bool:
@@ -68,7 +68,7 @@ def is_complete_object(line: bytes) -> bool:
 
 
 def read_lines(
-    file: str, lines: Iterable[Line], field: str | None = None, limit: int = ENTRY_BYTES_MAX
+    file: str, lines: Iterable[Line], field: str | None = None, limit: int = INPUT_RECORD_BYTES_MAX
 ) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each line of a JSON lines file.
 
@@ -97,7 +97,10 @@ def read_lines(
 
 
 def read_objects(
-    file: str, blocks: Iterable[bytes], field: str | None = None, limit: int = ENTRY_BYTES_MAX
+    file: str,
+    blocks: Iterable[bytes],
+    field: str | None = None,
+    limit: int = INPUT_RECORD_BYTES_MAX,
 ) -> Iterator[ParsedItem]:
     """Yield the documents of a JSON file that is not one object per line. Raises Unreadable."""
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
@@ -106,7 +109,7 @@ def read_objects(
     line += count_line_breaks(text[:offset])
     reported: set[str] = set()
     while True:
-        start = _skip_pattern(_BETWEEN_OBJECTS, text, offset)
+        start = _skip_pattern(_BETWEEN_OBJECTS_PATTERN, text, offset)
         gap, problem = text[offset:start], ""
         line += count_line_breaks(gap)
         arrays += gap.count("[") - gap.count("]")
@@ -135,7 +138,9 @@ def read_objects(
     if problem:
         raise Unreadable(f"{problem}; cannot find the start of the next object", line)
     if arrays:
-        raise Unreadable("an array's bracket is missing; check whether the file is truncated", line)
+        raise Unreadable(
+            "the brackets of a JSON array are unbalanced; check whether the file is truncated", line
+        )
 
 
 def _skip_pattern(pattern: re.Pattern[str], text: str, offset: int) -> int:

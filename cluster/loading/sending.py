@@ -232,7 +232,7 @@ class Loader:
             Rejection(document.position, f"{created.id} read back: {problem}")
         )
 
-    def id_of(self, idempotency_key: str) -> str | None:
+    def id_for_key(self, idempotency_key: str) -> str | None:
         """Return the id of the document that was stored with this key, if any."""
         return self._id_by_key_digest.get(digest(idempotency_key))
 

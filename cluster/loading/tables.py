@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.encodings import ENTRY_BYTES_MAX, Line, format_value
+from cluster.encodings import INPUT_RECORD_BYTES_MAX, Line, format_value
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
     FIELD_ALIASES,
@@ -39,7 +39,7 @@ TSV_SEPARATORS: Final = ("\t", ",", ";", "|")
 #: In a single-column table, these words in the first row are a header and not a document.
 _CONTENT_COLUMN_NAMES: Final = ("text", "body", "message", "document", "quote", "value", "note")
 #: The header must be within this many lines of the start, counting empty ones.
-TITLE_LINES_MAX: Final = 20
+HEADER_SEARCH_LINES_MAX: Final = 20
 
 
 class Header(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ def find_header(
     """
     content_name = _normalise_name(column or "content")
     rows: list[Header] = []
-    for number, line in enumerate(lines[:TITLE_LINES_MAX], 1):
+    for number, line in enumerate(lines[:HEADER_SEARCH_LINES_MAX], 1):
         text = line.decode(errors="replace").strip("\r\n")
         if separator := _declared_separator(text):
             separators = (separator,)
@@ -128,7 +128,7 @@ def column_names(line: str, separator: str) -> tuple[str, ...]:
 
 
 def read_table(
-    file: str, lines: Iterable[Line], header: Header, limit: int = ENTRY_BYTES_MAX
+    file: str, lines: Iterable[Line], header: Header, limit: int = INPUT_RECORD_BYTES_MAX
 ) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each row of a table. Raises Unreadable."""
     lines = iter(lines)
@@ -141,7 +141,7 @@ def read_table(
         yield Skipped(Position(file, header.line), f"the column {format_value(name)} is not stored")
     row_start, length = 0, 0
 
-    def feed() -> Iterator[str]:
+    def lines_for_csv_reader() -> Iterator[str]:
         """Yield lines to the CSV parser. Raises Unreadable if a multi-line row is too long."""
         nonlocal length
         for _, line in lines:
@@ -156,7 +156,9 @@ def read_table(
 
     spaced = header.has_space_after_separator
     csv.field_size_limit(max(csv.field_size_limit(), limit))
-    rows = csv.reader(feed(), delimiter=header.separator, strict=True, skipinitialspace=spaced)
+    rows = csv.reader(
+        lines_for_csv_reader(), delimiter=header.separator, strict=True, skipinitialspace=spaced
+    )
     while True:
         row_start, length = header.line + rows.line_num + 1, 0
         try:
@@ -165,8 +167,8 @@ def read_table(
             return
         except csv.Error:
             raise Unreadable(
-                "a quote in this row is not closed, or is inside a value and not doubled, so the "
-                "next row cannot be found",
+                "this row has an unclosed or misplaced quote; close it, or double each quote "
+                "that is inside a value",
                 row_start,
             ) from None
         if any(cell.strip() for cell in cells):

@@ -58,11 +58,11 @@ def region_urls(settings: ClusterSettings) -> dict[str, str]:
 
 def prepare_edge(var: ClusterDirectory, settings: ClusterSettings) -> None:
     """Write Envoy's configuration files. The nodes need not be running yet."""
-    var.edge_file.parent.mkdir(exist_ok=True)
+    var.edge_config_file.parent.mkdir(exist_ok=True)
     _write_node_lists(var, settings)
     files = {region: str(var.edge_nodes_file(region).resolve()) for region in settings.region_names}
     configuration = json.dumps(envoy_configuration(settings, files), indent=2)
-    var.edge_file.write_text(configuration, encoding="utf-8")
+    var.edge_config_file.write_text(configuration, encoding="utf-8")
 
 
 def edge_command(var: ClusterDirectory) -> list[str]:
@@ -70,12 +70,12 @@ def edge_command(var: ClusterDirectory) -> list[str]:
     envoy = find_envoy()
     if envoy is None:
         raise FileNotFoundError(errno.ENOENT, "Envoy is no longer installed", "envoy")
-    return envoy_command(envoy.resolve(), var.edge_file, var.log_file(EDGE).resolve())
+    return envoy_command(envoy.resolve(), var.edge_config_file, var.log_file(EDGE).resolve())
 
 
 def update_edge(var: ClusterDirectory, settings: ClusterSettings) -> None:
     """Update the load balancer's node lists from the cluster file, if it has been started."""
-    if settings.edge.port and var.edge_file.exists():
+    if settings.edge.port and var.edge_config_file.exists():
         _write_node_lists(var, settings)
 
 
@@ -107,7 +107,7 @@ def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> EdgeView | No
         return None
     process, url = processes.find(var, EDGE), edge_url(settings)
     if process is None:
-        if not var.edge_file.exists():
+        if not var.edge_config_file.exists():
             return None
         return EdgeView(url, NodeState.DOWN, trouble=make_finding("down", EDGE))
     try:

@@ -27,7 +27,7 @@ from cluster.errors import CommandError, interruptible
 from cluster.local import balancer, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
-from cluster.local.survey import check_databases_exist, deadlock_reason
+from cluster.local.survey import check_databases_exist, never_ready_reason
 from cluster.planner import node_number, plan_cluster
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import apply_config_file
@@ -78,19 +78,19 @@ def up(
                 initialise = partial(startup.initialise_nodes, var, settings.node)
                 var.create(settings, initialise, new_identity.secret)
             print_text(console, f"created {var.cluster_file}")
-        with starting(var, process_names(settings, console), console) as started:
-            check_deadlock = partial(deadlock_reason, var, settings)
+        with start_with_rollback(var, process_names(settings, console), console) as started:
+            find_never_ready_reason = partial(never_ready_reason, var, settings)
             unready = startup.wait_until_ready(
                 started,
                 NO_PROGRESS_TIMEOUT_S,
                 console,
                 extend_on_progress=True,
-                check_deadlock=check_deadlock,
+                find_never_ready_reason=find_never_ready_reason,
             )
             if unready:
                 logs = " ".join(quote_path(process.log) for process in unready)
                 raise CommandError(
-                    f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s, and these are not ready: "
+                    f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s while waiting for "
                     f"{startup.describe_pending(unready)}. The processes that this command had "
                     f"started were stopped. Check their logs with `tail {logs}`."
                 )
@@ -101,7 +101,7 @@ def run(var: ClusterDirectory, console: Console) -> int:
     """Supervise a local cluster in the foreground, and return the exit code."""
     with var.locked():
         settings = var.settings()
-        if processes.lock_holder(var.supervisor_lock):
+        if processes.lock_holder(var.supervisor_lock_file):
             raise CommandError(
                 f"the nodes of {var.root} are already running. Stop them with "
                 f"{var.command('stele down')}."
@@ -109,10 +109,10 @@ def run(var: ClusterDirectory, console: Console) -> int:
         names = process_names(settings, console)
         stopped = [name for name in names if not processes.find(var, name)]
         check_databases_exist(var, settings, stopped)
-        _prepare_start(var, settings, stopped)
+        _check_and_prepare_start(var, settings, stopped)
         for name in names:
             var.pid_file(name).touch()
-    return supervise(var, keep_alive=True)
+    return supervise(var, runs_when_idle=True)
 
 
 def process_names(settings: ClusterSettings, console: Console) -> list[str]:
@@ -128,7 +128,7 @@ def process_names(settings: ClusterSettings, console: Console) -> list[str]:
 def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
     """Start nodes or the load balancer by name, and return the processes that are not ready yet."""
     nodes_by_name(var, names)
-    with interruptible(), var.locked(), starting(var, names, console) as started:
+    with interruptible(), var.locked(), start_with_rollback(var, names, console) as started:
         startup.wait_until_ready(started, START_TIMEOUT_S, console)
         return [process for process in started if process.unready_reason is not None]
 
@@ -152,10 +152,10 @@ def replace(var: ClusterDirectory, names: Sequence[str], console: Console) -> li
                 f"cannot replace running nodes: {', '.join(running)}. If their data may be "
                 f"discarded, run `stele stop {' '.join(running)}` first."
             )
-        _prepare_start(var, settings, [node.id for node in nodes])
-        move_data_aside(var, [node.id for node in nodes], console)
+        _check_and_prepare_start(var, settings, [node.id for node in nodes])
+        archive_old_data(var, [node.id for node in nodes], console)
         startup.initialise_nodes(var, nodes, var.cluster_file, "--replace")
-        with starting(var, [node.id for node in nodes], console) as started:
+        with start_with_rollback(var, [node.id for node in nodes], console) as started:
             unready = startup.wait_until_ready(
                 started, START_TIMEOUT_S, console, wait_for_membership=True
             )
@@ -171,11 +171,11 @@ def replace(var: ClusterDirectory, names: Sequence[str], console: Console) -> li
         return unready
 
 
-def move_data_aside(var: ClusterDirectory, names: Iterable[str], console: Console) -> None:
+def archive_old_data(var: ClusterDirectory, names: Iterable[str], console: Console) -> None:
     """Move each node's files into a timestamped subdirectory, and print its path."""
     timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     for name in names:
-        if aside := var.move_aside(name, timestamp):
+        if aside := var.archive_node_files(name, timestamp):
             print_text(
                 console,
                 f"moved the old data of {name} to {aside}; delete it once the cluster is healthy",
@@ -186,7 +186,7 @@ def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill:
     """Stop nodes or the load balancer. Unless ``kill`` is set, nodes are drained first."""
     nodes = nodes_by_name(var, names)
     with var.locked():
-        check_started_here(var, nodes)
+        check_started_from_directory(var, nodes)
         stop_signal = signal.SIGKILL if kill else signal.SIGTERM
         stopped = _stop(var, names, console, stop_signal, var.settings().edge.drain_s)
     outcome = "killed" if kill else "stopped"
@@ -199,7 +199,7 @@ def down(var: ClusterDirectory, console: Console) -> None:
         running = processes.running(var)
         if not running and not var.names_with_pid_file():
             # Reading the settings also fails if the directory has no cluster.
-            check_started_here(var, var.settings().node)
+            check_started_from_directory(var, var.settings().node)
         stopped = _stop(var, {*running, *var.names_with_pid_file()}, console)
     outcome = f"stopped {stopped}; the documents are kept" if stopped else "no node is running"
     print_text(console, f"{outcome} in {var.root}")
@@ -251,7 +251,7 @@ def _check_matches_existing(
 
 
 @contextmanager
-def starting(
+def start_with_rollback(
     var: ClusterDirectory, names: Sequence[str], console: Console
 ) -> Iterator[list[StartingProcess]]:
     """Start the named processes unless they run already. Stop them again if the block raises."""
@@ -266,16 +266,16 @@ def starting(
         )
     settings = var.settings()
     check_databases_exist(var, settings, stopped)
-    _prepare_start(var, settings, stopped)
+    _check_and_prepare_start(var, settings, stopped)
     if running:
         print_text(console, f"{', '.join(running)} already running; starting the rest")
     logged = {name: startup.log_size(var.log_file(name)) for name in stopped}
-    ask = {node.id: partial(readiness, node) for node in settings.node}
-    ask[EDGE] = partial(balancer.edge_readiness, settings)
+    probes = {node.id: partial(readiness, node) for node in settings.node}
+    probes[EDGE] = partial(balancer.edge_readiness, settings)
     try:
         started = startup.start(var, stopped)
         yield [
-            StartingProcess(name, started[name], var.log_file(name), logged[name], ask[name])
+            StartingProcess(name, started[name], var.log_file(name), logged[name], probes[name])
             for name in stopped
         ]
     except BaseException:
@@ -283,18 +283,23 @@ def starting(
         raise
 
 
-def _prepare_start(var: ClusterDirectory, settings: ClusterSettings, names: Sequence[str]) -> None:
+def _check_and_prepare_start(
+    var: ClusterDirectory, settings: ClusterSettings, names: Sequence[str]
+) -> None:
     """Check the secret and the ports, and write the load balancer's configuration."""
     read_secret(var.secret_file)
     nodes, port_advice = nodes_by_name(var, names), f"change the port in {var.cluster_file}"
-    check_started_here(var, nodes)
+    check_started_from_directory(var, nodes)
     processes.check_ports_free(node_ports(nodes), port_advice)
     offset = f"change redis.port_offset in {var.cluster_file}"
     processes.check_ports_free(redis_ports(settings, nodes), offset)
     if EDGE not in names:
         return
     if not settings.edge.port:
-        raise CommandError(f"{var.cluster_file} has edge.port = 0, so there is no {EDGE} to start.")
+        raise CommandError(
+            f"{var.cluster_file} has edge.port = 0, so there is no {EDGE} (load balancer) to "
+            "start. Set a port there first."
+        )
     if balancer.find_envoy() is None:
         raise CommandError(f"{_NO_ENVOY_MESSAGE}.")
     processes.check_ports_free(edge_ports(settings), port_advice)
@@ -319,7 +324,7 @@ def _stop(
     return ", ".join(stopped)
 
 
-def check_started_here(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> None:
+def check_started_from_directory(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> None:
     """Raise CommandError if a node is running, but was started from another directory or host."""
     foreign = [node.id for node in nodes if not processes.find(var, node.id) and is_running(node)]
     if foreign:

@@ -47,7 +47,7 @@ _EXEC_TIMEOUT_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
 #: The time limit for checking whether an old database is recoverable.
-_INSPECT_TIMEOUT_S: Final = 60.0
+_DATABASE_INSPECTION_TIMEOUT_S: Final = 60.0
 
 
 class ProcessInaccessible(CommandError):
@@ -83,14 +83,14 @@ class Process:
             lock_holder(self.path / "LOCK") == self.pid
         )
 
-    def has_lost_database(self) -> bool:
+    def database_files_were_replaced(self) -> bool:
         """Return whether the node's database files were removed or replaced while it runs.
 
         This happens when files are restored while the node runs. The node does not notice, because
         the kernel keeps removed files for as long as a process has them open.
         """
         lock = self.path / "LOCK"
-        return lock_holder(lock) != self.pid or _has_opened_another_link(self.pid, lock)
+        return lock_holder(lock) != self.pid or _is_open_via_other_hard_link(self.pid, lock)
 
     def poll(self) -> int | None:
         """Return None while the process runs, and then 0, because its exit code is unknown."""
@@ -115,7 +115,7 @@ class Process:
                 ) from error
 
 
-def _has_opened_another_link(pid: int, file: Path) -> bool:
+def _is_open_via_other_hard_link(pid: int, file: Path) -> bool:
     """Return whether a process has ``file`` open under another path, through a hard link.
 
     That happens if the directory was replaced with a copy made by ``cp -al``.
@@ -189,10 +189,10 @@ def find(var: ClusterDirectory, name: str) -> Process | None:
 
     Raises ProcessInaccessible.
     """
-    place = var.process_path(name)
-    for pid in (lock_holder(place / "LOCK"), read_pid_file(var, name)):
-        if pid is not None and os.fsencode(place) in command_line(pid):
-            return Process(pid, place)
+    path = var.command_line_path(name)
+    for pid in (lock_holder(path / "LOCK"), read_pid_file(var, name)):
+        if pid is not None and os.fsencode(path) in command_line(pid):
+            return Process(pid, path)
     return None
 
 
@@ -211,7 +211,7 @@ def supervisor_pid(var: ClusterDirectory) -> int | None:
     returns None. Nodes started from now on then run this installation's code. Running nodes are not
     affected.
     """
-    pid = lock_holder(var.supervisor_lock)
+    pid = lock_holder(var.supervisor_lock_file)
     command = command_line(pid) if pid else []
     if b"cluster.local.supervisor" in command and os.fsencode(sys.executable) not in command:
         process = Process(pid or 0, var.root.resolve())
@@ -227,7 +227,7 @@ def running(var: ClusterDirectory) -> dict[str, Process]:
     return {name: process for name in names if (process := find(var, name)) is not None}
 
 
-def run_command(var: ClusterDirectory, node: str) -> list[str]:
+def node_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
     files = ("--cluster-file", str(var.cluster_file.resolve()))
     secret = ("--secret-file", str(var.secret_file.resolve()))
@@ -249,7 +249,7 @@ def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
             check=False,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=_INSPECT_TIMEOUT_S,
+            timeout=_DATABASE_INSPECTION_TIMEOUT_S,
         )
         return tuple(json.loads(completed.stdout))
     except (subprocess.TimeoutExpired, ValueError):
@@ -271,7 +271,7 @@ def python_command(module: str, *arguments: str) -> list[str]:
 
 
 def _node_arguments(var: ClusterDirectory, node: str) -> list[str]:
-    return ["--node", node, "--directory", str(var.process_path(node))]
+    return ["--node", node, "--directory", str(var.command_line_path(node))]
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:

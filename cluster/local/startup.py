@@ -44,7 +44,7 @@ _SPAWN_TIMEOUT_S: Final = 60.0
 #: A busy machine may respond this slowly. A node that is not listening yet fails at once.
 _PROBE_TIMEOUT_S: Final = 2.0
 #: The interval between progress messages when the output is not a terminal.
-_REPORT_EVERY_S: Final = 10.0
+_PROGRESS_REPORT_INTERVAL_S: Final = 10.0
 #: Before a process first responds, each step of CPU time counts as progress. Beyond the maximum,
 #: the process is assumed to be in an endless loop.
 _CPU_PROGRESS_STEP_S: Final = 0.25
@@ -55,7 +55,7 @@ _NUMBER_OR_TIME_PATTERN: Final = re.compile(r"[\d.:TZ-]+")
 #: How long an operator has to run the printed commands on another host.
 _REMOTE_START_TIMEOUT_S: Final = 3600.0
 #: The interval between checks for nodes that can never become ready.
-_DEADLOCK_CHECK_INTERVAL_S: Final = 3.0
+_NEVER_READY_CHECK_INTERVAL_S: Final = 3.0
 
 
 @dataclass(slots=True)
@@ -137,7 +137,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     The supervisor also adopts running processes, such as nodes that an older release started. The
     processes may start even if this call is interrupted.
     """
-    var.supervisor_lock.parent.mkdir(exist_ok=True)
+    var.supervisor_lock_file.parent.mkdir(exist_ok=True)
     if processes.supervisor_pid(var) is None:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
@@ -163,13 +163,13 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             code = supervisor.returncode if supervisor else None
             how = f"exited with code {code}" if code is not None else "did not respond in time"
             reason = processes.exit_reason(log, 0, f"the supervisor {how}")
-            raise CommandError(f"nothing could be started: {reason} ({log})")
+            raise CommandError(f"nothing could be started: {reason} (log {log})")
         time.sleep(_POLL_INTERVAL_S)
         for name in waiting:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
             recorded_pid = processes.read_pid_file(var, name)
             process = (
-                Process(recorded_pid, var.process_path(name))
+                Process(recorded_pid, var.command_line_path(name))
                 if recorded_pid
                 else processes.find(var, name)
             )
@@ -201,21 +201,21 @@ def wait_until_ready(
     *,
     wait_for_membership: bool = False,
     extend_on_progress: bool = False,
-    check_deadlock: Callable[[], str] = lambda: "",
+    find_never_ready_reason: Callable[[], str] = lambda: "",
 ) -> list[StartingProcess]:
     """Wait until all processes are ready or the time is up, and return those that are not ready.
 
     Args:
         wait_for_membership: Also wait for nodes that have not yet learned that they are members.
         extend_on_progress: Restart the timeout whenever there is progress.
-        check_deadlock: Returns why the nodes can never become ready, or "" if they can. It is
-            called periodically once all nodes have responded.
+        find_never_ready_reason: Returns why the nodes can never become ready, or "" if they can.
+            It is called periodically once all nodes have responded.
     """
     pending, seen, now_s = list(starting), set[str](), time.monotonic()
     deadline_s, report_at_s, check_at_s = (
         now_s + timeout_s,
-        now_s + _REPORT_EVERY_S,
-        now_s + _DEADLOCK_CHECK_INTERVAL_S,
+        now_s + _PROGRESS_REPORT_INTERVAL_S,
+        now_s + _NEVER_READY_CHECK_INTERVAL_S,
     )
     with console.status("starting") as line:
         while True:
@@ -242,13 +242,13 @@ def wait_until_ready(
             status_text.truncate(console.width - _SPINNER_WIDTH, overflow="ellipsis")
             line.update(status_text)
             if not console.is_terminal and now_s >= report_at_s:
-                report_at_s = now_s + _REPORT_EVERY_S
+                report_at_s = now_s + _PROGRESS_REPORT_INTERVAL_S
                 console.print(message, markup=False, highlight=False, soft_wrap=True)
             if now_s >= check_at_s and all(
                 process.unready_reason != NO_RESPONSE_YET for process in pending
             ):
-                check_at_s = now_s + _DEADLOCK_CHECK_INTERVAL_S
-                if reason := check_deadlock():
+                check_at_s = now_s + _NEVER_READY_CHECK_INTERVAL_S
+                if reason := find_never_ready_reason():
                     raise CommandError(
                         f"{reason}. The processes that this command had started were stopped."
                     )

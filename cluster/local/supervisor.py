@@ -79,14 +79,14 @@ class Supervisor:
     #: Starts or adopts a process, given its name and how its predecessor exited.
     start: Callable[[str, str], SupervisedProcess]
     #: Whether the supervisor keeps running when no process is wanted.
-    keep_alive: bool = True
+    runs_when_idle: bool = True
     _running: dict[str, SupervisedProcess] = field(default_factory=dict)
     #: By process: how it exited, when it is due to restart, and its current restart delay.
     _last_exit_status: dict[str, str] = field(default_factory=dict)
     _restart_at_s: dict[str, float] = field(default_factory=dict)
     _restart_delay_s: dict[str, float] = field(default_factory=dict)
     _is_stopping: bool = False
-    _has_failed_stop: bool = False
+    _any_failed_while_stopping: bool = False
     _wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def run(self, ready: Callable[[], None] = lambda: None) -> int:
@@ -108,9 +108,9 @@ class Supervisor:
             self._reap()
             wanted = () if self._is_stopping else self.names_to_run()
             self._start_due_processes(wanted)
-            if not self._running and (self._is_stopping or not (wanted or self.keep_alive)):
-                return int(self._has_failed_stop)
-            if not wanted and not self.keep_alive and list(self._running) == [EDGE]:
+            if not self._running and (self._is_stopping or not (wanted or self.runs_when_idle)):
+                return int(self._any_failed_while_stopping)
+            if not wanted and not self.runs_when_idle and list(self._running) == [EDGE]:
                 # All nodes have exited and the load balancer's pid file is gone, perhaps with
                 # VAR/run.
                 self._running[EDGE].send_signal(signal.SIGTERM)
@@ -137,7 +137,9 @@ class Supervisor:
         for name, process in list(self._running.items()):
             if (code := process.poll()) is not None:
                 del self._running[name]
-                self._has_failed_stop = self._is_stopping and (self._has_failed_stop or code != 0)
+                self._any_failed_while_stopping = self._is_stopping and (
+                    self._any_failed_while_stopping or code != 0
+                )
                 exit_status = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
                 if isinstance(process, processes.Process):
                     # Only a process's parent learns its exit status.
@@ -198,7 +200,7 @@ def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> Supervi
         child = processes.spawn(edge_command(var), log)
     else:
         with node_signals_blocked():
-            child = processes.spawn(processes.run_command(var, name), log)
+            child = processes.spawn(processes.node_command(var, name), log)
     try:
         # Do not create the file: if a command has just removed it, the process must stop.
         pid_file = var.pid_file(name).open("r+b", buffering=0)
@@ -212,12 +214,12 @@ def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> Supervi
     return child
 
 
-def supervise(var: ClusterDirectory, *, keep_alive: bool) -> int:
+def supervise(var: ClusterDirectory, *, runs_when_idle: bool) -> int:
     """Supervise a local cluster, and return the exit code.
 
-    With ``keep_alive``, the supervisor keeps running even when there is no process to supervise.
+    With ``runs_when_idle``, the supervisor keeps running even with no process to supervise.
     """
-    with var.supervisor_lock.open("ab") as lock:
+    with var.supervisor_lock_file.open("ab") as lock:
 
         def acquire_lock() -> None:
             try:
@@ -227,7 +229,9 @@ def supervise(var: ClusterDirectory, *, keep_alive: bool) -> int:
 
         return asyncio.run(
             Supervisor(
-                var.names_with_pid_file, partial(_start_or_adopt, var), keep_alive=keep_alive
+                var.names_with_pid_file,
+                partial(_start_or_adopt, var),
+                runs_when_idle=runs_when_idle,
             ).run(acquire_lock)
         )
 
@@ -284,6 +288,6 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), keep_alive=False))
+        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), runs_when_idle=False))
     except (CommandError, ConfigError) as error:
         sys.exit(str(error))

@@ -58,7 +58,7 @@ def query_nodes(
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
             ]
     ids, gone = members_by_region(views), gone_regions(views)
-    return [_with_peer_reports(view, views, ids, gone) for view in views]
+    return [_refine_with_peer_reports(view, views, ids, gone) for view in views]
 
 
 def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
@@ -99,14 +99,14 @@ def _query_node(
         is_down = trouble.code in ("down", "taken")
         state = NodeState.DOWN if is_down else NodeState.SILENT
         return NodeView(node, state, None, trouble, process)
-    if process is not None and process.has_lost_database():
+    if process is not None and process.database_files_were_replaced():
         return NodeView(
             node, NodeState.NOT_READY, status, make_finding("removed", node.id), process
         )
     return view_from_status(node, status, process)
 
 
-def _with_peer_reports(
+def _refine_with_peer_reports(
     view: NodeView,
     views: Sequence[NodeView],
     members: Mapping[str, Sequence[str]],
@@ -149,7 +149,7 @@ def members_by_region(views: Sequence[NodeView]) -> dict[str, list[str]]:
     return {region: layout.ids for region, layout in newest.items()}
 
 
-def unlisted_members(nodes: Sequence[NodeView]) -> list[str]:
+def members_missing_from_file(nodes: Sequence[NodeView]) -> list[str]:
     """Return the ids of cluster members that joined after the cluster file was written."""
     names, gone = {view.node.id for view in nodes}, gone_regions(nodes)
     return [
@@ -232,7 +232,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
             yield make_finding("aside", name, directory=list(map(str, old)))
 
 
-def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
+def never_ready_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
     """If the running nodes can never become ready, return the cause and the fix, or else ""."""
     findings = collect_findings(var, settings, query_nodes(var, settings.node))
     if not any(finding.code.startswith("copies-") for finding in findings):

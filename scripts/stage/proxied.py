@@ -74,7 +74,7 @@ class ProxiedCluster(LocalCluster):
         """Start nodes, each with its own cluster file."""
         shared = str(self.var.cluster_file.resolve())
         for node in nodes:
-            command = processes.run_command(self.var, node)
+            command = processes.node_command(self.var, node)
             node_command = [
                 str(self._cluster_file_of(node)) if argument == shared else argument
                 for argument in command

@@ -91,7 +91,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
         first.remove_layer_files(keep=())
         assert not bucket.list_multipart_uploads(Bucket="backups").get("Uploads")
-        monkeypatch.setattr("cluster.backup.s3.LOCK_EXPIRES_S", -1.0)
+        monkeypatch.setattr("cluster.backup.s3.LOCK_TTL_S", -1.0)
         with second.lock(), pytest.raises(OSError, match="lock could not be renewed"):
             first.replace("manifest.json", b"")
     assert "Contents" not in bucket.list_objects_v2(Bucket="backups")

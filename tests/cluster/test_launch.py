@@ -239,10 +239,10 @@ def test_interrupted_first_stele_up_stops_all_nodes_and_can_be_repeated(
 
 
 def _kill_supervisor(cluster):
-    supervisor = processes.lock_holder(cluster.var.supervisor_lock)
+    supervisor = processes.lock_holder(cluster.var.supervisor_lock_file)
     assert supervisor
     os.kill(supervisor, signal.SIGKILL)
-    wait_until(lambda: not processes.lock_holder(cluster.var.supervisor_lock))
+    wait_until(lambda: not processes.lock_holder(cluster.var.supervisor_lock_file))
 
 
 def test_supervisor_restarts_a_crashed_node(single):

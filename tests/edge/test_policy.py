@@ -20,7 +20,7 @@ from cluster.edge.policy import (
     IDLE_BACKEND_CHECK_INTERVAL_S,
     READY_PATH,
     RETRIES_MAX,
-    SecureEdge,
+    EdgeTlsFiles,
     response_timeout_s,
 )
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
@@ -332,7 +332,7 @@ def test_load_balancer_terminates_tls_and_verifies_node_certificates(program, tm
     files = {"ca.crt": ours.certificate, "edge 1.crt": shown.certificate, "edge 1.key": shown.key}
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    secure = SecureEdge(*(str(tmp_path / name) for name in files))
+    secure = EdgeTlsFiles(*(str(tmp_path / name) for name in files))
 
     def tls(name):
         signer = theirs if name == "a3" else ours

@@ -16,7 +16,7 @@ from cluster.backup.manifest import write_manifest
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
-from cluster.backup.taking import take
+from cluster.backup.taking import take_backup
 from kvnode.admin.reports import backup
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
@@ -50,13 +50,13 @@ class SimNodes:
         self.failed = {}
 
     @property
-    def about(self):
+    def cluster_info(self):
         return backup(self._cluster.alive()[0].serving)
 
-    def up(self):
+    def available_nodes(self):
         return [machine.name for machine in self._cluster.alive()]
 
-    async def ask(self, node, question, _):
+    async def query(self, node, question, _):
         machine = self._cluster.nodes[node]
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if machine.process.dead or machine.documents is None:
@@ -77,14 +77,14 @@ class SimNodes:
 
 
 async def backed_up(cluster, directory):
-    return await take(SimNodes(cluster), directory, cluster.nodes["a1"].clock.wall_ms)
+    return await take_backup(SimNodes(cluster), directory, cluster.nodes["a1"].clock.wall_ms)
 
 
 def states(directory):
     """The newest state of each document in a backup."""
-    found = list(open_backup(directory).newest())
+    found = list(open_backup(directory).newest_lines())
     assert len({line.id for line in found}) == len(found)
-    assert not any(fault for _, fault in open_backup(directory).faults())
+    assert not any(fault for _, fault in open_backup(directory).verify_files())
     return {line.id: line for line in found}
 
 
@@ -254,9 +254,9 @@ async def test_interrupted_backup_records_which_partitions_were_read_without_a_q
         if lines:
             raise asyncio.CancelledError
 
-    with TemporaryDirectory() as place, patch.object(writing, "PART_BYTES", 1):
+    with TemporaryDirectory() as place, patch.object(writing, "PART_TARGET_BYTES", 1):
         with pytest.raises(asyncio.CancelledError):
-            await take(
+            await take_backup(
                 SimNodes(cluster), Path(place), cluster.nodes["a1"].clock.wall_ms, report=break_off
             )
         assert open_backup(Path(place)).manifest.layers[-1].doubtful == list(range(16))
@@ -279,13 +279,13 @@ async def test_backup_is_complete_during_a_layout_change(cluster):
     await changed(cluster)
 
 
-@pytest.mark.parametrize("part_bytes", [1, writing.PART_BYTES])
+@pytest.mark.parametrize("part_bytes", [1, writing.PART_TARGET_BYTES])
 @simulated()
 async def test_interrupted_backup_resumes_with_the_unread_partitions(
     cluster, monkeypatch, part_bytes
 ):
     """Until then the backup says what it lacks, and what it had before is as sure as ever."""
-    monkeypatch.setattr(writing, "PART_BYTES", part_bytes)
+    monkeypatch.setattr(writing, "PART_TARGET_BYTES", part_bytes)
     chance = cluster.loop.stream("clients")
     wall_ms = cluster.nodes["a1"].clock.wall_ms
 
@@ -299,7 +299,7 @@ async def test_interrupted_backup_resumes_with_the_unread_partitions(
             directory, done = Path(place), []
             await busy(cluster, chance, [], 2.0)
             with pytest.raises(asyncio.CancelledError):
-                await take(SimNodes(cluster), directory, wall_ms, report=break_off)
+                await take_backup(SimNodes(cluster), directory, wall_ms, report=break_off)
             found = open_backup(directory).manifest
             written = sum(part.lines for part in found.layers[-1].parts)
             assert found.layers[-1].doubtful == list(range(sum(done), 16))

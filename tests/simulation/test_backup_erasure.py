@@ -141,7 +141,7 @@ async def test_stale_region_does_not_put_erased_content_back_into_the_backup(clu
     for _ in range(2):
         await backed_up(cluster, tmp_path)
         assert [search(tmp_path, traces_of(traces["content"])) for _, traces in made] == [[]] * 4
-        assert {line.id for line in open_backup(tmp_path).newest() if line.erased} == {
+        assert {line.id for line in open_backup(tmp_path).newest_lines() if line.erased} == {
             format_document_id(document_id) for document_id, _ in made
         }
         cluster.kill(*{"a1", "a2", "a3"} & {machine.name for machine in cluster.alive()})

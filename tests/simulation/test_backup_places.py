@@ -91,7 +91,7 @@ def test_comparing_a_backup_with_a_different_cluster_is_rejected():
             assert (found.missing, found.doubtful) == (0, 0)
             nodes = SimNodes(cluster)
             nodes.failed = {"a9": "it is down"}
-            taken = await taking.take(nodes, Path(place), cluster.nodes["a1"].clock.wall_ms)
+            taken = await taking.take_backup(nodes, Path(place), cluster.nodes["a1"].clock.wall_ms)
             assert taken.layer.unread == nodes.failed
             cluster.kill("a2", "a3")
             found = await compare(SimNodes(cluster), open_backup(Path(place)))
@@ -190,7 +190,7 @@ def test_backup_keeps_a_document_the_cluster_lost_even_if_no_earlier_run_was_com
         await cluster.create("a1", "the only copy", write=3)
         nodes = SimNodes(cluster)
         nodes.failed = {"a9": "it is down"}
-        result = await taking.take(nodes, tmp_path, cluster.nodes["a1"].clock.wall_ms)
+        result = await taking.take_backup(nodes, tmp_path, cluster.nodes["a1"].clock.wall_ms)
         assert not result.layer.is_complete
 
     async def backup_of_empty_disks(cluster):

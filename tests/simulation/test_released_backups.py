@@ -22,12 +22,12 @@ from tests.simulation.run import simulated
 @simulated()
 async def test_backup_of_a_released_version_is_restored(cluster, commit):
     backup = open_backup(Path(__file__).with_name("released_backups") / commit)
-    assert not any(fault for _, fault in backup.faults())
+    assert not any(fault for _, fault in backup.verify_files())
     for phase in restore_phases(backup):
         for _, batch in batches(phase, [["a1"]]):
             restored = await cluster.nodes["a1"].serving.background.restorer.handle(batch)
             assert not restored.missed
-    lines = list(backup.newest())
+    lines = list(backup.newest_lines())
     assert {line.content: line.deleted_at_ms is None for line in lines} == {
         "kept": True,
         "added": True,

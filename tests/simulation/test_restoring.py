@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import batches, restore_phases
-from cluster.backup.taking import take
+from cluster.backup.taking import take_backup
 from docservice.documents import Created
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key
@@ -220,7 +220,9 @@ async def test_backup_timestamp_never_exceeds_the_node_clocks(cluster):
     """On a host whose clock is ahead, it would vouch for documents that are deleted later."""
     clock = cluster.nodes["a1"].clock
     with TemporaryDirectory() as directory:
-        ahead = await take(SimNodes(cluster), Path(directory), lambda: clock.wall_ms() + 3_600_000)
+        ahead = await take_backup(
+            SimNodes(cluster), Path(directory), lambda: clock.wall_ms() + 3_600_000
+        )
     assert ahead.layer.complete_to_ms <= clock.wall_ms()
 
 
@@ -264,7 +266,7 @@ class SimBackup(msgspec.Struct):
     manifest: Manifest
     lines: list[Line]
 
-    def newest(self):
+    def newest_lines(self):
         return iter(self.lines)
 
     def but(self, keep):
@@ -278,7 +280,7 @@ async def taken(cluster, directory=None):
         target = directory or Path(own)
         await backed_up(cluster, target)
         found = open_backup(target)
-        return SimBackup(found.manifest, list(found.newest()))
+        return SimBackup(found.manifest, list(found.newest_lines()))
 
 
 async def restore(cluster, backup):

@@ -20,7 +20,7 @@ from cluster.backup.manifest import (
     Layer,
     Manifest,
     Part,
-    deletions_complete_to,
+    deletion_coverage_lookup,
     read_manifest,
     write_manifest,
 )
@@ -94,15 +94,15 @@ def test_latest_backup_line_for_a_document_wins(layers, size):
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
         patch.setattr(writing, "_FRAME_BYTES", size)
-        patch.setattr(writing, "PART_BYTES", size)
-        patch.setattr(reading, "_PARTITION_BYTES_MAX", size)
+        patch.setattr(writing, "PART_TARGET_BYTES", size)
+        patch.setattr(reading, "_PARTITION_MEMORY_BYTES_MAX", size)
         directory, manifest = Path(place), EMPTY
         for found in layers:
             manifest = add_layer(directory, manifest, found)
             newest |= {line.id: line for line in found}
         opened = open_backup(directory)
-        assert not any(fault for _, fault in opened.faults())
-        read = list(opened.newest())
+        assert not any(fault for _, fault in opened.verify_files())
+        read = list(opened.newest_lines())
         assert {line.id: line for line in read} == {
             one: line for one, line in newest.items() if not line.purged
         }
@@ -121,7 +121,7 @@ def test_merging_layers_preserves_their_content(layers, data):
         directory, manifest = Path(place), EMPTY
         for found in layers:
             manifest = add_layer(directory, manifest, found)
-        before = {line.id: line for line in open_backup(directory).newest()}
+        before = {line.id: line for line in open_backup(directory).newest_lines()}
         first = data.draw(st.integers(0, len(layers) - 1))
         last = data.draw(st.integers(first + 1, len(layers)))
         merged = merge(
@@ -129,7 +129,7 @@ def test_merging_layers_preserves_their_content(layers, data):
         )
         layers_now = [*manifest.layers[:first], merged, *manifest.layers[last:]]
         write_manifest(Directory(directory), replace(manifest, layers=layers_now))
-        assert {line.id: line for line in open_backup(directory).newest()} == before
+        assert {line.id: line for line in open_backup(directory).newest_lines()} == before
 
 
 @pytest.mark.parametrize("grows", [0, 1, 7])
@@ -160,7 +160,7 @@ def test_merging_layers_keeps_the_time_of_the_last_complete_backup(doubt):
             at = layers.index(chosen[0])
             layers[at : at + len(chosen)] = [replace(chosen[-1], parts=[])]
         assert replace(EMPTY, layers=layers).complete_to_ms >= LAYERS_MAX - 1
-        assert deletions_complete_to(layers)(0) >= LAYERS_MAX - 1
+        assert deletion_coverage_lookup(layers)(0) >= LAYERS_MAX - 1
     assert len(layers) <= 2 * LAYERS_MAX
 
 
@@ -170,12 +170,12 @@ def test_corrupt_file_is_reported_by_name(tmp_path):
     path = tmp_path / data.name
     path.write_bytes(bytes([path.read_bytes()[0] ^ 1]) + path.read_bytes()[1:])
     (tmp_path / index.name).unlink()
-    assert [fault for _, fault in open_backup(tmp_path).faults()] == [
+    assert [fault for _, fault in open_backup(tmp_path).verify_files()] == [
         "does not match its SHA-256",
         "can't be read (No such file or directory)",
     ]
     with pytest.raises(BackupError, match="can't be read"):
-        list(open_backup(tmp_path).newest())
+        list(open_backup(tmp_path).newest_lines())
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ def test_deletion_journal_of_an_older_release_is_used_until_the_next_complete_ba
     whole, journal = manifest.layers
     manifest = replace(manifest, layers=[whole, replace(journal, kind="deletions")])
     taking._add_layer(Directory(tmp_path), manifest, Layer(2, 2, **doubt))
-    (line,) = open_backup(tmp_path).newest()
+    (line,) = open_backup(tmp_path).newest_lines()
     assert (line.deleted_at_ms is not None) is bool(doubt)
 
 
@@ -274,16 +274,16 @@ def test_deletion_journal_of_an_older_release_is_used_until_the_next_complete_ba
 def test_reader_continues_when_a_concurrent_backup_run_replaces_files(
     tmp_path, monkeypatch, already_read
 ):
-    monkeypatch.setattr(writing, "PART_BYTES", 1)
+    monkeypatch.setattr(writing, "PART_TARGET_BYTES", 1)
     storage, manifest = Directory(tmp_path), EMPTY
     for text in ("old", "new"):
         manifest = add_layer(tmp_path, manifest, [Line(one, text, 1) for one in IDS])
     reader = open_backup(tmp_path)
-    lines = reader.newest()
+    lines = reader.newest_lines()
     found = [next(lines) for _ in range(already_read)]
     taking._commit_layers(
         storage, manifest, [merge(storage, manifest, manifest.layers, "merged.records")]
     )
     assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
     assert [*found, *lines] == [Line(one, "new", 1) for one in IDS]
-    assert {fault for _, fault in reader.faults()} == {""}
+    assert {fault for _, fault in reader.verify_files()} == {""}

@@ -384,9 +384,9 @@ async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
     connections += [[answer(ABOUT)], [b""]]
     with Nodes(settings) as nodes:
         with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
-            await nodes.ask("a1", TreesRequest([0], leaves=False), Trees)
+            await nodes.query("a1", TreesRequest([0], leaves=False), Trees)
         assert nodes.failed == {"a1": "no response within 0.1 s"}
-        assert nodes.up() == []
+        assert nodes.available_nodes() == []
 
 
 async def test_reconnects_after_the_node_closes_an_idle_connection(a1):
@@ -395,6 +395,6 @@ async def test_reconnects_after_the_node_closes_an_idle_connection(a1):
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]
     with Nodes(settings) as nodes:
         for _ in range(3):
-            assert await nodes.ask("a1", TreesRequest([0], leaves=False), Trees) == Trees([])
+            assert await nodes.query("a1", TreesRequest([0], leaves=False), Trees) == Trees([])
         assert nodes.failed == {}
     assert connections == []

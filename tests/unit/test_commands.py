@@ -114,7 +114,7 @@ load none.jsonl               | none.jsonl does not exist.
 load - --encoding hex         | --encoding "hex" is not a known encoding
 load - --separator ab         | --separator ab is not a valid separator
 put                           | standard input is empty. Pass --empty to store it anyway.
-put hi-there                  | file hi-there does not exist. To store this text itself, pipe
+put hi-there                  | file hi-there does not exist. If you meant the argument as
 put /                         | / is a directory. Use `
 put --key ü /dev/null         | /dev/null is empty
 rm 1234                       | The document id is not valid: '1234' is not a UUID; nothing was
@@ -130,7 +130,7 @@ start a1 --var x              | there is no cluster in x (no cluster.toml). Crea
 layout stage                  | nothing to stage
 layout stage --weight a1=nan  | --weight a1=nan: a weight must be above 0 and at most 1000.
 layout stage --weight a1=much | --weight a1=much: 'much' is not a number.
-layout stage --weight 2       | --weight 2 names no node
+layout stage --weight 2       | --weight 2 does not say which node
 cluster new x                 | no hosts given
 export x.html                 | cannot tell the format from the name x.html
 backup a b                    | invalid arguments. Use `stele backup TARGET`
@@ -229,12 +229,14 @@ def test_layout_plan_names_the_unreachable_node_that_holds_the_staged_change(tmp
         return staged
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(jobs, "first_member", lambda its, region: its.region_nodes(region)[0])
+        patch.setattr(
+            jobs, "layout_change_initiator", lambda its, region: its.region_nodes(region)[0]
+        )
         patch.setattr(routes, "layout", layout)
         plan = ("layout", "plan", "--var", str(tmp_path))
         assert "no node responds (tried a1, b1)" in stele(capsys, *plan, exit_code=3)[1]
         silent.remove("a1")
-        assert "cannot reach b1, where changes are staged" in stele(capsys, *plan, exit_code=3)[1]
+        assert "because there is no response from b1" in stele(capsys, *plan, exit_code=3)[1]
         silent.clear()
         assert "no change is staged" in stele(capsys, *plan, exit_code=1)[1]
         staged.staged = True
@@ -408,8 +410,8 @@ def test_leave_command_warns_before_a_zone_loses_its_last_node(
 
     monkeypatch.setattr("cluster.hosts.members.gone_regions", lambda _: [])
     monkeypatch.setattr(jobs, "current_layout", lambda *_: view)
-    monkeypatch.setattr(jobs, "first_member", lambda *_: settings.node[0])
-    monkeypatch.setattr("cluster.commands.layout.send_action", order)
+    monkeypatch.setattr(jobs, "layout_change_initiator", lambda *_: settings.node[0])
+    monkeypatch.setattr("cluster.commands.layout.send_admin_request", order)
     stele(capsys, "leave", leaving, "--no-wait", "--var", str(tmp_path))
     [warning] = printed_before
     assert ("zone z2 will have no nodes" in warning) == is_warned == bool(warning)

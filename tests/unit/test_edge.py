@@ -117,8 +117,8 @@ def test_envoy_node_list_is_replaced_atomically(tmp_path):
     var = ClusterDirectory(tmp_path)
     balancer.update_edge(var, planned({"a": 3, "b": 1}))
     assert not any(tmp_path.iterdir()), "no edge was ever started"
-    var.edge_file.parent.mkdir()
-    var.edge_file.write_text("{}")
+    var.edge_config_file.parent.mkdir()
+    var.edge_config_file.write_text("{}")
     var.edge_nodes_file("a").write_text("{}")
     before = var.edge_nodes_file("a").stat().st_ino
     settings = planned({"a": 4, "b": 1})
@@ -127,7 +127,7 @@ def test_envoy_node_list_is_replaced_atomically(tmp_path):
         file = var.edge_nodes_file(region)
         assert json.loads(file.read_text()) == envoy_nodes(settings, region)
     assert var.edge_nodes_file("a").stat().st_ino != before
-    assert {path.suffix for path in var.edge_file.parent.iterdir()} == {".json"}
+    assert {path.suffix for path in var.edge_config_file.parent.iterdir()} == {".json"}
 
 
 def sections_of(text):
@@ -165,7 +165,7 @@ def test_haproxy_example_matches_the_generated_config():
     assert EXAMPLE.read_text(encoding="utf-8") == haproxy_configuration(planned({"a": 3, "b": 3}))
     for problem in haproxy._ERROR_RESPONSES:
         assert not set("'%\\") & set(problem["title"] + problem["detail"])
-    text = haproxy_configuration(planned({"a": 1}), policy.SecureEdge("ca", "crt", "key"))
+    text = haproxy_configuration(planned({"a": 1}), policy.EdgeTlsFiles("ca", "crt", "key"))
     (line,) = (line for line in text.splitlines() if "verifyhost" in line)
     assert f"sni str({ANY_NODE}) check-sni {ANY_NODE}" in line
 

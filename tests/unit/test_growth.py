@@ -36,7 +36,7 @@ def idle(tmp_path, monkeypatch):
     var = ClusterDirectory(tmp_path / "var")
     var.root.mkdir()
     var.create(SETTINGS, lambda _: None)
-    monkeypatch.setattr(launch, "check_started_here", lambda *_: None)
+    monkeypatch.setattr(launch, "check_started_from_directory", lambda *_: None)
     return var
 
 
@@ -97,7 +97,7 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
     sent = []
     monkeypatch.setattr(members, "layout_views", lambda *_, **__: views)
     monkeypatch.setattr(
-        members, "send_action", lambda node, _, __, what: sent.append((node.id, what))
+        members, "send_admin_request", lambda node, _, __, what: sent.append((node.id, what))
     )
     members.forget(var, ["a4"], Console())
     assert sent == [("a1", Staged(remove=(a4.node_id,)))]

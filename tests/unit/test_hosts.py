@@ -218,7 +218,7 @@ def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
         (one.id, one.region, one.zone) for one in old.node
     ]
     assert {node.ports for host in hosts for node in host.nodes} == {(8000, 9000, 10000)}
-    with pytest.raises(UsageError, match=r"under its old name.*b3"):
+    with pytest.raises(UsageError, match=r"using the same names.*b3"):
         plan_conversion(old, places[:-1])
 
 

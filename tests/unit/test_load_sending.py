@@ -129,7 +129,11 @@ def test_document_expiring_during_a_load_is_not_reported_as_lost():
 def test_load_reports_the_id_of_each_stored_document():
     found = documents()
     loaded = load(Cluster(refused={1: GONE}), found)
-    assert [loaded.id_of(one.idempotency_key) for one in found[:3]] == [id_of(0), None, id_of(2)]
+    assert [loaded.id_for_key(one.idempotency_key) for one in found[:3]] == [
+        id_of(0),
+        None,
+        id_of(2),
+    ]
     (refused,) = loaded.rejections.first
     assert refused.reason.startswith("this document was deleted and stays deleted")
 
@@ -140,7 +144,7 @@ OWNERS = [("a1", "a2"), ("a2", "a3"), ("a3", "a1"), ("a1", "a3")]
 @pytest.fixture(autouse=True)
 def _without_pauses(monkeypatch):
     monkeypatch.setattr(restoring, "_RETRY_DELAY_S", 0.0)
-    monkeypatch.setattr(restoring, "_AVOID_FAILED_S", 0.0)
+    monkeypatch.setattr(restoring, "_AVOID_FAILED_NODE_S", 0.0)
 
 
 def lines_of(count, seed=0, **fields):
@@ -201,7 +205,7 @@ def test_restore_sends_live_documents_before_tombstones():
         Layer(complete_to_ms=30, finished_ms=31, kind="deletions"),
     ]
     manifest = Manifest(VERSION, "5e" * 16, 4, 1, "", layers=layers)
-    backup = SimpleNamespace(manifest=manifest, newest=lambda: iter([*deleted, *alive]))
+    backup = SimpleNamespace(manifest=manifest, newest_lines=lambda: iter([*deleted, *alive]))
     first, then = restore_phases(backup)
     first, then = list(first), list(then)
     assert [one.line for one in first] == alive
@@ -235,7 +239,7 @@ def test_nothing_is_restored_from_a_corrupt_backup(tmp_path):
 def test_backup_can_be_opened_from_a_directory(tmp_path):
     lines = lines_of(3)
     with open_source(write_backup(tmp_path / "backup", lines)) as backup:
-        assert {line.id for line in backup.newest()} == {line.id for line in lines}
+        assert {line.id for line in backup.newest_lines()} == {line.id for line in lines}
     with pytest.raises(BackupError, match=r"no manifest\.json"), open_source(tmp_path):
         pass
 
@@ -254,7 +258,7 @@ def test_backup_can_be_opened_from_a_tar_file(tmp_path, monkeypatch, name, compr
         members.add(directory, name)
     (tmp_path / "packed").write_bytes(compress(plain.getvalue()))
     with open_source(tmp_path / "packed") as backup:
-        assert {line.id for line in backup.newest()} == {line.id for line in lines}
+        assert {line.id for line in backup.newest_lines()} == {line.id for line in lines}
 
 
 def archive(path, *names):

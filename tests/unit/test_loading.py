@@ -193,7 +193,7 @@ def test_percent_comments_are_not_mistaken_for_fortune_file_separators(name, con
         ("a.csv", "text\na\ncontent\nb\n", "the columns are text. Pass --column NAME"),
         ("a.csv", "value\n1,5\n2\n", "the columns are value. Pass --column NAME"),
         ("a.csv", LINES, "has a .csv extension but looks like JSON; pass --format json"),
-        ("a.csv", 'content\n"a" b\n', "a.csv:2: a quote in this row is not closed"),
+        ("a.csv", 'content\n"a" b\n', "a.csv:2: this row has an unclosed or misplaced quote"),
         ("a.csv", "content\na, b\n", "a.csv:2: the row has 2 cells, but the header has 1; quote"),
         ("a.csv", "content,ttl_seconds\na,60.000\n", 'a.csv:2: ttl_seconds is "60.000"; it'),
         ("a.txt", '{ "a" thing\n%\n', "pass --format json or --format fortune"),
@@ -518,7 +518,7 @@ def test_gzip_bomb_and_endless_pipe_are_rejected_at_the_size_limit(monkeypatch):
     """Refused with a sentence as soon as the bound is met."""
     bomb = gzip.compress(b"\n%\na" * 100_000)
     monkeypatch.setattr(files, "_SPOOL_BYTES_MAX", 1_000_000)
-    monkeypatch.setattr(files, "_RATIO_CHECK_THRESHOLD_BYTES", 100_000)
+    monkeypatch.setattr(files, "_COMPRESSION_CHECK_AFTER_BYTES", 100_000)
     with closing(spool_pipe("bomb", io.BytesIO(bomb))) as pipe:
         *_, last = _read_all([pipe])
     assert isinstance(last, UnreadableFile)

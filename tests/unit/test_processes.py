@@ -66,7 +66,7 @@ def _sleeper(started, arguments, preparation="pass", noted=None):
 
 
 def _as_node(var, node="a1"):
-    return processes.run_command(var, node)[3:]
+    return processes.node_command(var, node)[3:]
 
 
 def _pid(var, name="a1"):
@@ -122,14 +122,14 @@ def test_detects_a_database_restored_under_a_running_node(var, started, tmp_path
     lock = LOCKED.format(str(directory / "LOCK"))
     _sleeper(started, _as_node(var), lock, noted=var.pid_file("a1"))
     shutil.copytree(directory, backup, copy_function=copy)
-    assert not processes.find(var, "a1").has_lost_database()
+    assert not processes.find(var, "a1").database_files_were_replaced()
 
     if original == "removed":
         shutil.rmtree(directory)
     else:
         directory.rename(tmp_path / "old")
     shutil.copytree(backup, directory, copy_function=copy)
-    assert processes.find(var, "a1").has_lost_database()
+    assert processes.find(var, "a1").database_files_were_replaced()
 
 
 def test_node_running_in_another_container_is_not_reported_as_stopped(var, monkeypatch):
@@ -143,7 +143,7 @@ def test_node_running_in_another_container_is_not_reported_as_stopped(var, monke
 
 def test_recognises_a_supervisor_running_under_an_emulator(var, started, monkeypatch):
     """In a container for another kind of processor, the kernel names the emulator first."""
-    lock = LOCKED.format(str(var.supervisor_lock))
+    lock = LOCKED.format(str(var.supervisor_lock_file))
     pid = _sleeper(started, ["cluster.local.supervisor"], lock)
     command = [b"/usr/bin/qemu-aarch64-static", *processes.command_line(pid)]
     monkeypatch.setattr(processes, "command_line", lambda pid: command)
@@ -170,7 +170,7 @@ def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, starte
 
 def test_newly_spawned_process_counts_as_alive(var):
     """Else a command that looks at once takes it for one that has ended at its start."""
-    place = var.process_path("a1")
+    place = var.command_line_path("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
         with processes.spawn(command, var.log_file("a1")) as child:
@@ -186,7 +186,7 @@ def test_node_counts_as_alive_while_it_reexecutes_itself(var):
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
         "print('ended', flush=True)"
     )
-    place = var.process_path("a1")
+    place = var.command_line_path("a1")
     command = [sys.executable, "-S", "-E", "-c", anew, "20", str(place)]
     with processes.spawn(command, var.log_file("a1")) as child:
         process = processes.Process(child.pid, place)
@@ -277,7 +277,7 @@ def _play(host, play, *, stays):
 
     async def run():
         loop = asyncio.get_running_loop()
-        return await Supervisor(lambda: sorted(host.wanted), host.start, keep_alive=stays).run(
+        return await Supervisor(lambda: sorted(host.wanted), host.start, runs_when_idle=stays).run(
             lambda: loop.call_soon(play)
         )
 
@@ -306,11 +306,11 @@ def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
     monkeypatch.setattr(processes, "find", lambda _, name: name == "a1" or None)
     monkeypatch.setattr(processes, "stop", lambda _, names, *__: stopped.extend(names))
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SimpleNamespace(node=[]))
-    monkeypatch.setattr(launch, "_prepare_start", lambda *_: None)
+    monkeypatch.setattr(launch, "_check_and_prepare_start", lambda *_: None)
     monkeypatch.setattr(startup, "start", fail)
     with (
         pytest.raises(CommandError, match="no room"),
-        launch.starting(var, ["a1", "a2"], Console(file=io.StringIO())),
+        launch.start_with_rollback(var, ["a1", "a2"], Console(file=io.StringIO())),
     ):
         pass
     assert stopped == ["a2"]

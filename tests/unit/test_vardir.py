@@ -133,14 +133,14 @@ def test_old_data_is_moved_aside_inside_the_node_directory(var):
     directory = var.node_directory("a1")
     with small_disk(directory, 1 << 20):
         (directory / "lost+found").mkdir()
-        assert var.move_aside("a1", "T") is None
+        assert var.archive_node_files("a1", "T") is None
         for name in ("000005.ldb", "CURRENT"):
             (directory / name).touch()
-        aside = var.move_aside("a1", "T")
+        aside = var.archive_node_files("a1", "T")
         assert sorted(path.name for path in aside.iterdir()) == ["000005.ldb", "CURRENT"]
         assert sorted(path.name for path in directory.iterdir()) == ["lost+found", aside.name]
         assert var.replaced_directories("a1") == [aside]
-        assert var.move_aside("a1", "T") is None
+        assert var.archive_node_files("a1", "T") is None
 
 
 def test_clean_command_removes_nothing_while_a_disk_is_mounted(var):

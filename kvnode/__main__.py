@@ -274,8 +274,8 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             own=node.coordinator,
         ) as data:
             draining = node.background.drain
-            draining.requests = lambda: (int(process.traffic().requests), data.in_flight)
-            draining.clients = data.lingering_addresses
+            draining.request_counts = lambda: (int(process.traffic().requests), data.in_flight)
+            draining.recent_clients = data.lingering_addresses
             data.shed_clients_while(lambda: draining.stage is not DrainState.SERVING)
             await node.run()
     finally:

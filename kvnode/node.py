@@ -56,13 +56,13 @@ from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, Chec
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.dismissal import Dismissal
 from kvnode.services.membership.gossip import Gossip
-from kvnode.services.membership.neighbours import LazyDialPolicy
+from kvnode.services.membership.neighbours import DeferredConnectionPolicy
 from kvnode.services.membership.upgrade import Upgrade
 from kvnode.services.regions.links import RegionLinks
 from kvnode.services.regions.reachability import Reachability
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import TreeReader
-from kvnode.services.runner import Periodic, Runner
+from kvnode.services.runner import PeriodicService, Runner
 from kvnode.services.service import Service
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import (
@@ -208,13 +208,17 @@ class Node:
             self.layouts,
             self.layout_changes,
             *self.background.services(),
-            Periodic("disk", DISK_CHECK_INTERVAL_S, self._check_disk),
-            Periodic("dismissal", DISMISSAL_CHECK_INTERVAL_S, self.dismissal.exit_if_dismissed),
-            Periodic("placement", PLACEMENT_REFRESH_INTERVAL_S, self.placement.refresh),
+            PeriodicService("disk", DISK_CHECK_INTERVAL_S, self._check_disk),
+            PeriodicService(
+                "dismissal", DISMISSAL_CHECK_INTERVAL_S, self.dismissal.exit_if_dismissed
+            ),
+            PeriodicService("placement", PLACEMENT_REFRESH_INTERVAL_S, self.placement.refresh),
         ]
         if self.certificates is not None:
             services.append(
-                Periodic("certificates", CHECK_INTERVAL_S, self.certificates.reload_if_changed)
+                PeriodicService(
+                    "certificates", CHECK_INTERVAL_S, self.certificates.reload_if_changed
+                )
             )
         self._check_disk()
         self._services_task = asyncio.get_running_loop().create_task(
@@ -387,7 +391,7 @@ class Node:
             tls=self.certificates.contexts if self.certificates else None,
             release=self._release,
             coalescing=self._coalescing,
-            may_go_idle=LazyDialPolicy(self.rings, self.own.node_id),
+            may_go_idle=DeferredConnectionPolicy(self.rings, self.own.node_id),
             process=incarnation_id,
         )
 

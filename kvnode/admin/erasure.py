@@ -22,7 +22,7 @@ from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.security.identity import is_name
-from kvnode.services.removal.receipts import Progress
+from kvnode.services.removal.receipts import EraseProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import (
     DocumentId,
@@ -118,7 +118,7 @@ def _receipt(node: Node, name: NodeId, outcome: Outcome) -> NodeReceipt:
         reason = outcome.detail or outcome.code
         return NodeReceipt(name, region, "unreachable" if is_down else "failed", reason=reason)
     try:
-        progress = msgspec.convert(outcome, Progress)
+        progress = msgspec.convert(outcome, EraseProgress)
         completed_at = None if progress.ended_ms is None else _iso_time(progress.ended_ms)
     except (ValueError, OverflowError, OSError) as error:
         return NodeReceipt(name, region, "failed", reason=f"its response is malformed: {error}")

@@ -82,7 +82,9 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def check(node: Node) -> list[Check]:
     """Run all health checks of a node."""
-    joining = sum(node.placement.serves_reads[partition] for partition in node.checkin.joining)
+    joining = sum(
+        node.placement.serves_reads[partition] for partition in node.checkin.joining_partitions
+    )
     fenced = sum(
         node.placement.serves_reads[partition]
         for partition in node.background.ledger.fenced_partitions()
@@ -335,7 +337,11 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
     intervals_s = {node.region: settings.antientropy.interval_s}
     late: dict[str, float] = {}
     for peer, round_ in node.background.antientropy.rounds.items():
-        since_s = (now_ms - round_.complete_ms) / 1000 if round_.complete_ms else node.uptime_s
+        since_s = (
+            (now_ms - round_.last_complete_started_ms) / 1000
+            if round_.last_complete_started_ms
+            else node.uptime_s
+        )
         due_s = intervals_s.get(node.rings.region_of[peer], settings.regions.compare_interval_s)
         if since_s > max(
             _REPAIR_LATE_MIN_S, _REPAIR_LATE_ROUNDS * due_s

@@ -349,12 +349,12 @@ class AdminListener:
 
     async def _jobs(self, _: web.Request) -> web.Response:
         jobs = self._operations.jobs
-        return web.json_response({"jobs": [jobs.view(job) for job in jobs.known.values()]})
+        return web.json_response({"jobs": [jobs.view(job) for job in jobs.by_id.values()]})
 
     async def _job(self, request: web.Request) -> web.Response:
         """Return a job's state. A DELETE request cancels the job first."""
         jobs = self._operations.jobs
-        job = jobs.known.get(request.match_info["id"])
+        job = jobs.by_id.get(request.match_info["id"])
         if job is None:
             return _error_response(
                 404, "no such job, or it finished too long ago; /admin/jobs lists the known jobs"

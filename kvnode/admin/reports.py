@@ -159,9 +159,11 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         fenced=[*background.ledger.fenced_partitions()],
         comparisons={
             peer: nodes.RepairProgress(
-                last_complete_s=age_s(round_.complete_ms) if round_.complete_ms else None,
-                partitions_left=len(round_.left),
-                partitions=len(round_.shared),
+                last_complete_s=age_s(round_.last_complete_started_ms)
+                if round_.last_complete_started_ms
+                else None,
+                partitions_left=len(round_.remaining_partitions),
+                partitions=len(round_.shared_partitions),
             )
             for peer, round_ in background.antientropy.rounds.items()
         },
@@ -169,7 +171,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         scrub={
             "corrupt": scrub.corrupt_count,
             "healed": scrub.healed_count,
-            "passes": scrub.passes,
+            "passes": scrub.completed_pass_count,
             "progress": round(scrub.progress, 3),
         },
     )

@@ -149,18 +149,18 @@ class _TracedResponder:
         self._spans = spans
 
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
-        self._end_spans("")
+        self._end_trace_spans("")
         self._connection.reply(request_id, fields, size_bytes)
 
     def fail(self, request_id: int, code: str, detail: str, *extra: object) -> None:
-        self._end_spans(code)
+        self._end_trace_spans(code)
         self._connection.fail(request_id, code, detail, *extra)
 
     def abort(self, reason: str) -> None:
-        self._end_spans("aborted")
+        self._end_trace_spans("aborted")
         self._connection.abort(reason)
 
-    def _end_spans(self, error: str) -> None:
+    def _end_trace_spans(self, error: str) -> None:
         for span in self._spans:
             span.end(error)
 

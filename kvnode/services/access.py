@@ -48,7 +48,7 @@ class AccessSync(Component):
         self._registry = registry
         self._max_clock_skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
         #: The peers that have sent their entire registry since this node started.
-        self._synced_peers: set[NodeId] = set()
+        self._peers_with_registry_received: set[NodeId] = set()
         self._synced_event = asyncio.Event()
         #: For each replaced node, its former host and the time when that host was last rejected.
         self._rejected_former_hosts: dict[NodeId, tuple[str, float]] = {}
@@ -60,16 +60,16 @@ class AccessSync(Component):
         return self._clock.wall_ms() // 1000
 
     def revoke(self, name: str) -> None:
-        self._broadcast(self._registry.revoke(name, self.now_s, self._max_clock_skew_s))
+        self._broadcast_entries(self._registry.revoke(name, self.now_s, self._max_clock_skew_s))
 
     def record_issued_token(self, grant: Grant) -> None:
-        self._broadcast(self._registry.record_issued_token(grant, self.now_s))
+        self._broadcast_entries(self._registry.record_issued_token(grant, self.now_s))
 
     def set_quota(self, tenant: str, quota: Quota) -> None:
-        self._broadcast(self._registry.set_quota(tenant, quota, self.now_s))
+        self._broadcast_entries(self._registry.set_quota(tenant, quota, self.now_s))
 
     def set_address(self, node: str, address: Address) -> None:
-        self._broadcast(self._registry.set_address(node, address, self.now_s))
+        self._broadcast_entries(self._registry.set_address(node, address, self.now_s))
 
     def import_entries(self, entries: Sequence[Entry]) -> int:
         """Merge entries from a backup, and return how many were new.
@@ -82,12 +82,12 @@ class AccessSync(Component):
             )
         new_entries = self._registry.merge(entries, self.now_s)
         if new_entries:
-            self._broadcast(new_entries)
+            self._broadcast_entries(new_entries)
         return len(new_entries)
 
     async def wait_until_synced(self, timeout_s: float) -> None:
         """Wait until this node has received its peers' access entries, or until the timeout."""
-        self._mark_synced_if_complete()
+        self._mark_synced_if_registry_complete()
         try:
             async with asyncio.timeout(timeout_s):
                 await self._synced_event.wait()
@@ -101,8 +101,8 @@ class AccessSync(Component):
         """
         page: Sequence[Entry] = []
         while page := self._registry.page(page[-1][0] if page else b""):
-            self._broadcast(page, only=peer)
-        self._broadcast([], only=peer)
+            self._broadcast_entries(page, only=peer)
+        self._broadcast_entries([], only=peer)
 
     def reject_replaced_host(self, peer: NodeId, connection: Connection) -> str:
         """Check whether a connection comes from the old host of a node that has been moved.
@@ -119,7 +119,11 @@ class AccessSync(Component):
             entries = self._registry.address_entries(peer)
             fields = [entries, self._synced_event.is_set()]
             connection.request(
-                Op.ACCESS, self._deadline_s(), fields, _entries_size_bytes(entries), lambda _: None
+                Op.ACCESS,
+                self._request_deadline_s(),
+                fields,
+                _entries_size_bytes(entries),
+                lambda _: None,
             )
         return f"{peer} is at {successor.host} {REPLACED}"
 
@@ -141,17 +145,19 @@ class AccessSync(Component):
     ) -> None:
         peer, entries, peer_is_synced = fields
         if peer.startswith(CLIENT_PREFIX):
-            raise ValueError("a document service may read access entries, but not send them")
+            raise ValueError(
+                f"{peer} is not a node, so it may not send token revocations, quotas or addresses"
+            )
         new_entries = self._registry.merge(entries, self.now_s)
         connection.reply(request_id, [], 0)
         if new_entries:
-            self._broadcast(new_entries)
+            self._broadcast_entries(new_entries)
         if not entries:
-            self._synced_peers.add(NodeId(peer))
-            self._mark_synced_if_complete(peer_is_synced)
+            self._peers_with_registry_received.add(NodeId(peer))
+            self._mark_synced_if_registry_complete(peer_is_synced)
 
-    def _mark_synced_if_complete(self, peer_is_synced: bool = False) -> None:
-        if peer_is_synced or self._synced_peers.issuperset(
+    def _mark_synced_if_registry_complete(self, peer_is_synced: bool = False) -> None:
+        if peer_is_synced or self._peers_with_registry_received.issuperset(
             node for node in self._rings.nodes if node != self._node
         ):
             self._synced_event.set()
@@ -168,12 +174,12 @@ class AccessSync(Component):
         page = self._registry.page(after) if digest != self._registry.digest else []
         connection.reply(request_id, [page], _entries_size_bytes(page))
 
-    def _broadcast(self, entries: Sequence[Entry], only: NodeId | None = None) -> None:
+    def _broadcast_entries(self, entries: Sequence[Entry], only: NodeId | None = None) -> None:
         if self._transport.is_secure:
             fields = [entries, self._synced_event.is_set()]
             size_bytes = _entries_size_bytes(entries)
             self._transport.broadcast(
-                Op.ACCESS, fields, self._deadline_s(), only=only, size_bytes=size_bytes
+                Op.ACCESS, fields, self._request_deadline_s(), only=only, size_bytes=size_bytes
             )
 
 

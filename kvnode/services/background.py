@@ -117,7 +117,7 @@ class BackgroundServices(Component):
         unchecked_s = (
             self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
         ) / 1000
-        age_s = max(unchecked_s, self.erasure.pending_s)
+        age_s = max(unchecked_s, self.erasure.oldest_unerased_age_s)
         return max(0.0, age_s - self._settings.lifecycle.erasure_deadline_s)
 
     async def flush_hints(self, timeout_s: float, dismissed_by: Sequence[NodeId]) -> None:

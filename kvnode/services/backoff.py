@@ -14,11 +14,11 @@ class Backoff(msgspec.Struct):
     max_s: float = 60.0
     wait_s: float = 0.0
     #: The time of the next retry, on ``Clock.monotonic_s``.
-    until_s: float = -inf
+    retry_at_s: float = -inf
 
-    def fail(self, now_s: float) -> None:
+    def record_failure(self, now_s: float) -> None:
         self.wait_s = min(self.max_s, max(_BACKOFF_MIN_S, 2 * self.wait_s))
-        self.until_s = now_s + self.wait_s
+        self.retry_at_s = now_s + self.wait_s
 
     def reset(self) -> None:
-        self.wait_s, self.until_s = 0.0, -inf
+        self.wait_s, self.retry_at_s = 0.0, -inf

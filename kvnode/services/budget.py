@@ -43,7 +43,7 @@ _SPEED_INCREASE_STEP: Final = 0.1
 _LAG_SMOOTHING_FACTOR: Final = 0.1
 #: The longest duration charged for one run of a service. A longer run means that the process
 #: stalled.
-_CHARGED_RUN_TIME_MAX_S: Final = 0.05
+_COUNTED_RUN_DURATION_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
@@ -67,42 +67,42 @@ class Budget:
         #: The event loop's wake-up delay, as a moving average over about ten wake-ups.
         self.lag_s = 0.0
 
-    def allowed_bytes(self, kind: str, now_s: float) -> int:
+    def allowed_bytes(self, service_name: str, now_s: float) -> int:
         """Return how many bytes a service may send or read now, or 0 if it must wait."""
-        rate_bytes_per_s = self._rates_bytes_per_s[kind]
+        rate_bytes_per_s = self._rates_bytes_per_s[service_name]
         burst_bytes = rate_bytes_per_s * BURST_DURATION_S
-        bucket = self._buckets.get(kind)
+        bucket = self._buckets.get(service_name)
         if bucket is None:
-            bucket = self._buckets[kind] = _TokenBucket(burst_bytes, now_s)
+            bucket = self._buckets[service_name] = _TokenBucket(burst_bytes, now_s)
         filled_bytes = (now_s - bucket.refilled_at_s) * rate_bytes_per_s * self.speed_factor
         bucket.available_bytes = min(burst_bytes, bucket.available_bytes + filled_bytes)
         bucket.refilled_at_s = now_s
         return max(0, int(bucket.available_bytes))
 
-    def spend(self, kind: str, size_bytes: int) -> None:
-        self._buckets[kind].available_bytes -= size_bytes
+    def spend(self, service_name: str, size_bytes: int) -> None:
+        self._buckets[service_name].available_bytes -= size_bytes
 
-    def required_pause_s(self, kind: str, loop_time_s: float, *, more: bool) -> float:
+    def required_pause_s(self, service_name: str, loop_time_s: float, *, more: bool) -> float:
         """Return how long a service must pause after occupying the event loop for ``loop_time_s``.
 
         A service that has no more work does not pause, and no longer counts among the busy services
         that share the event loop's time (rule 2).
         """
         if not more:
-            self._busy_services.pop(kind, None)
+            self._busy_services.pop(service_name, None)
             return 0.0
-        self._busy_services[kind] = None
+        self._busy_services[service_name] = None
         share = EVENT_LOOP_TIME_SHARE * self.speed_factor / len(self._busy_services)
-        return min(loop_time_s, _CHARGED_RUN_TIME_MAX_S) * (1 / share - 1)
+        return min(loop_time_s, _COUNTED_RUN_DURATION_MAX_S) * (1 / share - 1)
 
-    def observe(self, late_s: float) -> None:
+    def record_wakeup_delay(self, delay_s: float) -> None:
         """Adjust the speed of background work to how late a service has just woken up.
 
         A late wake-up means that the event loop is busy with clients, so services slow down (rule
         3).
         """
-        self.lag_s += _LAG_SMOOTHING_FACTOR * (late_s - self.lag_s)
-        step = _SPEED_INCREASE_STEP * (WAKEUP_DELAY_TARGET_S - late_s) / WAKEUP_DELAY_TARGET_S
+        self.lag_s += _LAG_SMOOTHING_FACTOR * (delay_s - self.lag_s)
+        step = _SPEED_INCREASE_STEP * (WAKEUP_DELAY_TARGET_S - delay_s) / WAKEUP_DELAY_TARGET_S
         # A single stall at most halves the speed, however long it lasted.
         self.speed_factor = min(
             1.0, max(self.speed_factor + step, self.speed_factor / 2, SPEED_FACTOR_MIN)

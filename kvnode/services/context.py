@@ -116,7 +116,7 @@ class Component:
                     return True
         return False
 
-    def _purge_state_token(self, document_id: bytes) -> tuple[int, int]:
+    def _purge_and_region_state_version(self, document_id: bytes) -> tuple[int, int]:
         """Return a value to compare before and after a request, to detect an outdated response.
 
         The value changes when tombstones are purged from the document's partition, and when a
@@ -126,5 +126,5 @@ class Component:
         """
         return self._replica.region_states.change_count, self._replica.purged_up_to(document_id)
 
-    def _deadline_s(self) -> float:
+    def _request_deadline_s(self) -> float:
         return self._clock.monotonic_s() + BACKGROUND_TIMEOUT_S

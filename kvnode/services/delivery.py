@@ -52,7 +52,7 @@ def is_absent(response: Outcome) -> bool:
     return not isinstance(response, Lost) and response[0] == FetchResult.ABSENT
 
 
-def record_in(response: Outcome) -> bytes | None:
+def record_from_response(response: Outcome) -> bytes | None:
     """Return the record in a FETCH response, or None if it has none or the request failed."""
     if isinstance(response, Lost) or response[0] != FetchResult.FOUND:
         return None

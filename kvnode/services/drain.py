@@ -36,10 +36,10 @@ class Drain(Component):
         super().__init__(context)
         #: Returns the number of client requests completed since the start, and the number in
         #: flight. The entry point sets this once its HTTP server exists.
-        self.requests: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        self.request_counts: Callable[[], tuple[int, int]] = lambda: (0, 0)
         #: Returns the addresses of clients that still sent requests within the given number of
         #: seconds.
-        self.clients: Callable[[float], list[str]] = lambda _: []
+        self.recent_clients: Callable[[float], list[str]] = lambda _: []
         self._is_stopping = False
         self._job: Job | None = None
         #: The number of completed requests at the last check.
@@ -95,24 +95,35 @@ class Drain(Component):
 
     def _update_progress(self, job: Job) -> None:
         now_s = self._clock.monotonic_s()
-        completed, in_flight = self.requests()
+        completed, in_flight = self.request_counts()
         if in_flight or completed != self._completed_requests:
             self._completed_requests, self._last_request_at_s = completed, now_s
-        queued, quiet_s = self._count_deliverable_writes(), now_s - self._last_request_at_s
+        queued, since_last_request_s = (
+            self._count_deliverable_writes(),
+            now_s - self._last_request_at_s,
+        )
         # The total grows if clients keep writing.
         job.total = max(job.total, queued)
         job.done = job.total - queued
-        job.detail = {"writes": queued, "requests": in_flight, "quiet_s": round(quiet_s, 3)}
-        if clients := self.clients(self._settings.edge.drain_s):
+        job.detail = {
+            "writes": queued,
+            "requests": in_flight,
+            "quiet_s": round(since_last_request_s, 3),
+        }
+        if clients := self.recent_clients(self._settings.edge.drain_s):
             job.detail["clients"] = clients
-        if not queued and quiet_s >= self._settings.edge.drain_s:
+        if not queued and since_last_request_s >= self._settings.edge.drain_s:
             self._jobs.end(job)
             self._log.info("node.drained", job=job.id)
 
     def _count_deliverable_writes(self) -> int:
         """Return the number of hints and outbox entries whose destination is up."""
         replica = self._replica
-        hints = sum(held.count for target, held in replica.hints.targets() if self._is_up(target))
+        hints = sum(
+            target_hints.count
+            for target, target_hints in replica.hints.targets()
+            if self._is_up(target)
+        )
         regions = [
             region
             for region in replica.region_states.other_active_regions

@@ -8,9 +8,9 @@ from kvnode.services.service import Work
 #: Records read per call of ``run_once``, which takes a few milliseconds.
 _RECORDS_PER_RUN: Final = 500
 #: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
-_HORIZON_LEAD_MS: Final = 30_000
-_HORIZON_INTERVAL_S: Final = 10.0
-_UNRELIABLE_CLOCK_INTERVAL_S: Final = 1.0
+_ID_TIMESTAMP_HORIZON_LEAD_MS: Final = 30_000
+_HORIZON_UPDATE_INTERVAL_S: Final = 10.0
+_UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
 class Indexing(Component):
@@ -27,10 +27,12 @@ class Indexing(Component):
     async def run_once(self) -> Work:
         guard, records = self._replica.clock_guard, self._replica.records
         now_ms = guard.wall_ms()
-        horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_LEAD_MS
+        horizon_ms = now_ms + guard.tolerance_ms + _ID_TIMESTAMP_HORIZON_LEAD_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             await self._replica.durable()
         if records.scan_next_id_page(_RECORDS_PER_RUN):
             return Work.BUSY
-        self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_CLOCK_INTERVAL_S
+        self.interval_s = (
+            _HORIZON_UPDATE_INTERVAL_S if guard.is_reliable else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
+        )
         return Work.IDLE

@@ -15,7 +15,7 @@ def is_valid(document_id: bytes, encoded: bytes) -> bool:
     return True
 
 
-def is_unsupported(document_id: bytes, encoded: bytes) -> bool:
+def is_from_newer_release(document_id: bytes, encoded: bytes) -> bool:
     """Return whether a record is intact, but was written by a newer release.
 
     Such a record must never be dropped or overwritten.

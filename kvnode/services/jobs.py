@@ -46,7 +46,7 @@ class Jobs:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         #: The jobs by id, oldest first.
-        self.known: dict[str, Job] = {}
+        self.by_id: dict[str, Job] = {}
         self._started_count = 0
 
     def begin(self, kind: str, total: int, cancel: Callable[[], None] | str) -> Job:
@@ -56,10 +56,10 @@ class Jobs:
         """
         self._started_count += 1
         job = Job(f"{kind}-{self._started_count}", kind, total, self._clock.monotonic_s(), cancel)
-        self.known[job.id] = job
-        ended = [other.id for other in self.known.values() if other.state is not JobState.RUNNING]
-        for old in ended[: max(0, len(self.known) - _RETAINED_JOBS_MAX)]:
-            del self.known[old]
+        self.by_id[job.id] = job
+        ended = [other.id for other in self.by_id.values() if other.state is not JobState.RUNNING]
+        for old in ended[: max(0, len(self.by_id) - _RETAINED_JOBS_MAX)]:
+            del self.by_id[old]
         return job
 
     def end(self, job: Job, state: JobState = JobState.DONE) -> None:

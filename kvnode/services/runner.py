@@ -28,7 +28,7 @@ _JITTER_FRACTION: Final = 0.1
 _THROTTLED_PAUSE_S: Final = 0.1
 
 
-class Periodic(msgspec.Struct):
+class PeriodicService(msgspec.Struct):
     """A service that calls a function at a fixed interval."""
 
     name: str
@@ -89,9 +89,9 @@ class Runner:
         """Run services concurrently, and return once all have finished or been stopped."""
         async with asyncio.TaskGroup() as tasks:
             for service in services:
-                tasks.create_task(self._run(service, budget), name=service.name)
+                tasks.create_task(self._run_service(service, budget), name=service.name)
 
-    async def _run(self, service: Service, budget: Budget) -> None:
+    async def _run_service(self, service: Service, budget: Budget) -> None:
         """Run one service, with jitter so that nodes don't all work at the same moment."""
         work: Work | asyncio.Future[None] = Work.IDLE
         required_pause_s = 0.0
@@ -99,7 +99,7 @@ class Runner:
             pause_s = required_pause_s
             interval_s = service.interval_s
             if isinstance(work, asyncio.Future):
-                await self._wait_for(work)
+                await self._wait_until_woken(work)
                 if self.is_stopping:
                     return
                 # Wait half an interval, so that work which arrives soon joins the same batch.
@@ -119,11 +119,13 @@ class Runner:
             await self._pause(pause_s)
             if self.is_stopping:
                 return
-            budget.observe(self._clock.monotonic_s() - due_s)
-            unit = _TimedRun(service.run_once(), self._clock)
-            work = await unit
+            budget.record_wakeup_delay(self._clock.monotonic_s() - due_s)
+            timed_run = _TimedRun(service.run_once(), self._clock)
+            work = await timed_run
             more = work is Work.BUSY or work is Work.THROTTLED
-            required_pause_s = budget.required_pause_s(service.name, unit.loop_time_s, more=more)
+            required_pause_s = budget.required_pause_s(
+                service.name, timed_run.loop_time_s, more=more
+            )
 
     async def _pause(self, pause_s: float) -> None:
         if pause_s <= 0 or self.is_stopping:
@@ -133,11 +135,11 @@ class Runner:
         pause: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(pause_s, wake, pause)
         try:
-            await self._wait_for(pause)
+            await self._wait_until_woken(pause)
         finally:
             timer.cancel()
 
-    async def _wait_for(self, pause: "asyncio.Future[None]") -> None:
+    async def _wait_until_woken(self, pause: "asyncio.Future[None]") -> None:
         if not self.is_stopping:
             self._pause_futures[pause] = None
             try:

@@ -131,7 +131,7 @@ async def events(cluster):
     def is_rebuilt():
         node = cluster.nodes[last].node
         return node not in {None, lost} and not (
-            node.checkin.joining or node.background.ledger.fenced_partitions()
+            node.checkin.joining_partitions or node.background.ledger.fenced_partitions()
         )
 
     def documents(name):

@@ -337,7 +337,9 @@ class SimCluster(Clients):
         running = [other.name for other in self.alive() if other is not machine]
         checkin = machine.serving.checkin
         return bool(checkin.peers_awaiting_checkin) or any(
-            owner in running for part in checkin.joining for owner in self.rings.owners(part)
+            owner in running
+            for part in checkin.joining_partitions
+            for owner in self.rings.owners(part)
         )
 
     def _holds_for_up(self, watcher, name):

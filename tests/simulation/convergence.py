@@ -203,7 +203,7 @@ def fenced(cluster):
     for machine in cluster.alive():
         if machine.documents is not None:
             fenced = machine.serving.background.ledger.fenced_partitions()
-            joining = len(machine.serving.checkin.joining)
+            joining = len(machine.serving.checkin.joining_partitions)
             if fenced or joining:
                 found.append(f"{machine.name}: {len(fenced)} untrusted, {joining} joining")
     return found

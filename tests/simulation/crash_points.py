@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from kvnode.errors import KeyReused, StoreError
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.services.layout.phases import PhaseProgress
-from kvnode.services.removal.purge import Agreement
+from kvnode.services.removal.purge import PurgeVoter
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Phase
 from kvnode.topology.settings import (
@@ -214,8 +214,8 @@ async def purge(cluster, crash):
     await cluster.delete("a1", doomed.document_id, write=3)
     leader = cluster.nodes[cluster.owners(doomed.document_id)[0]].serving
     partition = partition_of(doomed.document_id, cluster.ring.partitions)
-    agreement = Agreement(leader.replica, leader.rings)
-    await cluster.until(lambda: agreement.propose(partition) is not None, _WITHIN_S, "not due")
+    voter = PurgeVoter(leader.replica, leader.rings)
+    await cluster.until(lambda: voter.propose(partition) is not None, _WITHIN_S, "not due")
     await crash.during(purged(cluster, doomed.document_id))
 
 

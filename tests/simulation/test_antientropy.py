@@ -49,7 +49,8 @@ async def test_idle_cluster_with_equal_replicas_repairs_nothing(cluster):
     assert repairs(cluster) == before
     for machine in cluster.nodes.values():
         assert all(
-            one.complete_ms for one in machine.serving.background.antientropy.rounds.values()
+            one.last_complete_started_ms
+            for one in machine.serving.background.antientropy.rounds.values()
         )
 
 

@@ -113,7 +113,7 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     await cluster.restart("a4")
     cluster.kill("a3")
     await asyncio.sleep(8.0)
-    refused(lambda: commit(cluster, 1), "a3: not connected")
+    refused(lambda: commit(cluster, 1), "outdated layout: a3;")
     assert not first.revert()
     assert cluster.rings.layouts[REGION].epoch == 1
 

@@ -78,7 +78,7 @@ def hint_released_when_it_was_sent(patch):
 @instead(Purge, "_run_proposal", "I22: ", cut_at("purge", "power", "a1", stride=50))
 async def purged_before_promises(self, original, proposal):
     """The proposer purges before it has collected the promises of the other replicas."""
-    self._agreement.commit(proposal)
+    self._voter.commit(proposal)
     await self._replica.durable()
     await original(self, proposal)
 

@@ -471,6 +471,6 @@ def test_document_service_cannot_revoke_tokens():
     nodes = Nodes()
     (entry,) = AccessRegistry().revoke("shop", 1, 0)
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]
-    with pytest.raises(ValueError, match="may read access entries"):
+    with pytest.raises(ValueError, match="may not send token revocations"):
         hear(None, 0, 1.0, [f"{CLIENT_PREFIX}1", [entry], True])
     assert nodes.books[NODES[0]].page() == []

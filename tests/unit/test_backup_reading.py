@@ -315,7 +315,7 @@ def test_json_line_omits_unset_fields():
         ),
         (
             Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", fingerprint="abcd"),
-            "expected 16 bytes",
+            "must have 32 hex digits",
         ),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", checksum="xyz"), "non-hexadecimal"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", -1), "not a time"),

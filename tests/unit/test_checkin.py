@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn, lease_end_s
+from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn, lease_expiry_s
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
@@ -109,7 +109,7 @@ class Model:
                 still_starts = now_s < self.started_s + GRACE_S and one not in self.answered
                 if one in self.unanswered if one in up else still_starts:
                     return
-        self.until_s[partition] = lease_end_s(map(self.answered.get, others), LEASE_S)
+        self.until_s[partition] = lease_expiry_s(map(self.answered.get, others), LEASE_S)
 
     def confirmed(self, peer, sent_s):
         self.unanswered.pop(peer, None)
@@ -160,11 +160,13 @@ async def test_partition_is_served_while_enough_replicas_confirm_the_lease(seed)
         until_s = node.replica.leased_until_s
         assert {one: until_s[one] for one in model.until_s} == model.until_s
         joining = [one for one, end_s in model.until_s.items() if end_s <= node.clock.now_s]
-        assert node.checkin.joining == joining
+        assert node.checkin.joining_partitions == joining
         waiting = [one for one in model.unanswered if one in node.up]
         assert node.checkin.peers_awaiting_checkin == waiting
         for one in NODES[1:]:
-            assert node.checkin.is_checked_in_with(one) == (one in node.up and one not in waiting)
+            assert node.checkin.is_checked_in_with_peer(one) == (
+                one in node.up and one not in waiting
+            )
     assert node.events == []
 
 
@@ -181,9 +183,9 @@ def test_newly_gained_partition_gets_its_own_lease():
     owners = ((A2, A3), (A1, A2), (A2,), (A1, A3))
     node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
     node.checkin.layout_changed()
-    assert node.checkin.joining == []
+    assert node.checkin.joining_partitions == []
     assert node.replica.leased_until_s[1] == before[1]
-    assert node.replica.leased_until_s[3] == lease_end_s([50.0], LEASE_S)
+    assert node.replica.leased_until_s[3] == lease_expiry_s([50.0], LEASE_S)
 
 
 @pytest.mark.parametrize("is_known", [True, False])
@@ -250,12 +252,12 @@ async def test_node_checks_in_with_a_live_replica_it_is_not_yet_connected_to():
     for peer in (A2, A3):
         node.checkin.peer_connected(peer)
         node.sent.pop()[2]([[], [], []])
-    assert node.checkin.joining == [0, 1]
+    assert node.checkin.joining_partitions == [0, 1]
     await node.checkin.run_once()
     (peer, _, on_outcome) = node.sent.pop()
     assert peer == B1
     on_outcome([[], [], []])
-    assert node.checkin.joining == []
+    assert node.checkin.joining_partitions == []
 
 
 def test_checkin_reply_in_a_large_cluster_lists_all_incarnations_only_for_some_peers(monkeypatch):
@@ -303,7 +305,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
 def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, kept_s):
     """Whoever heard it within the time for which tombstones are kept does not purge without it."""
-    end_s = lease_end_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
+    end_s = lease_expiry_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:
         return
     still_minding = [
@@ -316,7 +318,7 @@ def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, k
 @given(heard_s=st.lists(times, max_size=8))
 def test_lease_does_not_expire_earlier_than_safety_requires(heard_s):
     """It is no shorter than need be: one owner less that minds it, and there is a majority."""
-    end_s = lease_end_s(heard_s, 10.0)
+    end_s = lease_expiry_s(heard_s, 10.0)
     if end_s in (inf, -inf):
         return
     later = [sent_s for sent_s in heard_s if sent_s is not None and sent_s + 10.0 > end_s]
@@ -328,4 +330,4 @@ def test_lease_does_not_expire_earlier_than_safety_requires(heard_s):
 )
 def test_lease_end_depends_on_which_peers_have_responded(heard_s, end_s):
     """An owner without others needs none, and of two neither purges without the other."""
-    assert lease_end_s(heard_s, 10.0) == end_s
+    assert lease_expiry_s(heard_s, 10.0) == end_s

@@ -96,7 +96,7 @@ async def test_compare_request_reports_differing_and_fenced_partitions():
     def rows(first=0):
         purges = [replica.lifecycle.purge_state(one) for one in range(PARTITIONS)]
         return [
-            [one, state.purged_up_to, state.newest_deleted_ms, reader.root(one, first)]
+            [one, state.purged_up_to, state.newest_deleted_ms, reader.root_digest(one, first)]
             for one, state in enumerate(purges)
         ]
 

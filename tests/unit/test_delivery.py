@@ -13,7 +13,7 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import State
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.budget import Budget
-from kvnode.services.delivery import record_in
+from kvnode.services.delivery import record_from_response
 from kvnode.services.repair import handoff
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.service import Work
@@ -474,5 +474,5 @@ async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
 
 
 def test_fetched_record_is_used_only_if_its_status_is_found():
-    assert record_in([FetchResult.FOUND, b"record"]) == b"record"
-    assert record_in([FetchResult.UNKNOWN, b"record"]) is None
+    assert record_from_response([FetchResult.FOUND, b"record"]) == b"record"
+    assert record_from_response([FetchResult.UNKNOWN, b"record"]) is None

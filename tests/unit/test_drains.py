@@ -50,8 +50,8 @@ def test_job_cancellation_is_idempotent_and_history_is_bounded():
         jobs.end(ended[-1])
         jobs.cancel(ended[-1])
         assert ended[-1].state is JobState.DONE
-        assert [one for one in jobs.known.values() if one is not job] == [*running, *ended[-29:]]
-    assert list(jobs.known)[-1] == "repair-104"
+        assert [one for one in jobs.by_id.values() if one is not job] == [*running, *ended[-29:]]
+    assert list(jobs.by_id)[-1] == "repair-104"
 
 
 A1, A2, A3, B1 = [NodeId(name) for name in ("a1", "a2", "a3", "b1")]
@@ -87,7 +87,7 @@ class Node:
                 log=SimpleNamespace(info=lambda event, **_: self.events.append(event)),
             )
         )
-        self.drain.requests = lambda: self.requests
+        self.drain.request_counts = lambda: self.requests
 
     async def after(self, seconds):
         self.clock.now_s += seconds
@@ -124,7 +124,7 @@ async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
 async def test_drain_lists_clients_that_still_send_requests():
     """Otherwise it would go on for ever, and nobody knew why."""
     node = Node()
-    node.drain.clients = lambda within_s: ["10.0.0.7"] if within_s == QUIET_S else []
+    node.drain.recent_clients = lambda within_s: ["10.0.0.7"] if within_s == QUIET_S else []
     job = node.drain.begin()
     assert job.detail["clients"] == ["10.0.0.7"]
     view = msgspec.convert(Jobs(node.clock).view(job), JobView)

@@ -14,7 +14,7 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.repair import exchange, tree_reader
-from kvnode.services.repair.exchange import PeerLost, RepairSession
+from kvnode.services.repair.exchange import RepairAborted, RepairSession
 from kvnode.storage.keys import Bucket, expiry_index_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
@@ -109,13 +109,13 @@ async def test_one_exchange_makes_both_replicas_equal(seed, page):
     first = await two.compare()
     assert two.here.replica._engine.is_all_durable(), "what counts is on the disk"
     assert two.wrong() == []
-    assert first.complete == [0, 1]
-    assert first.outcomes.compared == PARTITIONS
+    assert first.repaired_partitions == [0, 1]
+    assert first.stats.compared == PARTITIONS
     unlike = sum(one != other for one, other in documents.values())
-    assert unlike <= first.outcomes.pushed + first.outcomes.pulled <= 2 * unlike
+    assert unlike <= first.stats.pushed + first.stats.pulled <= 2 * unlike
     two.wire.sent.clear()
     second = await two.compare()
-    assert second.complete == [0, 1]
+    assert second.repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)], "one request says that all is equal"
 
 
@@ -133,8 +133,8 @@ async def test_exchange_stops_at_its_bandwidth_limit():
         left, rounds, before = 1, rounds + 1, len(two.wrong())
         found = await two.compare(allowance)
         assert len(two.wrong()) < before
-        assert not {*found.complete} & {*found.unfinished}
-        assert {*found.complete} | {*found.unfinished} == {0, 1}
+        assert not {*found.repaired_partitions} & {*found.unfinished_partitions}
+        assert {*found.repaired_partitions} | {*found.unfinished_partitions} == {0, 1}
         assert rounds < 20
     assert rounds > 2
 
@@ -145,7 +145,7 @@ async def test_records_created_before_the_last_purge_are_still_repaired():
     for owner in (two.here, two.there):
         owner.replica.set_purge_state(1, PurgeState(1, 1, newest_deleted_ms=10**7))
     found = await two.compare()
-    assert (two.wrong(), found.complete) == ([], [0, 1])
+    assert (two.wrong(), found.repaired_partitions) == ([], [0, 1])
     assert not any(two.there.replica.quarantine.counts.values())
 
 
@@ -156,7 +156,7 @@ async def test_replica_learns_of_a_missed_purge_from_the_first_response():
     two.here.replica.set_purge_state(0, PurgeState(0, 5, 0))
     found = await two.compare()
     assert two.here.replica.lifecycle.purge_state(0) == PurgeState(5, 5, 99)
-    assert found.complete == [0, 1]
+    assert found.repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
     assert found._compare_root([0, 4, 99, 0, False], 0) == (0, False), "both must be purged alike"
 
@@ -165,12 +165,12 @@ async def test_former_replica_pushes_records_and_pulls_none():
     two = Two({ID: (ALONE, None), DocumentId(b"\x01" * 16): (None, ALONE)})
     two.here.replica._owns_partition = lambda _: False
     found = await two.compare()
-    assert (found.outcomes.pushed, found.complete) == (1, [0, 1])
+    assert (found.stats.pushed, found.repaired_partitions) == (1, [0, 1])
 
 
 @pytest.mark.parametrize("mine", [True, False])
 async def test_in_flight_requests_are_limited_in_number_and_bytes(mine, monkeypatch):
-    monkeypatch.setattr(exchange, "_BATCH_RECORDS", 4)
+    monkeypatch.setattr(exchange, "_RECORDS_PER_BATCH", 4)
     monkeypatch.setattr(exchange, "_PREFETCHED_PAGES", 3)
     ids = [DocumentId(bytes(15) + bytes([number])) for number in range(10)]
     two = Two(dict.fromkeys(ids, (ALONE, None) if mine else (None, ALONE)))
@@ -187,7 +187,7 @@ async def test_in_flight_requests_are_limited_in_number_and_bytes(mine, monkeypa
 
     two.wire.request = counted
     found = await two.compare(lambda: 0)
-    assert (found.complete, found.unfinished) == ([1], [0])
+    assert (found.repaired_partitions, found.unfinished_partitions) == ([1], [0])
     assert two.wrong() == [one.hex() for one in ids[4:]]
     assert (most[Op.PAGE], most[Op.FETCH]) == (3, 0 if mine else 4)
 
@@ -197,7 +197,7 @@ async def test_received_records_are_durable_when_the_exchange_completes(deleted_
     """Whether it was fetched, or came as the answer to what this side knew."""
     mine, other = (Record(tombstone=Tombstone(ms, LATER_MS)) for ms in (2, deleted_ms or 2))
     two = Two({ID: (mine, other) if deleted_ms else (None, ALONE)})
-    assert (await two.compare()).complete == [0, 1]
+    assert (await two.compare()).repaired_partitions == [0, 1]
     assert two.here.replica._engine.is_all_durable()
     assert two.wrong() == []
 
@@ -210,10 +210,10 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     over = LATER_MS // two.here.replica.lifecycle.bucket_ms + 1
     # A row of the index may be all that is left of a record.
     two.here.disk.apply({expiry_index_key(Bucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
-    assert (await two.compare(first_expiring=over)).complete == [0, 1]
+    assert (await two.compare(first_expiring=over)).repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
     found = await two.compare(first_expiring=over - 1)
-    assert [op for _, op in two.wire.sent].count(Op.PAGE) == found.outcomes.pushed == 1
+    assert [op for _, op in two.wire.sent].count(Op.PAGE) == found.stats.pushed == 1
     with pytest.raises(ValueError, match="partition"):
         found._compare_root([-1, 9, 9, 0, False], 0)
 
@@ -227,7 +227,7 @@ async def test_records_held_only_by_a_fenced_replica_are_quarantined():
     two.here.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7, fenced=True))
     two.there.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7))
     found = await two.compare()
-    assert (found.outcomes.quarantined, found.outcomes.pushed) == (1, 0)
+    assert (found.stats.quarantined, found.stats.pushed) == (1, 0)
     assert [two.here.stored(one) for one in (late, later)] == [None, new]
     assert two.here.replica.quarantine.state_of(late) == "asked"
 
@@ -249,12 +249,12 @@ async def test_concurrent_purge_or_fencing_aborts_the_repair(what):
         two.here.join(DocumentId(bytes(15) + b"\x01"), ALONE)
         page = two.there._handlers[Op.PAGE]
         two.there._handlers[Op.PAGE] = lambda *one: (replica.set_fenced(0, True), page(*one))
-        with pytest.raises(PeerLost, match="fenced during the repair"):
+        with pytest.raises(RepairAborted, match="fenced during the repair"):
             await two.compare()
         assert two.there.stored(bytes(15) + b"\x01") is None
         return
     found = await two.compare()
-    assert (found.complete, found.outcomes.pulled) == ([1], 0)
+    assert (found.repaired_partitions, found.stats.pulled) == ([1], 0)
 
 
 async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
@@ -276,33 +276,36 @@ async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
 
     two.there._handlers |= {Op.FETCH: damaged, Op.MERGE: refuse_one}
     found = await two.compare(spend=spent.append)
-    assert (found.complete, found.outcomes.pulled, found.outcomes.pushed) == ([1], 4, 2)
-    assert sum(spent) == found.outcomes.size_bytes == 3683
+    assert (found.repaired_partitions, found.stats.pulled, found.stats.pushed) == ([1], 4, 2)
+    assert sum(spent) == found.stats.size_bytes == 3683
     two.there._handlers |= {Op.FETCH: fetch, Op.MERGE: merge_all}
     for is_full in (True, False):
         two.here.replica._engine.full = lambda is_full=is_full: is_full
         found = await two.compare()
-        assert (found.complete == [0, 1], found.outcomes.pulled) == (not is_full, not is_full)
+        assert (found.repaired_partitions == [0, 1], found.stats.pulled) == (
+            not is_full,
+            not is_full,
+        )
 
 
 @pytest.mark.parametrize("lost", [Op.MERGE, Op.FETCH])
 async def test_partition_is_not_marked_repaired_if_a_message_was_lost(lost, monkeypatch):
     """Otherwise a node that is rebuilt would believe that it has all."""
-    monkeypatch.setattr(exchange, "_BATCH_RECORDS", 1)
+    monkeypatch.setattr(exchange, "_RECORDS_PER_BATCH", 1)
     mine = {DocumentId(bytes(16)): (ALONE, None)}
     others = {DocumentId(b"\xff" * 16): (None, ALONE)}
     two = Two(mine | others)
     two.wire.losing.add(lost)
     found = await two.compare()
-    assert found.complete == ([1] if lost is Op.MERGE else [0])
+    assert found.repaired_partitions == ([1] if lost is Op.MERGE else [0])
     two.wire.losing.clear()
     again = await two.compare()
-    assert again.complete == [0, 1]
-    moved = (found.outcomes.pushed + again.outcomes.pushed, found.outcomes.pulled)
-    assert (moved[0], moved[1] + again.outcomes.pulled) == (1, 1)
+    assert again.repaired_partitions == [0, 1]
+    moved = (found.stats.pushed + again.stats.pushed, found.stats.pulled)
+    assert (moved[0], moved[1] + again.stats.pulled) == (1, 1)
     assert two.wrong() == []
     two.wire.losing.add(Op.COMPARE)
-    with pytest.raises(PeerLost, match="unreachable: it is gone"):
+    with pytest.raises(RepairAborted, match="unreachable: it is gone"):
         await two.compare()
 
 
@@ -332,7 +335,7 @@ async def test_malformed_response_is_treated_as_a_lost_peer(op, seed):
             on_outcome(Lost("unreachable", "protocol error", sent=True))
 
     two.there.serve = serve_oddly
-    with suppress(PeerLost):
+    with suppress(RepairAborted):
         await two.compare()
     assert refused == []
 
@@ -354,7 +357,7 @@ async def test_fenced_replica_receives_records_but_sends_none(fenced):
         if known is not None:
             assert doubted.stored(document_id) == _join(*records)
     assert found.fenced_on_peer == ([] if fenced is HERE else [0, 1])
-    assert found.complete == ([0, 1] if fenced is HERE else [])
+    assert found.repaired_partitions == ([0, 1] if fenced is HERE else [])
     for partition in range(PARTITIONS):
         sound.replica.set_fenced(partition, True)
     two.wire.sent.clear()

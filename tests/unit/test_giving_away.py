@@ -117,7 +117,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
         assert total == len(LOST)
         assert done <= len(dropped)
         peer = random.choice(A[1:])
-        comparison, wanted = ledger.start_attempt(peer), ledger.requested(peer)
+        comparison, wanted = ledger.start_attempt(peer), ledger.partitions_awaiting_repair(peer)
         assert leaver.settled or not wanted
         assert all(peer in NEW[one] and one not in fenced for one in wanted)
         ended = wanted[: random.randrange(3)]
@@ -242,7 +242,9 @@ async def test_new_replica_reports_completion_only_after_rebuild_and_repair():
         assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
         leaver.replica.set_fenced(one, True)
         for peer in NEW[one]:
-            assert one in leaver.ledger.requested(peer) or leaver.replica.fenced[one]
+            assert (
+                one in leaver.ledger.partitions_awaiting_repair(peer) or leaver.replica.fenced[one]
+            )
             leaver.replica.set_fenced(one, False)
             leaver.ledger.finish_attempt(leaver.ledger.start_attempt(peer), [one])
     assert leaver.transfer.is_done()

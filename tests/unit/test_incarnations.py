@@ -168,7 +168,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.disk.engine.put(key, b"")
         self.disk.loop.run_all()
 
-    @precondition(lambda self: not self.checkin.joining and self.replica.fenced[0])
+    @precondition(lambda self: not self.checkin.joining_partitions and self.replica.fenced[0])
     @rule()
     def is_rebuilt(self):
         for key in sorted(self.written):

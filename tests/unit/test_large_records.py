@@ -154,8 +154,8 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
 
         monkeypatch.setattr(exchange.RepairSession, name, counted)
     found = await two.compare()
-    assert (two.wrong(), found.complete) == ([], [0, 1])
-    assert (found.outcomes.pushed, found.outcomes.pulled) == (7, 14)
+    assert (two.wrong(), found.repaired_partitions) == ([], [0, 1])
+    assert (found.stats.pushed, found.stats.pulled) == (7, 14)
     assert sorted(batches)[-2] <= 3, "only the first fetches are made without knowing the size"
     assert max(max(sizes) for sizes in scans) <= PAGE_BYTES_MAX
 
@@ -180,7 +180,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
         regions.outbox.append(document_id, encode(document_id, record))
     await regions.replica.durable()
     scans = watch_scans(regions.replica)
-    for batch in regions.shipping._batches():
+    for batch in regions.shipping._build_batches():
         codec, packed = regions.shipping._packer.pack(batch.records)
         assert encode_frame([[Op.SHIP, 1, 5000, codec, packed]])
         shipped += [one for one, _ in parse_record_pairs(unpack(codec, packed), RECORDS_MAX)]

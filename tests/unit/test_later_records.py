@@ -90,7 +90,7 @@ async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipp
     regions.outbox.append(ID, later(ID))
     regions.outbox.append(other, encode(other, LIVE))
     await regions.replica.durable()
-    (batch,) = regions.shipping._batches()
+    (batch,) = regions.shipping._build_batches()
     await regions.replica.durable()
     assert [one for one, _ in batch.records] == [other]
     assert [copy.encoded for copy in regions.replica.quarantine.copies(b"", 9)] == [later(ID)]

@@ -33,11 +33,14 @@ def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(rep
     early = ledger.start_attempt(B1)
     now, done = ledger.repair_status("b", [[P, None]])
     assert done == [False]
-    assert ledger.requested(B1) == ledger.requested(B2) == [P]
+    assert ledger.partitions_awaiting_repair(B1) == ledger.partitions_awaiting_repair(B2) == [P]
     ledger.finish_attempt(early, [P])
     ledger.finish_attempt(ledger.start_attempt(B2), [P])
     assert ledger.repair_status("b", [[P, now]])[1] == [False]
-    assert (ledger.requested(B1), ledger.requested(B2)) == ([P], [])
+    assert (ledger.partitions_awaiting_repair(B1), ledger.partitions_awaiting_repair(B2)) == (
+        [P],
+        [],
+    )
     ledger.finish_attempt(ledger.start_attempt(B1), [P])
     assert ledger.repair_status("b", [[P, now]])[1] == [True]
 
@@ -47,25 +50,29 @@ def test_fenced_partition_is_not_prioritised_or_marked_complete(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     ledger.request(P, A2)
     replica.set_fenced(P, True)
-    assert ledger.requested(A2) == []
+    assert ledger.partitions_awaiting_repair(A2) == []
     ledger.finish_attempt(ledger.start_attempt(A2), [P])
-    assert not ledger.is_complete(P, A2, 0)
+    assert not ledger.was_repaired_since(P, A2, 0)
     for peer in (B1, B2):
         ledger.finish_attempt(ledger.start_attempt(peer), [P])
     assert not replica.fenced[P], "it was doubted before the first comparison"
-    assert ledger.requested(A2) == [P]
+    assert ledger.partitions_awaiting_repair(A2) == [P]
 
 
 def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(A2)
     replica.hints.store_hint(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
-    assert (ledger.requested(A2), ledger.requested(B1), ledger.has_priority_work) == ([P], [], True)
+    assert (
+        ledger.partitions_awaiting_repair(A2),
+        ledger.partitions_awaiting_repair(B1),
+        ledger.has_priority_work,
+    ) == ([P], [], True)
     ledger.finish_attempt(early, [P])
     ledger.finish_attempt(ledger.start_attempt(B1), [P])
-    assert ledger.requested(A2) == [P]
+    assert ledger.partitions_awaiting_repair(A2) == [P]
     ledger.finish_attempt(ledger.start_attempt(A2), [P])
-    assert ledger.requested(A2) == []
+    assert ledger.partitions_awaiting_repair(A2) == []
     assert not ledger.has_priority_work
 
 
@@ -74,15 +81,17 @@ def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
     ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.store_hint(former, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert [debt.target for debt in replica.hints.pending_repairs()] == [former]
-    assert ledger.requested(former) == []
+    assert ledger.partitions_awaiting_repair(former) == []
     replica.hints.store_hint(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
-    assert ledger.requested(A2) == [P]
+    assert ledger.partitions_awaiting_repair(A2) == [P]
     ledger.layout_changed()
     assert [debt.target for debt in replica.hints.pending_repairs()] == [A2], (
         "it would be owed for ever"
     )
     replica._owns_partition = lambda _: False
-    assert ledger.requested(A2) == [], "nor if it is this node that has nothing to do with it now"
+    assert ledger.partitions_awaiting_repair(A2) == [], (
+        "nor if it is this node that has nothing to do with it now"
+    )
     ledger.layout_changed()
     assert not ledger.has_priority_work
 
@@ -105,7 +114,7 @@ def test_rejects_malformed_queries(replica, region, row):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     with pytest.raises((TypeError, ValueError), match=r"."):
         ledger.repair_status(region, [row])
-    assert not any(ledger.requested(peer) for peer in (A1, A2, B1, B2))
+    assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 
 def test_repair_satisfies_only_requests_made_before_it_started(replica):
@@ -118,11 +127,11 @@ def test_repair_satisfies_only_requests_made_before_it_started(replica):
             [number, []],
         )
     ledger.finish_attempt(comparison, [P])
-    assert [ledger.is_complete(P, A2, since) for since in (0, 2, 3)] == [True, True, False]
+    assert [ledger.was_repaired_since(P, A2, since) for since in (0, 2, 3)] == [True, True, False]
     ledger.request(P, B1)
     ledger.layout_changed()
-    assert not ledger.is_complete(P, A2, 0)
-    assert ledger.requested(B1) == []
+    assert not ledger.was_repaired_since(P, A2, 0)
+    assert ledger.partitions_awaiting_repair(B1) == []
 
 
 @pytest.mark.parametrize("seed", range(6))

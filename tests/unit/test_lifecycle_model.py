@@ -27,8 +27,8 @@ from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of, tail_o
 from kvnode.replica.lifecycle import Lifecycle, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.operations import FetchResult
-from kvnode.services.removal.purge import Agreement
-from kvnode.services.repair.exchange import Difference
+from kvnode.services.removal.purge import PurgeVoter
+from kvnode.services.repair.exchange import RecordDifferences
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.keys import RECORD_PREFIX, Bucket, document_id_of
 from kvnode.topology.ids import NodeId
@@ -78,7 +78,7 @@ class Owner:
     def start(self):
         engine = memory_engine(self._loop, self.disk)
         self.replica = new_replica(engine, self.clock, lifecycle=LIFE)
-        self.agreement = Agreement(self.replica, rings_with({"": [(NodeId("a1"),)]}))
+        self.voter = PurgeVoter(self.replica, rings_with({"": [(NodeId("a1"),)]}))
         assert self.replica.restore(), "the stored trees add up"
 
     @property
@@ -225,12 +225,12 @@ class Lives(RuleBasedStateMachine):
             return
         self.loop.run_all()
         leader = self.owners[proposer]
-        proposal = leader.agreement.propose(0)
-        if proposal is None or leader.agreement.replica_veto(proposal) is not None:
+        proposal = leader.voter.propose(0)
+        if proposal is None or leader.voter.replica_veto_reason(proposal) is not None:
             return
         for one in asked:
             self.heard_s[one] = self.loop.now_s
-            if one != proposer and self.owners[one].agreement.promise(proposal) is not None:
+            if one != proposer and self.owners[one].voter.promise(proposal) is not None:
                 return
         self.loop.run_all()
         going = [
@@ -243,7 +243,7 @@ class Lives(RuleBasedStateMachine):
             held = self.owners[one].durable()
             assert all(id_ in held and held[id_].tombstone for id_ in going), "purged without proof"
         self.purged.update(dict.fromkeys(going))
-        leader.agreement.commit(proposal)
+        leader.voter.commit(proposal)
         for one in told:
             if one in asked:
                 self.owners[one].learn_purge_of(leader)
@@ -386,8 +386,8 @@ def _exchange(here, there):
     ours, theirs = TreeReader(here), TreeReader(there)
     first_expiring = here.lifecycle.first_bucket_to_compare()
     leaves = [Span(tail_of(document_id), 1) for document_id in IDS]
-    buckets = ours.buckets(0, first_expiring) | theirs.buckets(0, first_expiring)
-    found = Difference()
+    buckets = ours.bucket_digests(0, first_expiring) | theirs.bucket_digests(0, first_expiring)
+    found = RecordDifferences()
     for place in [*leaves, *buckets]:
         here_page, there_page = (side.list_page(place, b"", None)[0] for side in (ours, theirs))
         digests = {one: digest_of(one, encoded) for one, encoded in there_page.items()}
@@ -433,22 +433,22 @@ def _undone(self, bucket, newest_deleted_ms):
     return PurgeState(bucket, self.promised, newest_deleted_ms, fenced)
 
 
-_ADD, _ADMIT, _ADVANCE = Difference.add, Lifecycle.admit, PurgeState.advance
+_ADD, _ADMIT, _ADVANCE = RecordDifferences.add, Lifecycle.admit, PurgeState.advance
 #: What is left out of the production code, without which the model finds a failure.
 ABLATIONS = {
     "leaves not logged": {(LeafLog, "put"): lambda *_: None},
     "who was away for too long is believed": {(PurgeState, "merge_peer_purge"): _forgetful},
     "untrusted owners push": {
-        (Difference, "add"): lambda *pages, push, pull: _ADD(*pages, push=True, pull=pull)
+        (RecordDifferences, "add"): lambda *pages, push, pull: _ADD(*pages, push=True, pull=pull)
     },
     "what only an untrusted owner has stays": {
         (Replica, "quarantine_if_maybe_purged"): lambda *_: False
     },
     "stale copies merged": {(Lifecycle, "admit"): lambda *one, vouched: _ADMIT(*one, vouched=True)},
-    "promised whatever is held": {(Agreement, "_tombstones_digest"): lambda *_: 0},
+    "promised whatever is held": {(PurgeVoter, "_tombstones_digest"): lambda *_: 0},
     "purged without promises": {
-        (Agreement, "replica_veto"): lambda *_: None,
-        (Agreement, "promise"): lambda *_: None,
+        (PurgeVoter, "replica_veto_reason"): lambda *_: None,
+        (PurgeVoter, "promise"): lambda *_: None,
     },
     "promises forgotten": {(PurgeState, "promise"): lambda self, _: self},
     "purges undone": {(PurgeState, "merge_peer_purge"): _undone},

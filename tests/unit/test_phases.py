@@ -256,13 +256,13 @@ async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_conn
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
     change = changed(first.own, weights={A1: 0.1})
-    with pytest.raises(Refused, match="a2, a3: not connected, or not up to date"):
+    with pytest.raises(Refused, match="disconnected or have an outdated layout: a2, a3;"):
         first.begin(change)
     await net.run(1)
     with pytest.raises(Refused, match="only a1 can start a layout change"):
         third.begin(change)
     net.nodes[A1].cut.add(A3)
-    with pytest.raises(Refused, match=r"^a3: not connected"):
+    with pytest.raises(Refused, match="outdated layout: a3;"):
         first.begin(change)
     net.nodes[A1].cut.clear()
     with pytest.raises(Refused, match="plan the change again"):

@@ -15,7 +15,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.services.removal import purge
-from kvnode.services.removal.purge import Agreement, Purge
+from kvnode.services.removal.purge import Purge, PurgeVoter
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, NodeId
@@ -62,7 +62,7 @@ class Node:
             context_of(name, replica=self.replica, rings=self.rings),
             knows_region_states=lambda _: True,
         )
-        purge.absent = lambda: self.absent
+        purge.long_absent_nodes = lambda: self.absent
         self.handlers = purge.handlers()
 
     async def delete(self, partition, number, delete_at_ms=1_002_000, deleted_ms=None):
@@ -363,22 +363,22 @@ async def test_purge_is_due_once_its_last_tombstone_has_expired_on_every_clock()
     await node.delete(0, 1, 1_005_500)
     await node.delete(0, 2, 1_006_500)
     digest = node.replica.records.forest.digest_of_bucket(Bucket(Family.DELETED, 0, 1005))
-    agreement = Agreement(node.replica, node.rings)
+    voter = PurgeVoter(node.replica, node.rings)
     for now_ms, bucket in ((1_006_099, None), (1_007_099, 1006), (1_006_100, 1006)):
         node.clock.wall_ms = lambda now_ms=now_ms: now_ms
         node.replica.clock_guard.confirm()
-        proposal = agreement.propose(0)
+        proposal = voter.propose(0)
         assert (proposal and proposal.bucket) == bucket
     assert (proposal.after, proposal.newest_deleted_ms) == (0, DELETED_MS + 1)
     assert proposal.digest == digest
-    assert agreement.propose(1) is None
-    assert agreement.promise(proposal) is None
+    assert voter.propose(1) is None
+    assert voter.promise(proposal) is None
     assert node.replica.lifecycle.purge_state(0) == PurgeState(0, 1006, 0)
-    agreement.commit(proposal)
+    voter.commit(proposal)
     assert node.replica.lifecycle.purge_state(0) == PurgeState(1006, 1006, DELETED_MS + 1)
-    assert agreement.propose(0) is None
+    assert voter.propose(0) is None
     node.replica.set_purge_state(0, PurgeState(1005, 1005))
-    assert agreement.propose(0).after == 1005
+    assert voter.propose(0).after == 1005
 
 
 @pytest.mark.parametrize("copies", range(1, 6))
@@ -403,8 +403,8 @@ async def test_purge_request_for_an_unknown_partition_is_rejected():
 @pytest.mark.parametrize("newest", [0, 3, 4])
 async def test_purge_proposal_finds_the_newest_delete_time_across_pages(page, newest, monkeypatch):
     """Other regions must have had all of them before any is purged."""
-    monkeypatch.setattr(purge, "_PAGE", page)
+    monkeypatch.setattr(purge, "_TOMBSTONES_PER_PAGE", page)
     node = Net().first
     for number in range(5):
         await node.delete(0, number, deleted_ms=9000 if number == newest else 1000 + number)
-    assert Agreement(node.replica, node.rings).propose(0).newest_deleted_ms == 9000
+    assert PurgeVoter(node.replica, node.rings).propose(0).newest_deleted_ms == 9000

@@ -91,7 +91,7 @@ def test_region_states_determine_which_peers_may_communicate(seed):
         else:
             region, gone = random.choice("bc"), random.random() < 0.5
             if gone and words.get("a", 0) % 2:
-                with pytest.raises(Refused, match="which is gone itself"):
+                with pytest.raises(Refused, match="gone, because its own region"):
                     at.links.declare(region, gone=gone)
                 continue
             at.links.declare(region, gone=gone)
@@ -117,7 +117,7 @@ def test_only_other_known_regions_can_be_declared_gone():
     at = Links()
     with pytest.raises(Refused, match="there is no region x; the regions are a, b, c"):
         at.links.declare("x", gone=True)
-    with pytest.raises(Refused, match="a1 is in region a itself"):
+    with pytest.raises(Refused, match="a1 can't declare its own region a gone"):
         at.links.declare("a", gone=True)
     at.links.declare("a", gone=False)
     assert at.what_was_done() == []

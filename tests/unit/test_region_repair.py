@@ -113,7 +113,7 @@ class Regions:
 async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repaired(
     seed, asked_at_once, monkeypatch
 ):
-    monkeypatch.setattr(region_repair, "_REQUEST_PARTITIONS_MAX", asked_at_once)
+    monkeypatch.setattr(region_repair, "_PARTITIONS_PER_REQUEST_MAX", asked_at_once)
     random = Random(seed)
     regions = Regions()
     under_way = []
@@ -282,8 +282,8 @@ async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeyp
 async def test_write_evicted_from_the_outbox_is_handed_to_a_live_replica():
     regions = Regions()
     document_id = DocumentId(bytes(14) + b"\x40\x00")
-    assert regions.service._preferred_replica_of(document_id) == A2
+    assert regions.service._choose_local_replica(document_id) == A2
     regions.down = {A2}
-    assert regions.service._preferred_replica_of(document_id) == A3
+    assert regions.service._choose_local_replica(document_id) == A3
     regions.down = {A2, A3}
-    assert regions.service._preferred_replica_of(document_id) == A2
+    assert regions.service._choose_local_replica(document_id) == A2

@@ -61,11 +61,11 @@ class Disks:
                 owner.join(document_id, record)
 
     async def one_pass(self):
-        passes = self.scrub.passes
+        passes = self.scrub.completed_pass_count
         while await self.scrub.run_once() is not Work.IDLE:
-            assert self.scrub.passes == passes
+            assert self.scrub.completed_pass_count == passes
             assert 0.0 <= self.scrub.progress <= 1.0
-        assert self.scrub.passes == passes + 1
+        assert self.scrub.completed_pass_count == passes + 1
         await self.here.replica.durable()
 
     def damage(self, document_id):
@@ -101,7 +101,7 @@ async def test_scrub_leaves_an_intact_disk_unchanged(disks):
     before = dict(disks.here.disk.values)
     for passes in (1, 2):
         await disks.one_pass()
-        assert disks.scrub.passes == passes
+        assert disks.scrub.completed_pass_count == passes
     assert disks.here.disk.values == before
     assert (disks.logged, disks.wire.sent) == ([], [])
 

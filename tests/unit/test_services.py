@@ -13,7 +13,7 @@ from kvnode.rpc.timers import Coalescing
 from kvnode.services import background
 from kvnode.services.background import BackgroundServices, create_budget
 from kvnode.services.budget import (
-    _CHARGED_RUN_TIME_MAX_S,
+    _COUNTED_RUN_DURATION_MAX_S,
     BURST_DURATION_S,
     EVENT_LOOP_TIME_SHARE,
     SPEED_FACTOR_MIN,
@@ -22,7 +22,7 @@ from kvnode.services.budget import (
 )
 from kvnode.services.indexing import Indexing
 from kvnode.services.regions.shipping import Shipping
-from kvnode.services.runner import Periodic, Runner
+from kvnode.services.runner import PeriodicService, Runner
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import AntiEntropySettings, ClusterSettings, HintSettings
@@ -63,7 +63,7 @@ def test_background_work_rate_adapts_to_event_loop_lag():
     budget = Budget({})
     paces = []
     for late in (0.0, 1.5, 1.0, 99.0, 0.0, 0.5, 2.0, 99.0, 99.0, 99.0, 99.0):
-        budget.observe(late * WAKEUP_DELAY_TARGET_S)
+        budget.record_wakeup_delay(late * WAKEUP_DELAY_TARGET_S)
         paces.append(budget.speed_factor)
     expected = [
         1.0,
@@ -80,8 +80,8 @@ def test_background_work_rate_adapts_to_event_loop_lag():
     ]
     assert paces == pytest.approx(expected)
     budget = Budget({})
-    budget.observe(1.0)
-    budget.observe(0.0)
+    budget.record_wakeup_delay(1.0)
+    budget.record_wakeup_delay(0.0)
     assert budget.lag_s == pytest.approx(0.09)
 
 
@@ -93,7 +93,7 @@ def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(tur
     sent = []
     for pause_s, item_bytes, late_s in turns:
         now_s += pause_s
-        budget.observe(late_s)
+        budget.record_wakeup_delay(late_s)
         sent.append((now_s, spend_all(budget, KIND, now_s, item_bytes)))
     for first, (began_s, _) in enumerate(sent):
         total_bytes = 0
@@ -111,7 +111,7 @@ def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
     for_s = 100.0
     sent_bytes = 0
     for tick in range(int(for_s * 10)):
-        budget.observe(late_s[tick % len(late_s)])
+        budget.record_wakeup_delay(late_s[tick % len(late_s)])
         sent_bytes += spend_all(budget, KIND, tick / 10, item_bytes)
     assert sent_bytes >= 0.99 * SPEED_FACTOR_MIN * RATE * for_s
 
@@ -150,7 +150,7 @@ def run_busily(budget, held_s, until_s):
     return used
 
 
-units_s = st.floats(0.001, _CHARGED_RUN_TIME_MAX_S)
+units_s = st.floats(0.001, _COUNTED_RUN_DURATION_MAX_S)
 services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 
 
@@ -160,7 +160,7 @@ def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
     """Rule 2: however many there are, clients have the rest."""
     budget = Budget({})
     for _ in range(20):
-        budget.observe(late_s)
+        budget.record_wakeup_delay(late_s)
     for_s = 60.0
     used = run_busily(budget, held_s, for_s)
     together_s = sum(seconds for seconds, _ in used.values())
@@ -196,7 +196,7 @@ def test_idle_service_leaves_its_time_share_to_the_others():
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """A suspended machine finds an hour in its unit of work; that was no work."""
     budget = Budget({})
-    longest_s = budget.required_pause_s("a", _CHARGED_RUN_TIME_MAX_S, more=True)
+    longest_s = budget.required_pause_s("a", _COUNTED_RUN_DURATION_MAX_S, more=True)
     assert budget.required_pause_s("a", held_s, more=True) <= longest_s
 
 
@@ -282,7 +282,9 @@ def test_wakeups_of_idle_services_are_aligned_to_shared_ticks():
         return [*running, Scripted(clock, [Work.BUSY] * 99)]
 
     coalescing = Coalescing(phase_s=0.03)
-    budget = SimpleNamespace(observe=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more)
+    budget = SimpleNamespace(
+        record_wakeup_delay=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more
+    )
     *running, busy = run_for(30.0, services, budget, coalescing)
     assert busy.pauses_s() == pytest.approx([0.27] * len(busy.pauses_s()))
     began_s = [at_s for service in running for at_s in service.began_s]
@@ -334,7 +336,8 @@ def test_throttled_service_keeps_its_time_share():
     """Otherwise the others would take it, and leave none when it goes on."""
     told = []
     budget = SimpleNamespace(
-        observe=lambda _: None, required_pause_s=lambda *_, more: told.append(more) or 0.0
+        record_wakeup_delay=lambda _: None,
+        required_pause_s=lambda *_, more: told.append(more) or 0.0,
     )
     finds = [Work.BUSY, Work.THROTTLED, Work.IDLE, Work.FINISHED]
     (service,) = run_for(99.0, lambda clock: [Scripted(clock, finds)], budget)
@@ -365,7 +368,7 @@ async def test_service_pause_ends_after_its_duration_or_on_stop(loop):
 
 async def test_periodic_service_calls_its_function_on_every_run():
     called = []
-    service = Periodic("periodic", 3.0, lambda: called.append(1))
+    service = PeriodicService("periodic", 3.0, lambda: called.append(1))
     assert [await service.run_once() for _ in range(2)] == [Work.IDLE] * 2
     assert (called, service.interval_s) == ([1, 1], 3.0)
 

@@ -357,4 +357,4 @@ async def test_cancelled_batch_does_not_end_its_trace_spans():
     """Nobody waits for the answer any more."""
     answer = asyncio.get_running_loop().create_future()
     answer.cancel()
-    shipping._end_spans([None], answer)
+    shipping._end_trace_spans([None], answer)

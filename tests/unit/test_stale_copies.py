@@ -17,7 +17,7 @@ from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component
-from kvnode.services.delivery import deliver, is_absent, record_in
+from kvnode.services.delivery import deliver, is_absent, record_from_response
 from kvnode.services.removal import stale_copies
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.repair.scrub import Scrub
@@ -322,7 +322,7 @@ async def test_quarantined_copy_counts_as_delivered_unless_a_merge_was_required(
 )
 def test_only_an_unfenced_replica_can_confirm_that_a_document_is_absent(answer, absent, record):
     """One that can't answer, or is being rebuilt, may yet have the document."""
-    assert (is_absent(answer), record_in(answer)) == (absent, record)
+    assert (is_absent(answer), record_from_response(answer)) == (absent, record)
 
 
 def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():

@@ -97,15 +97,15 @@ async def test_removes_exactly_the_expired_and_purged_records(seed):
     assert disk.held(disk.kept) == len(disk.kept) == disk.replica.records.count
     assert disk.sweep.expired_count == len(expired)
     assert disk.sweep.purged_count == len(purged)
-    assert sum(disk.sweep.removed.values()) == len(expired + purged)
+    assert sum(disk.sweep.removed_count_by_partition.values()) == len(expired + purged)
     assert disk.events == ["document.purged", "document.expired"]
     assert [*disk.told.values()] == [len(purged), len(expired)]
-    assert not any(map(disk.sweep.is_due, range(PARTITIONS)))
+    assert not any(map(disk.sweep.has_removable_records, range(PARTITIONS)))
     assert await disk.all_units() == 1
     assert len(disk.events) == 2, "it is told once"
     for family, gone in disk.over.items():
-        assert disk.sweep.sampled[family].keys() <= {*gone}
-        assert len(disk.sweep.sampled[family]) == min(256, len(gone))
+        assert disk.sweep.sampled_ids[family].keys() <= {*gone}
+        assert len(disk.sweep.sampled_ids[family]) == min(256, len(gone))
 
 
 async def test_record_that_expires_before_its_commit_is_still_removed():
@@ -122,9 +122,9 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     assert disk.held([one]) == 0
     assert (disk.replica.records.count, disk.replica.records.forest.total) == (0, 0)
     # Its owners are asked later whether it is gone everywhere.
-    assert disk.sweep.sampled.keys() == {Family.DELETED, Family.EXPIRING}
-    assert not disk.sweep.sampled[Family.DELETED]
-    ((sampled, past_ms),) = disk.sweep.sampled[Family.EXPIRING].items()
+    assert disk.sweep.sampled_ids.keys() == {Family.DELETED, Family.EXPIRING}
+    assert not disk.sweep.sampled_ids[Family.DELETED]
+    ((sampled, past_ms),) = disk.sweep.sampled_ids[Family.EXPIRING].items()
     skew_ms = 1000 * LifecycleSettings().clock_skew_max_s
     assert sampled == one
     assert NOW_MS <= past_ms + skew_ms <= disk.clock.wall_ms()
@@ -158,15 +158,15 @@ async def test_corrupt_record_is_removed_when_its_expiry_bucket_is_swept():
 async def test_partitions_are_compacted_after_enough_removals():
     disk = Disk(0)
     compaction = Compaction(disk.context, disk.sweep)
-    disk.sweep.removed[0] = disk.replica.records.count // 3 - 1
+    disk.sweep.removed_count_by_partition[0] = disk.replica.records.count // 3 - 1
     assert await compaction.run_once() is Work.IDLE
     await disk.purge()
-    disk.sweep.removed[1] = disk.replica.records.count
+    disk.sweep.removed_count_by_partition[1] = disk.replica.records.count
     assert await compaction.run_once() is Work.IDLE, "they are still being swept"
     await disk.all_units()
     assert [await compaction.run_once() for _ in range(2)] == [Work.BUSY, Work.IDLE]
-    assert compaction.compacted_count == PARTITIONS
-    assert disk.sweep.removed == {}
+    assert compaction.compacted_partition_count == PARTITIONS
+    assert disk.sweep.removed_count_by_partition == {}
 
 
 class Compacted:
@@ -177,7 +177,9 @@ class Compacted:
         self.spent = []
         self.told = []
         self.allowed_bytes = 1
-        self.sweep = SimpleNamespace(removed=removed, is_due=lambda _: False)
+        self.sweep = SimpleNamespace(
+            removed_count_by_partition=removed, has_removable_records=lambda _: False
+        )
         budget = SimpleNamespace(
             allowed_bytes=lambda *_: self.allowed_bytes, spend=lambda *what: self.spent.append(what)
         )
@@ -209,9 +211,9 @@ async def test_compaction_starts_once_a_quarter_of_the_records_were_removed(
     assert await disk.service.run_once() is (Work.BUSY if is_due else Work.IDLE)
     assert disk.ranges == [(3, 3)] * is_due
     assert disk.spent == [("reclaim", 7)] * is_due
-    disk.sweep.removed, disk.allowed_bytes = {3: 99}, 0
+    disk.sweep.removed_count_by_partition, disk.allowed_bytes = {3: 99}, 0
     assert await disk.service.run_once() is Work.THROTTLED
-    assert disk.sweep.removed == {3: 99}
+    assert disk.sweep.removed_count_by_partition == {3: 99}
 
 
 @pytest.mark.parametrize(
@@ -225,14 +227,14 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
     while await disk.service.run_once() is Work.BUSY:
         pass
     assert disk.ranges == ranges
-    assert (disk.sweep.removed, sum(disk.told)) == ({}, 130)
+    assert (disk.sweep.removed_count_by_partition, sum(disk.told)) == ({}, 130)
     assert await Compacted(0, [], {}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 0}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 9}).service.run_once() is Work.BUSY
     monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", 300)
     assert await Compacted(300, [1, 4, 9], {1: 60, 9: 39}).service.run_once() is Work.IDLE
     disk = Compacted(300, [1, 4, 9], {1: 99, 9: 99})
-    disk.sweep.is_due = (4).__eq__
+    disk.sweep.has_removable_records = (4).__eq__
     assert await disk.service.run_once() is Work.IDLE, "one of them is still being swept"
 
 
@@ -334,8 +336,8 @@ async def test_verification_reports_a_removed_document_that_a_replica_still_serv
     await node.verify.run_once()
     verified, contradicted = node.counts()
     assert (verified, contradicted > 1) == (0, contradicts)
-    assert (IDS[0] in node.sweep.sampled[family]) is not contradicts
-    assert len(node.sweep.sampled[Family.DELETED]) == 256
+    assert (IDS[0] in node.sweep.sampled_ids[family]) is not contradicts
+    assert len(node.sweep.sampled_ids[Family.DELETED]) == 256
 
 
 async def test_each_removal_is_verified_once_on_peers_and_locally():
@@ -351,7 +353,7 @@ async def test_each_removal_is_verified_once_on_peers_and_locally():
         await node.verify.run_once()
         counts.append(node.counts())
     assert counts == [(31, 1), (39, 1), (39, 1)]
-    assert not any(node.sweep.sampled.values())
+    assert not any(node.sweep.sampled_ids.values())
 
 
 async def test_removal_counts_as_verified_even_if_it_left_the_sample_during_the_check():

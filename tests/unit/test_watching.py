@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.neighbours import LazyDialPolicy, Neighbours
+from kvnode.services.membership.neighbours import DeferredConnectionPolicy, Neighbours
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import (
@@ -223,7 +223,7 @@ def test_only_connections_to_peers_that_share_no_partitions_may_close_when_idle(
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
-    may_go_idle = LazyDialPolicy(rings, HERE[0])
+    may_go_idle = DeferredConnectionPolicy(rings, HERE[0])
     assert [one for one in HERE + THERE if may_go_idle(one)] == THERE[3:]
     needed = may_go_idle._peers_needed_at_start
     assert may_go_idle(THERE[3])
@@ -252,7 +252,7 @@ def test_suspicion_that_a_region_is_down_spreads_to_all_nodes():
     nodes[HERE[0]].neighbours.suspect_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"
     for wrong in (("z", b"token"), ("b", "token")):
-        with pytest.raises(ValueError, match="needs a known region"):
+        with pytest.raises(ValueError, match="the region must be known"):
             nodes[HERE[0]].hear(Op.SILENT, *wrong)
     nodes[HERE[0]].neighbours.suspect_region("b")
     told = []

@@ -17,7 +17,7 @@ from kvnode.services.regions.reachability import Reachability
 from kvnode.services.regions.watermark_tree import (
     CHILDREN_MAX,
     MinWatermark,
-    Report,
+    WatermarkReport,
     WatermarkTree,
     parent_of,
 )
@@ -266,8 +266,8 @@ async def test_watermarks_from_an_older_layout_are_ignored():
         node: 100 if node == knowing else 200 for node in named(4, "b")
     }
     for epoch, until_ms in ((layout.epoch, 200), (layout.epoch + 1, 0)):
-        unheard = Report(epoch, bytes(3), ())
-        told = cluster.watermark_tree[cluster.nodes[0]]._watermark_for("b", unheard)
+        unheard = WatermarkReport(epoch, bytes(3), ())
+        told = cluster.watermark_tree[cluster.nodes[0]]._watermark_to_send("b", unheard)
         assert (told.until_ms, told.slowest) == (until_ms, "a000")
     for node in cluster.nodes:
         if cluster.rings[node].layouts["a"].epoch == layout.epoch:

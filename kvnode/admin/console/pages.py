@@ -333,7 +333,7 @@ def snapshot(
         "members": reports.members(node, brief=brief),
         "conflicts": reports.conflicts(node),
         "traffic": traffic,
-        "joining": len(node.checkin.joining),
+        "joining": len(node.checkin.joining_partitions),
         "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
             {"id": events.id_of(event), "line": event.line}

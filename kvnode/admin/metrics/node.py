@@ -177,7 +177,7 @@ def _antientropy_metrics(node: Node) -> Iterator[Metric]:
         "Completed comparisons of a partition with a peer.",
         totals.compared,
     )
-    complete_s = {peer: round_.complete_ms / 1000 for peer, round_ in rounds.items()}
+    complete_s = {peer: round_.last_complete_started_ms / 1000 for peer, round_ in rounds.items()}
     yield gauge(
         "stele_antientropy_last_complete_timestamp_seconds",
         "Start time of the last anti-entropy round that brought a peer in sync (0 = none yet).",
@@ -214,12 +214,12 @@ def _removal_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_partitions_compacted",
         "Partitions compacted to free the space of removed records.",
-        background.compaction.compacted_count,
+        background.compaction.compacted_partition_count,
     )
     yield gauge(
         "stele_erasure_pending_seconds",
         "Age of the oldest dropped content that may still be in a file.",
-        background.erasure.pending_s,
+        background.erasure.oldest_unerased_age_s,
     )
     yield gauge(
         "stele_erasure_overdue_seconds",

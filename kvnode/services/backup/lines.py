@@ -60,7 +60,7 @@ def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
         check_time(unix_ms)
     create = tombstone = None
     if line.content is not None:
-        content = _checked_content(line)
+        content = _validated_content(line)
         create = Create(
             content,
             line.created_at_ms,
@@ -77,13 +77,16 @@ def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
     return document_id, encode(document_id, Record(create, tombstone))
 
 
-def _checked_content(line: Line) -> bytes:
+def _validated_content(line: Line) -> bytes:
     """Return the content in a backup line. Raises ValueError if a record can't store it."""
     content = line.data
     if line.erased:
         raise ValueError(f"document {line.id} is marked as erased, but has content")
     if len(content) > CONTENT_BYTES_MAX or len(line.attributes) > ATTRIBUTES_BYTES_MAX:
-        raise ValueError(f"the content or attributes of document {line.id} exceed the size limit")
+        raise ValueError(
+            f"document {line.id} is too large: the limits are {CONTENT_BYTES_MAX} bytes of content "
+            f"and {ATTRIBUTES_BYTES_MAX} bytes of attributes"
+        )
     if line.encoding and not line.attributes:
         try:
             content.decode()
@@ -98,5 +101,5 @@ def _parse_hex(text: str, size: int) -> bytes:
     """Decode ``size`` bytes from hexadecimal text. Empty text gives empty bytes."""
     decoded = bytes.fromhex(text)
     if text and len(decoded) != size:
-        raise ValueError(f"expected {size} bytes in hexadecimal, got {text!r}")
+        raise ValueError(f"a checksum or fingerprint must have {2 * size} hex digits, got {text!r}")
     return decoded

@@ -27,7 +27,7 @@ from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Outcome
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import is_absent, record_in
+from kvnode.services.delivery import is_absent, record_from_response
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
@@ -94,7 +94,7 @@ class BackupReader(Component):
                 return await self._read_throttled(lambda: self._read_hints_page(request))
             case RecordsRequest(raw_ids, alive_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
-                count = self._count_ids_fitting_page(ids) if record_version > 1 else len(ids)
+                count = self._count_ids_that_fit_in_page(ids) if record_version > 1 else len(ids)
                 rows = await self._merge_from_replicas(ids[:count], alive_ms)
                 return replace(rows, skipped=len(ids) - count)
 
@@ -111,16 +111,16 @@ class BackupReader(Component):
     def _partition_tree(self, partition: int, *, leaves: bool) -> Tree:
         check_partition(partition, self._reader.partitions)
         replica, forest = self._replica, self._replica.records.forest
-        trusted, hinted = (
+        is_readable, hinted = (
             replica.is_readable(partition),
             replica.hints.has_hints_in_partition(partition),
         )
         if not replica.serves(partition):
-            fenced = not trusted and (hinted or replica.owns(partition))
-            return Tree(partition, serves=False, doubted=fenced, hinted=trusted and hinted)
+            fenced = not is_readable and (hinted or replica.owns(partition))
+            return Tree(partition, serves=False, doubted=fenced, hinted=is_readable and hinted)
         first_expiring = replica.lifecycle.first_bucket_to_compare()
         span = forest.span_of(partition)
-        buckets = self._reader.buckets(partition, first_expiring)
+        buckets = self._reader.bucket_digests(partition, first_expiring)
         return Tree(
             partition,
             serves=True,
@@ -141,7 +141,7 @@ class BackupReader(Component):
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
             found, read, resume_after = self._reader.read_batch(
-                self._segment_of(places[0]), after, left
+                self._parse_tree_range(places[0]), after, left
             )
             size += sum(len(encoded) for _, encoded in found)
             rows += [
@@ -155,22 +155,25 @@ class BackupReader(Component):
                 places.popleft()
         return Rows(rows, places=list(places), after=after)
 
-    def _segment_of(self, place: TreeRange) -> Span | Bucket:
+    def _parse_tree_range(self, tree_range: TreeRange) -> Span | Bucket:
         """Validate a requested Merkle tree range, and convert it to a ``Span`` or ``Bucket``."""
-        partition = place.partition
+        partition = tree_range.partition
         check_partition(partition, self._reader.partitions)
         if not self._replica.serves(partition):
             raise ValueError(f"this node does not serve partition {partition}")
-        if place.family != LASTING:
-            check_bucket(place.number)
-            return Bucket(Family(place.family), partition, place.number)
+        if tree_range.family != LASTING:
+            check_bucket(tree_range.number)
+            return Bucket(Family(tree_range.family), partition, tree_range.number)
         span = self._replica.records.forest.span_of(partition)
-        if place.number < span.first or place.number + place.count > span.first + span.width:
+        if (
+            tree_range.number < span.first
+            or tree_range.number + tree_range.count > span.first + span.width
+        ):
             raise ValueError(
-                f"leaves {place.number} to {place.number + place.count - 1} are outside "
-                f"partition {partition}"
+                f"the requested Merkle tree leaves {tree_range.number} to "
+                f"{tree_range.number + tree_range.count - 1} are outside partition {partition}"
             )
-        return Span(place.number, place.count)
+        return Span(tree_range.number, tree_range.count)
 
     def _read_hints_page(self, request: HintedRequest) -> Rows:
         """Return the next page of the hints that this node stores for a partition."""
@@ -192,28 +195,28 @@ class BackupReader(Component):
 
     def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
         """Return the backup row for a hint, or None if it adds nothing to the local record."""
-        held = self._local_copies(partition, document_id)
-        if len(held) == 2:
-            own, hint = (decode(document_id, encoded) for encoded in held)
+        copies = self._local_copies(partition, document_id)
+        if len(copies) == 2:
+            own, hint = (decode(document_id, encoded) for encoded in copies)
             if merge(own, hint) is own:
                 return None
-        return self._build_row(document_id, held[-1], lines=False) if held else None
+        return self._build_row(document_id, copies[-1], lines=False) if copies else None
 
     def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
         """Return this node's intact copies of a document: its stored record, then any hint."""
-        replica, held = self._replica, []
+        replica, copies = self._replica, []
         # A corrupt copy is skipped, because other replicas have the record.
         with contextlib.suppress(CorruptRecord):
             if replica.serves(partition) and (found := replica.get(document_id)) is not None:
-                held.append(found[1])
+                copies.append(found[1])
         with contextlib.suppress(CorruptRecord):
             if replica.is_readable(partition) and (
                 hint := replica.record_from_hints(partition, document_id)
             ):
-                held.append(hint)
-        return held
+                copies.append(hint)
+        return copies
 
-    def _count_ids_fitting_page(self, ids: Sequence[DocumentId]) -> int:
+    def _count_ids_that_fit_in_page(self, ids: Sequence[DocumentId]) -> int:
         """Return how many records fit into one page, counting from the start of ``ids``.
 
         Every replica will send its copy, so the page must be limited before they are queried. Sizes
@@ -244,10 +247,14 @@ class BackupReader(Component):
             lost: list[bytes] = []
             for document_id, responses in fetched:
                 partition = partition_of(document_id, self._reader.partitions)
-                held = self._local_copies(partition, document_id)
-                held += [found for response in responses.values() if (found := record_in(response))]
-                if held:
-                    records = (decode(document_id, encoded) for encoded in held)
+                copies = self._local_copies(partition, document_id)
+                copies += [
+                    found
+                    for response in responses.values()
+                    if (found := record_from_response(response))
+                ]
+                if copies:
+                    records = (decode(document_id, encoded) for encoded in copies)
                     merged = encode(document_id, reduce(merge, records))
                     rows.append(self._build_row(document_id, merged, lines=True))
                 elif self._is_absent_on_majority(partition, responses):

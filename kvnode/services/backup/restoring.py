@@ -52,7 +52,7 @@ _RETRY_DELAY_S: Final = 0.05
 _RECORDS_PER_YIELD: Final = 32
 
 
-class _StoredRecord(msgspec.Struct):
+class _RestoredRecord(msgspec.Struct):
     """A record that this node has stored and must forward to the other replicas."""
 
     document_id: DocumentId
@@ -84,7 +84,7 @@ class Restorer(Component):
         if reason := self._unavailable_reason(partitions):
             return RestoreResult(missed=len(records), reason=reason)
         alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
-        stored: list[_StoredRecord] = []
+        stored: list[_RestoredRecord] = []
         counts: Counter[str] = Counter()
         for start in range(0, len(records), _RECORDS_PER_YIELD):
             while self._is_overloaded():
@@ -95,7 +95,7 @@ class Restorer(Component):
                 except StoreError:
                     # The layout has changed in the meantime, or the partition has been fenced.
                     result = "missed"
-                if isinstance(result, _StoredRecord):
+                if isinstance(result, _RestoredRecord):
                     stored.append(result)
                 else:
                     counts[result] += 1
@@ -145,7 +145,7 @@ class Restorer(Component):
 
     def _merge_locally(
         self, document_id: DocumentId, encoded: bytes, alive_ms: int
-    ) -> _StoredRecord | str:
+    ) -> _RestoredRecord | str:
         """Merge a record into the local store.
 
         Returns the record that must be forwarded to the other replicas. If the record was not
@@ -176,15 +176,15 @@ class Restorer(Component):
         else:
             outcome = "restored" if before is None else "known"
         purged_up_to = lifecycle.purge_state(partition).purged_up_to
-        return _StoredRecord(document_id, partition, held, purged_up_to, outcome, {})
+        return _RestoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
-    async def _replicate(self, records: Sequence[_StoredRecord], counts: Counter[str]) -> str:
+    async def _replicate(self, records: Sequence[_RestoredRecord], counts: Counter[str]) -> str:
         """Forward records to their other replicas, and add their outcomes to ``counts``.
 
         Returns an error message if any record did not reach a majority of its replicas, and ""
         otherwise.
         """
-        by_purge: dict[int, list[tuple[NodeId, _StoredRecord]]] = {}
+        by_purge: dict[int, list[tuple[NodeId, _RestoredRecord]]] = {}
         for record in records:
             rows = by_purge.setdefault(record.purged_up_to, [])
             rows += [(owner, record) for owner in self._other_replicas(record.document_id)]
@@ -207,7 +207,7 @@ class Restorer(Component):
         return reason
 
     async def _deliver(
-        self, rows: Sequence[tuple[NodeId, _StoredRecord]], purged_up_to: int
+        self, rows: Sequence[tuple[NodeId, _RestoredRecord]], purged_up_to: int
     ) -> None:
         """Send records to replicas, and retry overloaded replicas until the deadline."""
         deadline_s = self._clock.monotonic_s() + DELIVERY_TIMEOUT_S
@@ -218,7 +218,7 @@ class Restorer(Component):
             retries = []
             for (owner, record), held in zip(rows, outcomes, strict=True):
                 if isinstance(held, bytes):
-                    self._merge_response(record, held)
+                    self._merge_replica_response(record, held)
                 elif held is None or held.code == StaleCopy.code:
                     # A replica that has purged further in the meantime quarantines the record, and
                     # resolves it later.
@@ -231,7 +231,7 @@ class Restorer(Component):
             if rows:
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    def _merge_response(self, record: _StoredRecord, held: bytes) -> None:
+    def _merge_replica_response(self, record: _RestoredRecord, held: bytes) -> None:
         """Merge the record that a replica returned because it differs from the restored one.
 
         For example, the replica may have a tombstone for the document.
@@ -244,7 +244,7 @@ class Restorer(Component):
             if is_deleted and record.outcome in {"restored", "known"}:
                 record.outcome = "still_deleted"
 
-    def _region_without_majority(self, record: _StoredRecord) -> str:
+    def _region_without_majority(self, record: _RestoredRecord) -> str:
         """Return a region where the record did not reach a majority of replicas, or ""."""
         for region, ring in self._rings.by_region.items():
             voters = ring.voters(PartitionId(record.partition))

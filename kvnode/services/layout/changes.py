@@ -30,10 +30,10 @@ from kvnode.views.layout import PHASE_DESCRIPTIONS, CommitRequest, PlanView, Sta
 
 INTERVAL_S: Final = 0.25
 #: The errors for attempts to cancel the two kinds of job.
-_CANNOT_CANCEL_CHANGE: Final = (
+_CANNOT_CANCEL_CHANGE_MESSAGE: Final = (
     "a layout change can't be cancelled; wait until it finishes, then commit a reverse change"
 )
-_CANNOT_CANCEL_REBUILD: Final = (
+_CANNOT_CANCEL_REBUILD_MESSAGE: Final = (
     "a rebuild can't be cancelled; keep the node's peers running until it finishes"
 )
 
@@ -76,30 +76,30 @@ class LayoutChanges(Component):
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
         return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
-    def stage(self, more: Staged) -> Staged:
+    def stage(self, addition: Staged) -> Staged:
         """Add to the staged layout change, and return the combined change.
 
         Raises Malformed or Refused if the change would be invalid.
         """
-        for name, weight in more.weights.items():
+        for name, weight in addition.weights.items():
             if not 0 < weight <= WEIGHT_MAX:
                 raise Malformed(
                     f"weights.{name} must be above 0 and at most {WEIGHT_MAX}, got {weight:g}"
                 )
-        for newcomer in more.add:
-            self._check_new_node(newcomer)
-        staged = self.staged.joined(more)
+        for new_node in addition.add:
+            self._check_new_node(new_node)
+        staged = self.staged.joined(addition)
         if staged:
             self._initial_layout_of_change(staged)
         self.staged = staged
-        for newcomer in more.add:
-            self._connect_to_node(newcomer)
+        for new_node in addition.add:
+            self._connect_to_node(new_node)
         return staged
 
     def plan(self) -> PlanView:
         """Return what a commit would do. Raises Refused if the change is empty or invalid."""
         return plan_change(
-            self._layouts.own, self._initial_layout_of_change(self._require_staged())
+            self._layouts.own, self._initial_layout_of_change(self._require_staged_change())
         )
 
     def commit(self, request: CommitRequest) -> Job:
@@ -114,11 +114,11 @@ class LayoutChanges(Component):
                 f"the plan is for epoch {epoch}, but region {own.region} is at epoch "
                 f"{own.epoch}; plan the change again"
             )
-        staged = self._require_staged()
-        for newcomer in staged.add:
-            if not self._transport.connected(newcomer.node_id):
-                address = f"{newcomer.host}:{newcomer.rpc_port}"
-                raise Refused(f"{newcomer.id} is unreachable at {address}; start it first")
+        staged = self._require_staged_change()
+        for new_node in staged.add:
+            if not self._transport.connected(new_node.node_id):
+                address = f"{new_node.host}:{new_node.rpc_port}"
+                raise Refused(f"{new_node.id} is unreachable at {address}; start it first")
         return self._start_change(staged)
 
     def revert(self) -> Staged:
@@ -155,7 +155,7 @@ class LayoutChanges(Component):
         self._ledger.fence_all()
         self._replica.outbox.schedule_full_repair()
         self._log.warning("node.fenced", reason="an operator requested a rebuild")
-        self._rebuild_job = self._jobs.begin("replace", len(owned), _CANNOT_CANCEL_REBUILD)
+        self._rebuild_job = self._jobs.begin("replace", len(owned), _CANNOT_CANCEL_REBUILD_MESSAGE)
         return self._rebuild_job
 
     def _can_rebuild(self, partition: int) -> bool:
@@ -166,16 +166,19 @@ class LayoutChanges(Component):
         required = min(copies - 1, copies // 2 + 1)
         return sum(map(self._is_up, local)) >= required and any(map(self._is_up, others))
 
-    def _check_new_node(self, newcomer: NodeSettings) -> None:
+    def _check_new_node(self, new_node: NodeSettings) -> None:
         """Check the host, id and ports of a node to be added. Raises Malformed or Refused.
 
         ``cluster.config.topology`` applies the same checks to the cluster file.
         """
-        name = newcomer.id
+        name = new_node.id
         # The layouts may still have the addresses of a cluster that ran on one host.
-        if is_loopback(self._context.own.host) and not is_loopback(newcomer.host):
-            raise Malformed(f'{name} has host = "{newcomer.host}"; nodes listen on loopback only')
-        if self._rings.region_of.get(newcomer.node_id, newcomer.region) != newcomer.region:
+        if is_loopback(self._context.own.host) and not is_loopback(new_node.host):
+            raise Malformed(
+                f"can't add {name} on host {new_node.host}: this cluster's nodes listen on "
+                "loopback only, so use a loopback address"
+            )
+        if self._rings.region_of.get(new_node.node_id, new_node.region) != new_node.region:
             raise Refused(f"node id {name} is used in another region; choose a different id")
         ports_in_use = {
             (member.host, port): member.id
@@ -183,12 +186,12 @@ class LayoutChanges(Component):
             for member in layout.members
             for port in member.ports
         }
-        for port in newcomer.ports:
-            other = ports_in_use.get((newcomer.host, port), name)
+        for port in new_node.ports:
+            other = ports_in_use.get((new_node.host, port), name)
             if other != name:
                 raise Refused(f"port {port} of {name} is used by {other}; choose a different port")
 
-    def _require_staged(self) -> Staged:
+    def _require_staged_change(self) -> Staged:
         if not self.staged:
             raise Refused("nothing is staged on this node; run `stele layout stage` first")
         return self.staged
@@ -206,7 +209,9 @@ class LayoutChanges(Component):
         self._layouts.begin(first)
         self.staged = Staged()
         self.moves_total = first.moves_left()
-        self._change_job = self._jobs.begin("layout", self.moves_total, _CANNOT_CANCEL_CHANGE)
+        self._change_job = self._jobs.begin(
+            "layout", self.moves_total, _CANNOT_CANCEL_CHANGE_MESSAGE
+        )
         self._update_job(self._change_job)
         return self._change_job
 

@@ -12,9 +12,9 @@ Rules
    that layout before it sends the peer any other request. Otherwise a node that was restored from
    an old disk could count former replicas toward a quorum.
 2. In each phase, a member first waits until its requests from earlier phases have passed their
-   deadlines, and so have finished. Its progress is then SETTLED. After it has done its work for the
-   phase, its progress is DONE. Nodes forward each member's progress. Progress never decreases
-   within an epoch, so nodes keep the highest value that they receive.
+   deadlines, and so have finished. Its progress is then EARLIER_REQUESTS_FINISHED. After it has
+   done its work for the phase, its progress is DONE. Nodes forward each member's progress. Progress
+   never decreases within an epoch, so nodes keep the highest value that they receive.
 3. Once all members are DONE, any node can create the next layout
    (``kvnode.topology.layout.advanced``).
 4. Only the first member starts a change, and only while all members are connected and have the same
@@ -49,13 +49,13 @@ from kvnode.topology.watching import may_go_idle
 #: How often the progress of a change is checked and announced.
 INTERVAL_S: Final = 0.25
 #: How often the layout versions are announced while no change is running, and to how many peers.
-_IDLE_INTERVAL_S: Final = 5.0
+_IDLE_ANNOUNCEMENT_INTERVAL_S: Final = 5.0
 _ANNOUNCEMENT_FANOUT: Final = 8
 #: The size limit for the layouts in one message. A single layout may exceed it. A frame can hold
 #: twice as much.
 _MESSAGE_BYTES_MAX: Final = 512 * 1024
 #: The estimated size of a message's versions, and of one member's progress.
-_VERSIONS_BYTES, _MEMBER_PROGRESS_BYTES = 256, 16
+_LAYOUT_VERSIONS_SIZE_BYTES, _MEMBER_PROGRESS_SIZE_BYTES = 256, 16
 #: How far a request may overrun its deadline.
 _DEADLINE_OVERRUN_MARGIN_S: Final = 1.0
 
@@ -63,7 +63,7 @@ _DEADLINE_OVERRUN_MARGIN_S: Final = 1.0
 class PhaseProgress(IntEnum):
     """A member's progress in the current phase. The numbers are part of the wire protocol."""
 
-    SETTLED = 1
+    EARLIER_REQUESTS_FINISHED = 1
     DONE = 2
 
 
@@ -108,7 +108,7 @@ class LayoutProtocol(Component):
         self._on_layout_adopted = adopted
         self._is_phase_work_done = is_done
         self._neighbours = neighbours
-        self._accepts_from = accepts_from
+        self._accepts_requests_from = accepts_from
         longest_s = max(context.settings.http.request_timeout_ms / 1000, BACKGROUND_TIMEOUT_S)
         self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
         #: The layout versions that are durable, and may therefore be announced.
@@ -116,7 +116,7 @@ class LayoutProtocol(Component):
         self._phase_started_s = self._clock.monotonic_s()
         self._last_announced_at_s = -inf
         #: The position in the rotation of peers that receive announcements (rule 6).
-        self._announce_offset = 0
+        self._next_announcement_peer_index = 0
         #: The peer from which to request a newer layout at the next interval.
         self._peer_with_newer_layout: NodeId | None = None
         self._member_progress: dict[NodeId, PhaseProgress] = {}
@@ -163,12 +163,12 @@ class LayoutProtocol(Component):
         layout = self.own
         if layout.is_stable:
             return {}
-        settled = self.all_finished_earlier_requests()
+        requests_finished = self.all_finished_earlier_requests()
         return {
-            node: "to finish what it is working on" if settled else "to settle"
+            node: "to finish what it is working on" if requests_finished else "to settle"
             for node in layout.ids
             if self._member_progress.get(node, 0)
-            < (PhaseProgress.DONE if settled else PhaseProgress.SETTLED)
+            < (PhaseProgress.DONE if requests_finished else PhaseProgress.EARLIER_REQUESTS_FINISHED)
         }
 
     def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
@@ -207,8 +207,9 @@ class LayoutProtocol(Component):
         ]
         if behind:
             raise Refused(
-                f"{', '.join(behind)}: not connected, or not up to date; a layout change needs "
-                "every member (if a node has lost its disk, run `stele replace`)"
+                "a layout change needs every member, but these are disconnected or have an "
+                f"outdated layout: {', '.join(behind)}; if a node has lost its disk, run "
+                "`stele replace`"
             )
         if layout.epoch != own.epoch + 1:
             raise Refused("the layout has changed since the plan was made; plan the change again")
@@ -223,7 +224,10 @@ class LayoutProtocol(Component):
         if self._peer_with_newer_layout is not None:
             peer, self._peer_with_newer_layout = self._peer_with_newer_layout, None
             self._send_layout_message(peer, [])
-        if not self.own.is_stable or now_s - self._last_announced_at_s >= _IDLE_INTERVAL_S:
+        if (
+            not self.own.is_stable
+            or now_s - self._last_announced_at_s >= _IDLE_ANNOUNCEMENT_INTERVAL_S
+        ):
             self._last_announced_at_s = now_s
             self._announce_to_next_peers()
         return Work.IDLE
@@ -239,26 +243,26 @@ class LayoutProtocol(Component):
             peer for peer in peers if epochs.get(peer, no_epochs).get(region, 0) < own.epoch
         ]
         candidates = outdated or peers
-        first = self._announce_offset % max(1, len(candidates))
+        first = self._next_announcement_peer_index % max(1, len(candidates))
         # In a large cluster, each node still receives frequent announcements if everyone sends just
         # one.
         one_is_enough = not outdated and may_go_idle(len(self._rings.region_of))
         recipients = (candidates[first:] + candidates[:first])[
             : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
         ]
-        self._announce_offset += len(recipients)
+        self._next_announcement_peer_index += len(recipients)
         if not own.is_stable:
             recipients += self._neighbours()
         for peer in dict.fromkeys(recipients):
-            self._announce(peer)
+            self._announce_layout_state(peer)
 
     def _advance_phase(self, now_s: float) -> None:
         """Update this node's progress, and start the next phase once all members are done."""
         before = self._member_progress.get(self._node)
         if before is None and now_s - self._phase_started_s >= self._request_duration_max_s:
-            self._member_progress[self._node] = PhaseProgress.SETTLED
+            self._member_progress[self._node] = PhaseProgress.EARLIER_REQUESTS_FINISHED
         elif (
-            before is PhaseProgress.SETTLED
+            before is PhaseProgress.EARLIER_REQUESTS_FINISHED
             and self.all_finished_earlier_requests()
             and self._is_phase_work_done()
             and (self.own.phase is not Phase.RETIRE or not self.outdated_nodes())
@@ -273,7 +277,7 @@ class LayoutProtocol(Component):
 
     def peer_linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
         self._handshake_epochs[peer] = {region: epoch for region, epoch, _ in versions}
-        self._note_newer_layout(peer, self._handshake_epochs[peer])
+        self._remember_peer_if_layout_newer(peer, self._handshake_epochs[peer])
 
     def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
@@ -288,9 +292,9 @@ class LayoutProtocol(Component):
     def peer_connected(self, peer: NodeId) -> None:
         self._peer_epochs[peer] = self._handshake_epochs[peer]
         if self._peer_with_newer_layout is None:
-            self._announce(peer)
+            self._announce_layout_state(peer)
 
-    def _announce(self, peer: NodeId) -> None:
+    def _announce_layout_state(self, peer: NodeId) -> None:
         """Send a peer this node's layout versions and its progress in the current phase.
 
         If the peer is a neighbour, the message also includes the layouts that it lacks.
@@ -300,7 +304,7 @@ class LayoutProtocol(Component):
             peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []
         )
 
-    def _note_newer_layout(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
+    def _remember_peer_if_layout_newer(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
         layouts = self._rings.layouts
         if any(region in layouts and layouts[region].epoch < epochs[region] for region in epochs):
             self._peer_with_newer_layout = peer
@@ -312,7 +316,7 @@ class LayoutProtocol(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, *message = fields
-        if not self._accepts_from(peer):
+        if not self._accepts_requests_from(peer):
             connection.fail(
                 request_id,
                 "parted",
@@ -329,13 +333,15 @@ class LayoutProtocol(Component):
         self._replica.when_durable(reply, deferrable=False)
 
     def _send_layout_message(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
-        now, later = _split_by_message_size(layouts)
-        on_response = partial(self._on_response, peer, later)
+        now, unsent_layouts = _split_by_message_size(layouts)
+        on_response = partial(self._on_layout_response, peer, unsent_layouts)
         self._transport.request(
-            peer, Op.LAYOUT, self._deadline_s(), *self._encode_message(now), on_response
+            peer, Op.LAYOUT, self._request_deadline_s(), *self._encode_message(now), on_response
         )
 
-    def _on_response(self, peer: NodeId, later: Sequence[Layout], outcome: Outcome) -> None:
+    def _on_layout_response(
+        self, peer: NodeId, unsent_layouts: Sequence[Layout], outcome: Outcome
+    ) -> None:
         if isinstance(outcome, Lost):
             # A later announcement retries this.
             return
@@ -343,8 +349,8 @@ class LayoutProtocol(Component):
             self._merge_peer_message(peer, outcome)
         except ValueError as error:
             self._log.warning("layout.refused", peer=peer, reason=str(error))
-        if later:
-            self._send_layout_message(peer, later)
+        if unsent_layouts:
+            self._send_layout_message(peer, unsent_layouts)
 
     def _merge_peer_message(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
         """Adopt any newer layouts in a peer's message, and record the progress that it reports.
@@ -358,7 +364,7 @@ class LayoutProtocol(Component):
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
             self._peer_epochs[peer] = {region: epoch for region, epoch, _ in message.versions}
-            self._note_newer_layout(peer, self._peer_epochs[peer])
+            self._remember_peer_if_layout_newer(peer, self._peer_epochs[peer])
         own = self.own
         if (message.region, message.epoch) == (self._region, own.epoch):
             for node, stage in message.stages:
@@ -378,7 +384,11 @@ class LayoutProtocol(Component):
         stages = [[node, int(stage)] for node, stage in sorted(self._member_progress.items())]
         versions = [list(version) for version in self.versions]
         encoded = [layout.encoded for layout in layouts]
-        size_bytes = _VERSIONS_BYTES + _MEMBER_PROGRESS_BYTES * len(stages) + sum(map(len, encoded))
+        size_bytes = (
+            _LAYOUT_VERSIONS_SIZE_BYTES
+            + _MEMBER_PROGRESS_SIZE_BYTES * len(stages)
+            + sum(map(len, encoded))
+        )
         return [versions, encoded, self._region, self.own.epoch, stages], size_bytes
 
     def _adopt_layout(self, layout: Layout) -> None:
@@ -406,7 +416,7 @@ class LayoutProtocol(Component):
         self.versions = self._rings.versions
         # Peers without an open connection learn of the layout from other nodes.
         for peer in self._transport.linked_peers():
-            self._announce(peer)
+            self._announce_layout_state(peer)
 
 
 def _split_by_message_size(layouts: Sequence[Layout]) -> tuple[Sequence[Layout], Sequence[Layout]]:

@@ -32,7 +32,7 @@ from typing import Final
 from kvnode.ports import PAGE_BYTES
 from kvnode.replica.quarantine import QuarantinedCopy, State
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.integrity import is_unsupported
+from kvnode.services.integrity import is_from_newer_release
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
@@ -78,7 +78,7 @@ class Transfer(Component):
         #: lost.
         self._may_have_stale_copies = True
         #: For each partition, the id up to which only records of a newer release remain (rule 7).
-        self._last_skipped_id: dict[PartitionId, bytes] = {}
+        self._last_skipped_id_by_partition: dict[PartitionId, bytes] = {}
         self.layout_changed()
 
     @property
@@ -110,7 +110,11 @@ class Transfer(Component):
             self._repair_peers_by_partition = {
                 partition: layout.new[partition] for partition in layout.lost_by(self._node)
             }
-        self._leftover_partitions, self._may_have_stale_copies, self._last_skipped_id = (
+        (
+            self._leftover_partitions,
+            self._may_have_stale_copies,
+            self._last_skipped_id_by_partition,
+        ) = (
             None,
             True,
             {},
@@ -126,7 +130,7 @@ class Transfer(Component):
             repaired = [
                 partition
                 for partition in gained
-                if not fenced[partition] and not self._unrepaired_peers(partition)
+                if not fenced[partition] and not self._peers_awaiting_repair(partition)
             ]
             return len(repaired), len(gained)
         return len(self._handed_over_partitions), len(self._repair_peers_by_partition)
@@ -179,18 +183,20 @@ class Transfer(Component):
             size_bytes = sum(len(copy.encoded) for copy in found)
         return found
 
-    def _unrepaired_peers(self, partition: PartitionId) -> list[NodeId]:
+    def _peers_awaiting_repair(self, partition: PartitionId) -> list[NodeId]:
         peers, since = self._repair_peers_by_partition[partition], self._repair_sequence_cutoff
         if since is None:
             return list(peers)
-        return [peer for peer in peers if not self._ledger.is_complete(partition, peer, since)]
+        return [
+            peer for peer in peers if not self._ledger.was_repaired_since(partition, peer, since)
+        ]
 
     def _request_repairs(self) -> None:
         if self._repair_sequence_cutoff is None and self._all_finished_earlier_requests():
             self._repair_sequence_cutoff = self._ledger.sequence
         if self._repair_sequence_cutoff is not None:
             for partition in self._repair_peers_by_partition:
-                for peer in self._unrepaired_peers(partition):
+                for peer in self._peers_awaiting_repair(partition):
                     self._ledger.request(partition, peer)
 
     async def run_once(self) -> Work:
@@ -213,7 +219,7 @@ class Transfer(Component):
         for partition in self._repair_peers_by_partition:
             fenced = self._replica.fenced[partition]
             if partition not in self._handed_over_partitions and (
-                fenced or not self._unrepaired_peers(partition)
+                fenced or not self._peers_awaiting_repair(partition)
             ):
                 epoch = self._layout.epoch
                 work = await self._hand_over_batch(partition, as_hints=fenced)
@@ -240,12 +246,17 @@ class Transfer(Component):
         With ``as_hints``, each record is first stored as a hint for a current replica, and is kept
         if that fails. Returns FINISHED if no records were left, and BUSY otherwise.
         """
-        records, after = self._replica.records, self._last_skipped_id.get(partition, b"")
+        records, after = (
+            self._replica.records,
+            self._last_skipped_id_by_partition.get(partition, b""),
+        )
         found = records.records_in_span(
             records.forest.span_of(partition), after, _HANDOVER_RECORDS_PER_RUN
         )
         unsupported = [
-            document_id for document_id, encoded in found if is_unsupported(document_id, encoded)
+            document_id
+            for document_id, encoded in found
+            if is_from_newer_release(document_id, encoded)
         ]
         rest = [pair for pair in found if pair[0] not in unsupported]
         removable = [
@@ -254,12 +265,12 @@ class Transfer(Component):
             if not as_hints or self._store_as_hint(document_id, encoded)
         ]
         if unsupported and not rest:
-            self._last_skipped_id[partition] = unsupported[-1]
+            self._last_skipped_id_by_partition[partition] = unsupported[-1]
             self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
         records.remove_handed_over(removable)
         self._on_records_removed(partition, len(removable))
         await self._replica.durable()
         if found:
             return Work.BUSY
-        self._last_skipped_id.pop(partition, None)
+        self._last_skipped_id_by_partition.pop(partition, None)
         return Work.FINISHED

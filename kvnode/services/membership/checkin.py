@@ -101,7 +101,7 @@ class CheckIn(Component):
     ) -> None:
         super().__init__(context)
         self._incarnation = context.incarnation
-        self._raise_incarnation = increase_incarnation
+        self._store_incarnation_number = increase_incarnation
         self._lease_duration_s = lease_s
         self._renewal_interval_s = min(
             LEASE_RENEWAL_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
@@ -115,7 +115,7 @@ class CheckIn(Component):
         self._same_region_replicas: dict[PartitionId, list[NodeId]] = {}
         #: The other replicas of each partition in all regions. Joining waits for their responses.
         self._all_replicas: dict[PartitionId, list[NodeId]] = {}
-        self._lease_grantors: dict[NodeId, None] = {}
+        self._lease_granting_peers: dict[NodeId, None] = {}
         self.layout_changed()
 
     def layout_changed(self) -> None:
@@ -131,7 +131,7 @@ class CheckIn(Component):
             partition: [owner for owner in rings.owners(partition) if owner != node]
             for partition in self._same_region_replicas
         }
-        self._lease_grantors = dict.fromkeys(
+        self._lease_granting_peers = dict.fromkeys(
             owner for others in self._same_region_replicas.values() for owner in others
         )
         for partition, others in self._same_region_replicas.items():
@@ -146,7 +146,7 @@ class CheckIn(Component):
         return [peer for peer in self._peers_awaiting_checkin if self._transport.connected(peer)]
 
     @property
-    def joining(self) -> list[PartitionId]:
+    def joining_partitions(self) -> list[PartitionId]:
         """This node's partitions that have no valid lease."""
         now_s, leased_until_s = self._clock.elapsed_s(), self._replica.leased_until_s
         return [
@@ -166,26 +166,29 @@ class CheckIn(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, incarnation, known = fields
-        remembered = self._replica.incarnations.check_in(
+        peer_incarnations = self._replica.incarnations.check_in(
             NodeId(peer),
             incarnation_from_wire(incarnation),
             list(map(incarnation_from_wire, known)),
         )
-        purges, incarnations = self._replica.purge_progress(), self._incarnations_for(NodeId(peer))
+        purges, incarnations = (
+            self._replica.purge_progress(),
+            self._incarnations_to_report(NodeId(peer)),
+        )
         size_bytes = 32 * (len(purges) + len(incarnations))
         reply = partial(
-            connection.reply, request_id, [remembered, purges, incarnations], size_bytes
+            connection.reply, request_id, [peer_incarnations, purges, incarnations], size_bytes
         )
         self._replica.incarnations.when_stored(NodeId(peer), reply)
 
-    def _incarnations_for(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
+    def _incarnations_to_report(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """Return the latest incarnation (process start) of each node, to report to a peer.
 
         In a large cluster, the list is usually limited to the nodes that share partitions with that
         peer (rule 6).
         """
         incarnations, rings = self._replica.incarnations, self._rings
-        if not may_go_idle(len(rings.region_of)) or peer in self._lease_grantors:
+        if not may_go_idle(len(rings.region_of)) or peer in self._lease_granting_peers:
             return incarnations.newest_peer_incarnations(peer)
         shared = rings.partitions_of(peer)
         owners = (owner for partition in shared for owner in rings.owners(partition))
@@ -196,9 +199,9 @@ class CheckIn(Component):
 
         The result is empty while any partition of this node lacks a lease.
         """
-        return [] if self.joining else list(filter(self.is_checked_in_with, peers))
+        return [] if self.joining_partitions else list(filter(self.is_checked_in_with_peer, peers))
 
-    def is_checked_in_with(self, peer: NodeId) -> bool:
+    def is_checked_in_with_peer(self, peer: NodeId) -> bool:
         """Return whether a peer with a persistent connection has accepted this node's check-in."""
         return self._transport.is_persistent(peer) and self._has_accepted_checkin(peer)
 
@@ -208,7 +211,7 @@ class CheckIn(Component):
     async def run_once(self) -> Work:
         """Check in with peers that have not confirmed this node yet, and renew due leases."""
         due_s = self._clock.elapsed_s() - self._renewal_interval_s
-        joining = self.joining
+        joining = self.joining_partitions
         # A peer can be up without an open connection, in which case no check-in has been sent to
         # it.
         not_contacted = [
@@ -219,7 +222,7 @@ class CheckIn(Component):
         ]
         renewals = [
             peer
-            for peer in self._lease_grantors
+            for peer in self._lease_granting_peers
             if self._accepted_checkin_sent_at_s.get(peer, inf) <= due_s
         ]
         for peer in dict.fromkeys([*self.peers_awaiting_checkin, *not_contacted, *renewals]):
@@ -231,16 +234,16 @@ class CheckIn(Component):
 
     def _send_checkin(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
         fields = [self._incarnation, known]
-        on_response = partial(self._on_response, peer, self._clock.elapsed_s())
+        on_response = partial(self._on_checkin_response, peer, self._clock.elapsed_s())
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
         self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, on_response)
 
-    def _on_response(self, peer: NodeId, sent_s: float, outcome: Outcome) -> None:
+    def _on_checkin_response(self, peer: NodeId, sent_s: float, outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             return
         try:
             raw_incarnations, purges, other_incarnations = outcome
-            remembered = list(map(incarnation_from_wire, raw_incarnations))
+            peer_incarnations = list(map(incarnation_from_wire, raw_incarnations))
             self._record_peer_purges(peer, purges)
             for node, incarnation in other_incarnations:
                 if node != self._node:
@@ -250,17 +253,17 @@ class CheckIn(Component):
         except (TypeError, ValueError, IndexError) as error:
             self._log.warning("checkin.refused", peer=peer, reason=f"malformed response: {error}")
             return
-        if remembered:
+        if peer_incarnations:
             if any(node == self._node for node, _ in other_incarnations):
-                self._replica.incarnations.verify_disk_from_peer(remembered)
+                self._replica.incarnations.verify_disk_from_peer(peer_incarnations)
             unknown = [
                 incarnation
-                for incarnation in remembered
+                for incarnation in peer_incarnations
                 if not self._replica.incarnations.has_own_incarnation(incarnation)
             ]
             if unknown:
                 self._fence_stale_disk(peer, unknown)
-            self._send_checkin(peer, remembered)
+            self._send_checkin(peer, peer_incarnations)
             return
         self._peers_awaiting_checkin.pop(peer, None)
         self._accepted_checkin_sent_at_s[peer] = sent_s
@@ -280,7 +283,7 @@ class CheckIn(Component):
             self._may_still_accept_checkin(peer, now_s) for peer in self._all_replicas[partition]
         ):
             return
-        self._replica.leased_until_s[partition] = lease_end_s(
+        self._replica.leased_until_s[partition] = lease_expiry_s(
             map(self._accepted_checkin_sent_at_s.get, others), self._lease_duration_s
         )
 
@@ -316,20 +319,20 @@ class CheckIn(Component):
         self._incarnation = Incarnation(
             max(self._incarnation.number, number) + 1, self._incarnation.incarnation_id
         )
-        self._raise_incarnation(self._incarnation.number)
+        self._store_incarnation_number(self._incarnation.number)
         for partition in self._same_region_replicas:
             self._replica.set_fenced(partition, True)
         self._replica.outbox.schedule_full_repair()
 
 
-def lease_end_s(confirmed_s: Iterable[float | None], lease_s: float) -> float:
+def lease_expiry_s(checkin_times_s: Iterable[float | None], lease_s: float) -> float:
     """Return when a partition's lease expires: -inf if it has none, inf if it never expires.
 
     Args:
-        confirmed_s: One value per other replica: the send time of the latest check-in that it
+        checkin_times_s: One value per other replica: the send time of the latest check-in that it
             accepted. The value is None if it has accepted none since this node started.
     """
-    others = list(confirmed_s)
+    others = list(checkin_times_s)
     if not others:
         return inf
     latest_first = sorted((sent_s for sent_s in others if sent_s is not None), reverse=True)

@@ -59,7 +59,7 @@ class ClockWatch(Component):
         self._checkpoint_stored_at_s = -inf
         #: The peers whose clocks were last logged as differing from this node's, and whether a jump
         #: was logged. Only changes are logged.
-        self._skewed_peers: dict[NodeId, None] = {}
+        self._peers_with_clock_skew: dict[NodeId, None] = {}
         self._has_logged_jump = False
 
     async def run_once(self) -> Work:
@@ -68,24 +68,26 @@ class ClockWatch(Component):
             guard.record_no_peers()
         guard.check()
         if guard.is_wrong:
-            self._probe(
+            self._probe_peer_clocks(
                 islice(self._filter_connected(guard.disagreeing_peers), _PROBES_PER_RUN_MAX)
             )
         elif guard.needs_confirmation:
-            self._probe(islice(self._filter_connected(guard.peers_by_measurement_age()), 1))
+            self._probe_peer_clocks(
+                islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
+            )
         self._log_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
-            self._store_checkpoint()
+            self._store_clock_checkpoint()
         if guard.is_reliable:
             self._rewind_future_timestamps()
         return Work.IDLE
 
     def peer_connected(self, peer: NodeId) -> None:
-        self._probe([peer])
+        self._probe_peer_clocks([peer])
 
-    def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
+    def observe(self, peer: NodeId, sent_ms: int, peer_time_ms: int) -> None:
         """Record the wall time that a peer returned for a request sent at ``sent_ms``."""
-        self._clock_guard.observe(peer, sent_ms, theirs_ms)
+        self._clock_guard.observe(peer, sent_ms, peer_time_ms)
         self._log_skew(peer)
 
     def view(self) -> ClockView:
@@ -101,7 +103,9 @@ class ClockWatch(Component):
         """
         before = self.view()
         if before.trouble:
-            raise Refused(f"{self._node}: {before.trouble}; correct it first")
+            raise Refused(
+                f"can't confirm the time on {self._node}: {before.trouble}; correct it first"
+            )
         self._clock_guard.confirm()
         if self._replica.store_clock_checkpoint():
             await self._replica.durable()
@@ -112,12 +116,14 @@ class ClockWatch(Component):
     def _filter_connected(self, peers: Iterable[NodeId]) -> Iterable[NodeId]:
         return filter(self._transport.linked, peers)
 
-    def _probe(self, peers: Iterable[NodeId]) -> None:
+    def _probe_peer_clocks(self, peers: Iterable[NodeId]) -> None:
         for peer in list(peers):
-            replied = partial(self._on_reply, peer, self._clock.wall_ms())
-            self._transport.request(peer, Op.SUMMARY, self._deadline_s(), [PROBE], 16, replied)
+            replied = partial(self._on_probe_response, peer, self._clock.wall_ms())
+            self._transport.request(
+                peer, Op.SUMMARY, self._request_deadline_s(), [PROBE], 16, replied
+            )
 
-    def _on_reply(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
+    def _on_probe_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             return
         try:
@@ -132,27 +138,27 @@ class ClockWatch(Component):
         if self._clock_guard.is_wrong:
             self._log.error("clock.distrusted", reason=self._clock_guard.wrong_clock_message)
             # The peers may have jumped as well, and then this node need not stop serving.
-            self._probe(self._filter_connected(self._clock_guard.disagreeing_peers))
+            self._probe_peer_clocks(self._filter_connected(self._clock_guard.disagreeing_peers))
         else:
             self._log.info("clock.trusted")
 
     def _log_skew(self, peer: NodeId) -> None:
         skew = self._clock_guard.skewed_peers.get(peer)
-        if skew is None and peer in self._skewed_peers:
-            del self._skewed_peers[peer]
+        if skew is None and peer in self._peers_with_clock_skew:
+            del self._peers_with_clock_skew[peer]
             self._log.info("clock.converged", peer=peer)
-        elif skew is not None and peer not in self._skewed_peers:
+        elif skew is not None and peer not in self._peers_with_clock_skew:
             ahead_s, error_s = round(skew.ahead_s, 3), round(skew.error_s, 3)
             self._log.warning("clock.diverged", peer=peer, ahead_s=ahead_s, error_s=error_s)
-            if not self._skewed_peers:
+            if not self._peers_with_clock_skew:
                 # Probe more peers now: gossip would take many rounds to show which clock is wrong.
-                self._probe(
+                self._probe_peer_clocks(
                     islice(
                         self._filter_connected(self._clock_guard.peers_by_measurement_age()),
                         _PROBES_PER_RUN_MAX,
                     )
                 )
-            self._skewed_peers[peer] = None
+            self._peers_with_clock_skew[peer] = None
 
     def _log_jump(self) -> None:
         guard = self._clock_guard
@@ -162,7 +168,7 @@ class ClockWatch(Component):
             self._log.info("clock.settled")
         self._has_logged_jump = guard.has_jumped_while_running
 
-    def _store_checkpoint(self) -> None:
+    def _store_clock_checkpoint(self) -> None:
         if self._replica.store_clock_checkpoint():
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 

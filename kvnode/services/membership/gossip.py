@@ -25,7 +25,7 @@ from kvnode.clocks.skew import PROBE
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ObserveClock, ServiceContext
-from kvnode.services.membership.neighbours import Neighbours, ignore
+from kvnode.services.membership.neighbours import Neighbours, ignore_response
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
@@ -113,9 +113,9 @@ class Gossip(Component):
             self._spread_suspicions(self.membership.liveness_queries_for([peer]))
         self.neighbours.suspect_region(region)
 
-    def _spread_suspicions(self, doubts: Iterable[Doubt]) -> None:
+    def _spread_suspicions(self, suspicions: Iterable[Doubt]) -> None:
         now_s = self._clock.monotonic_s()
-        fresh = [doubt for doubt in doubts if self.membership.doubt(doubt, now_s)]
+        fresh = [suspicion for suspicion in suspicions if self.membership.doubt(suspicion, now_s)]
         if fresh:
             fields, size_bytes = [to_wire(fresh)], 32 * len(fresh)
             on_response = partial(self._on_response, "a neighbour", self.receive)
@@ -131,19 +131,21 @@ class Gossip(Component):
         """
         (raw,) = fields
         membership = self.membership
-        doubts = [
-            doubt for doubt in msgspec.convert(raw, Doubts) if doubt.node in self._rings.region_of
+        suspicions = [
+            suspicion
+            for suspicion in msgspec.convert(raw, Doubts)
+            if suspicion.node in self._rings.region_of
         ]
-        for doubt in doubts:
-            if doubt.node == membership.node:
-                membership.refute(doubt.incarnation, doubt.heartbeat)
-        news = membership.newer_than(doubts)
-        refuted = {row.node for row in news}
-        unrefuted = [doubt for doubt in doubts if doubt.node not in refuted]
-        self._transport.doubt([doubt.node for doubt in unrefuted])
+        for suspicion in suspicions:
+            if suspicion.node == membership.node:
+                membership.refute(suspicion.incarnation, suspicion.heartbeat)
+        updates = membership.newer_than(suspicions)
+        refuted = {row.node for row in updates}
+        unrefuted = [suspicion for suspicion in suspicions if suspicion.node not in refuted]
+        self._transport.doubt([suspicion.node for suspicion in unrefuted])
         self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
-        connection.reply(request_id, [to_wire(news)], 64 * len(news))
+        connection.reply(request_id, [to_wire(updates)], 64 * len(updates))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -158,32 +160,32 @@ class Gossip(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (digest,) = fields
-        news = self.membership.updates_for_digest(msgspec.convert(digest, Digest))
+        updates = self.membership.updates_for_digest(msgspec.convert(digest, Digest))
         own = self.membership.digest()
-        response = [to_wire(news), to_wire(own), self._clock.wall_ms()]
-        connection.reply(request_id, response, 64 * (len(news) + len(own)))
+        response = [to_wire(updates), to_wire(own), self._clock.wall_ms()]
+        connection.reply(request_id, response, 64 * (len(updates) + len(own)))
 
     def _handle_membership_updates(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        (news,) = fields
-        self.receive(news)
+        (updates,) = fields
+        self.receive(updates)
         connection.reply(request_id, [], 0)
 
-    def receive(self, news: object) -> None:
+    def receive(self, updates: object) -> None:
         """Merge membership updates from a peer, and forward the urgent ones."""
         self._log_changes(
-            self.membership.receive(msgspec.convert(news, News), self._clock.monotonic_s())
+            self.membership.receive(msgspec.convert(updates, News), self._clock.monotonic_s())
         )
         self._spread_urgent_updates()
 
     def _spread_urgent_updates(self) -> None:
         """Forward urgent membership updates to the neighbours (rule 2)."""
         if urgent := self.membership.urgent():
-            self.neighbours.broadcast(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore)
+            self.neighbours.broadcast(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore_response)
 
-    def _send_updates(self, node: NodeId, news: Sequence[Member]) -> None:
-        self._request(node, Op.NEWS, [to_wire(news)], 64 * len(news), lambda *_: None)
+    def _send_updates(self, node: NodeId, updates: Sequence[Member]) -> None:
+        self._request(node, Op.NEWS, [to_wire(updates)], 64 * len(updates), lambda *_: None)
 
     def _handle_membership_hash(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -226,9 +228,9 @@ class Gossip(Component):
             self._request(node, Op.GOSSIP, [digest], 64 * len(digest), self._on_gossip_response)
 
     def _on_gossip_response(
-        self, node: NodeId, sent_ms: int, news: object, digest: object, wall_ms: int
+        self, node: NodeId, sent_ms: int, updates: object, digest: object, wall_ms: int
     ) -> None:
-        self.receive(news)
+        self.receive(updates)
         theirs = msgspec.convert(digest, Digest)
         self._observe_clock(node, sent_ms, wall_ms)
         if missing := self.membership.updates_for_digest(theirs):

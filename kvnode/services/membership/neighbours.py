@@ -43,7 +43,7 @@ _SUSPICION_ID_BYTES: Final = 8
 _RECENT_SUSPICION_IDS_MAX: Final = 64
 
 
-class LazyDialPolicy:
+class DeferredConnectionPolicy:
     """Decides whether a starting node may postpone connecting to a peer (rule 4)."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
@@ -83,7 +83,7 @@ class Neighbours(Component):
         #: For each other region, the node that this node follows, and the nodes that it reports as
         #: up.
         self._liveness_source_by_region: dict[str, NodeId] = {}
-        self._live_nodes: dict[str, frozenset[NodeId]] = {}
+        self._live_nodes_by_region: dict[str, frozenset[NodeId]] = {}
         self._liveness_subscribers: dict[NodeId, None] = {}
         self._notification_scheduled = False
         #: The ids of recent reports of an unresponsive region, so that each report is forwarded
@@ -141,14 +141,16 @@ class Neighbours(Component):
         With ``remote``, the neighbours in other regions receive it too.
         """
         for node in self.all if remote else self.local:
-            self._transport.request(node, op, self._deadline_s(), fields, size_bytes, on_outcome)
+            self._transport.request(
+                node, op, self._request_deadline_s(), fields, size_bytes, on_outcome
+            )
 
     def _subscribe_to_liveness(self, node: NodeId) -> None:
         region = self._rings.region_of[node]
         if self._liveness_source_by_region.get(region) != node:
             self._liveness_source_by_region[region] = node
             on_response = partial(self._on_subscription_response, node)
-            self._transport.request(node, Op.FOLLOW, self._deadline_s(), [], 0, on_response)
+            self._transport.request(node, Op.FOLLOW, self._request_deadline_s(), [], 0, on_response)
 
     def _on_subscription_response(self, node: NodeId, outcome: Outcome) -> None:
         region = self._rings.region_of[node]
@@ -163,13 +165,15 @@ class Neighbours(Component):
         region_of = self._rings.region_of
         region = region_of[node]
         if self._liveness_source_by_region.get(region) == node:
-            self._live_nodes[region] = frozenset(
+            self._live_nodes_by_region[region] = frozenset(
                 peer for peer in map(NodeId, live) if region_of.get(peer) == region
             )
-            self._pass_live_nodes_to_transport()
+            self._report_live_nodes_to_transport()
 
-    def _pass_live_nodes_to_transport(self) -> None:
-        self._transport.set_reported_up(frozenset[NodeId]().union(*self._live_nodes.values()))
+    def _report_live_nodes_to_transport(self) -> None:
+        self._transport.set_reported_up(
+            frozenset[NodeId]().union(*self._live_nodes_by_region.values())
+        )
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -209,34 +213,39 @@ class Neighbours(Component):
         )
         for follower in self._liveness_subscribers:
             self._transport.request(
-                follower, Op.SEEN, self._deadline_s(), [live], 16 * len(live), ignore
+                follower,
+                Op.SEEN,
+                self._request_deadline_s(),
+                [live],
+                16 * len(live),
+                ignore_response,
             )
 
-    def suspect_region(self, region: str, token: bytes | None = None) -> None:
+    def suspect_region(self, region: str, suspicion_id: bytes | None = None) -> None:
         """Check all connections to a region, because a monitored node there is unresponsive.
 
         In a large cluster, the other nodes of this region are told to do the same (rule 3).
-        ``token`` is the random id of that message, or None if the suspicion starts on this node.
+        ``suspicion_id`` identifies that message. It is None if the suspicion starts on this node.
         """
         if region != self._region and self._connects_on_demand:
-            if token is None:
-                token = self._context.entropy.random_bytes(_SUSPICION_ID_BYTES)
-            self._recent_suspicion_ids.append(token)
-            self.broadcast(Op.SILENT, [region, token], 32, ignore)
+            if suspicion_id is None:
+                suspicion_id = self._context.entropy.random_bytes(_SUSPICION_ID_BYTES)
+            self._recent_suspicion_ids.append(suspicion_id)
+            self.broadcast(Op.SILENT, [region, suspicion_id], 32, ignore_response)
         region_of = self._rings.region_of
         self._transport.doubt([node for node in region_of if region_of[node] == region])
 
     def _handle_region_unresponsive(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        region, token = fields
-        if region not in self._rings.by_region or not isinstance(token, bytes):
+        region, suspicion_id = fields
+        if region not in self._rings.by_region or not isinstance(suspicion_id, bytes):
             raise ValueError(
-                "a report of an unresponsive region needs a known region name and a message id "
-                f"in bytes, got {region!r:.40} and {token!r:.40}"
+                "invalid report of an unresponsive region: the region must be known and the id "
+                f"must be bytes, got region {region!r:.40} and id {suspicion_id!r:.40}"
             )
-        if token not in self._recent_suspicion_ids:
-            self.suspect_region(region, token)
+        if suspicion_id not in self._recent_suspicion_ids:
+            self.suspect_region(region, suspicion_id)
         connection.reply(request_id, [], 0)
 
     def peer_changed(self, peer: NodeId) -> None:
@@ -249,11 +258,11 @@ class Neighbours(Component):
             return
         if self._liveness_source_by_region.get(region) == peer:
             del self._liveness_source_by_region[region]
-        if region in self._live_nodes:
+        if region in self._live_nodes_by_region:
             nodes = self._rings.nodes_of(region)
             if not any(map(self._transport.linked, nodes)):
-                del self._live_nodes[region]
-                self._pass_live_nodes_to_transport()
+                del self._live_nodes_by_region[region]
+                self._report_live_nodes_to_transport()
 
 
 def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
@@ -269,7 +278,7 @@ def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[Nod
     return [counterparts(node, own, other) for other in nodes.values()]
 
 
-def ignore(_: Outcome) -> None:
+def ignore_response(_: Outcome) -> None:
     """Discard the response to a request whose failure needs no handling.
 
     Gossip repeats a lost membership update. A node that misses a report of live nodes subscribes

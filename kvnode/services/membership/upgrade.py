@@ -48,7 +48,7 @@ class Upgrade(Component):
         # At the oldest format, the peer may run a release that lacks this operation.
         if self._format.number > OLDEST_FORMAT:
             self._transport.broadcast(
-                Op.FORMAT, [self._format.number], self._deadline_s(), only=peer
+                Op.FORMAT, [self._format.number], self._request_deadline_s(), only=peer
             )
 
     def _handle_format(
@@ -60,14 +60,14 @@ class Upgrade(Component):
                 f"unsupported data format {number!r:.20}: this release supports formats "
                 f"{OLDEST_FORMAT} to {NEWEST_FORMAT} only"
             )
-        self._raise_format_to(number, source=peer)
+        self._enable_format(number, source=peer)
         connection.reply(request_id, [self._format.number], 0)
 
-    def _raise_format_to(self, number: int, *, source: str) -> None:
+    def _enable_format(self, number: int, *, source: str) -> None:
         if self._format.upgrade_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
             self._transport.require_format(number)
-            self._transport.broadcast(Op.FORMAT, [number], self._deadline_s())
+            self._transport.broadcast(Op.FORMAT, [number], self._request_deadline_s())
 
     async def finalize(self) -> UpgradeView:
         """Enable the newest format if all members are up and support it. Return the new state.
@@ -79,7 +79,7 @@ class Upgrade(Component):
             return before
         if self._replica.out_of_space:
             raise Refused(f"the disk of {self._node} is full: free space on it first")
-        self._raise_format_to(NEWEST_FORMAT, source="an operator")
+        self._enable_format(NEWEST_FORMAT, source="an operator")
         await self._replica.durable()
         return await self.view()
 

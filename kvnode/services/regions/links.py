@@ -72,11 +72,13 @@ class RegionLinks(Component):
         for region, declared in rows:
             if not (isinstance(region, str) and 0 < len(region) <= _REGION_NAME_LENGTH_MAX):
                 raise ValueError(
-                    f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters"
+                    f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters, "
+                    f"got {region!r:.40}"
                 )
             if not (isinstance(declared, int) and 0 < declared <= REGION_STATE_MAX):
                 raise ValueError(
-                    f"the revision number of a region's state must be from 1 to {REGION_STATE_MAX}"
+                    f"the state revision number of region {region!r} must be from 1 to "
+                    f"{REGION_STATE_MAX}, got {declared!r:.40}"
                 )
             states[region] = declared
         self._region_states_by_peer[NodeId(peer)] = states
@@ -135,7 +137,8 @@ class RegionLinks(Component):
             raise Refused(f"there is no region {region}; the regions are {known}")
         if gone and region == region_states.own_region:
             raise Refused(
-                f"{self._node} is in region {region} itself; use a node of another region"
+                f"{self._node} can't declare its own region {region} gone; "
+                "send the request to a node in another region"
             )
         if gone and region_states.is_own_region_gone:
             raise Refused(
@@ -166,4 +169,4 @@ class RegionLinks(Component):
 
     def _send_states(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.state_counters.items())]
-        self._transport.broadcast(Op.STANDING, [rows], self._deadline_s(), only=only)
+        self._transport.broadcast(Op.STANDING, [rows], self._request_deadline_s(), only=only)

@@ -23,16 +23,16 @@ from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import deliver
-from kvnode.services.integrity import is_unsupported
+from kvnode.services.integrity import is_from_newer_release
 from kvnode.services.regions.shipping import OutboxReader
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: The time between two polls of the replicas, in shipping intervals.
-_SHIP_INTERVALS_PER_POLL: Final = 5
+_SHIPPING_INTERVALS_PER_POLL: Final = 5
 #: The most partitions in one request.
-_REQUEST_PARTITIONS_MAX: Final = 512
+_PARTITIONS_PER_REQUEST_MAX: Final = 512
 #: Outbox bytes dropped per call of ``run_once``.
 _DROPPED_BYTES_PER_RUN: Final = 64 * 1024
 
@@ -44,7 +44,7 @@ class RegionRepair(OutboxReader):
 
     def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
         super().__init__(context)
-        self.interval_s = _SHIP_INTERVALS_PER_POLL * context.settings.regions.ship_interval_s
+        self.interval_s = _SHIPPING_INTERVALS_PER_POLL * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._ledger = ledger
         #: For each pending repair and replica, the replica's incarnation and its ledger's sequence
@@ -60,8 +60,10 @@ class RegionRepair(OutboxReader):
             await self._replica.durable()
         for region in self._outbox.regions:
             repairs = self._outbox.pending_repairs(region)
-            for first in range(0, len(repairs), _REQUEST_PARTITIONS_MAX):
-                await self._poll_repairs(region, repairs[first : first + _REQUEST_PARTITIONS_MAX])
+            for first in range(0, len(repairs), _PARTITIONS_PER_REQUEST_MAX):
+                await self._poll_repairs(
+                    region, repairs[first : first + _PARTITIONS_PER_REQUEST_MAX]
+                )
         # Discard the sequence numbers of repairs that are no longer pending. A pending repair also
         # gets a new number when more writes are added to it.
         pending = {
@@ -82,17 +84,17 @@ class RegionRepair(OutboxReader):
         # A record that only the outbox has must reach a replica first.
         only_copies = []
         for entry in entries:
-            if entry.record is not None and is_unsupported(entry.document_id, entry.record):
-                self._preserve_unsupported_record(entry.document_id, entry.record)
+            if entry.record is not None and is_from_newer_release(entry.document_id, entry.record):
+                self._preserve_newer_release_record(entry.document_id, entry.record)
             elif entry.record is not None:
                 only_copies.append((entry, entry.record))
         rows = [
-            (self._preferred_replica_of(entry.document_id), entry.document_id, record)
+            (self._choose_local_replica(entry.document_id), entry.document_id, record)
             for entry, record in only_copies
         ]
-        outcomes = await deliver(self._merges, rows, self._deadline_s())
-        for (entry, _), held in zip(only_copies, outcomes, strict=True):
-            if isinstance(held, Lost):
+        outcomes = await deliver(self._merges, rows, self._request_deadline_s())
+        for (entry, _), outcome in zip(only_copies, outcomes, strict=True):
+            if isinstance(outcome, Lost):
                 del entries[entries.index(entry) :]
                 break
         if not entries:
@@ -102,7 +104,7 @@ class RegionRepair(OutboxReader):
         self._log.warning("outbox.overflowed", dropped=len(entries))
         return True
 
-    def _preferred_replica_of(self, document_id: DocumentId) -> NodeId:
+    def _choose_local_replica(self, document_id: DocumentId) -> NodeId:
         partition = partition_of(document_id, self._rings.partitions)
         owners = self._rings.owners_in(self._region, partition)
         return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
@@ -116,7 +118,7 @@ class RegionRepair(OutboxReader):
                 by_owner.setdefault(owner, []).append(repair)
         sent = {
             owner: self._requester.send(
-                owner, Op.COMPARED_SINCE, [region, self._poll_request_rows(owner, owner_repairs)]
+                owner, Op.COMPARED_SINCE, [region, self._build_poll_rows(owner, owner_repairs)]
             )
             for owner, owner_repairs in by_owner.items()
             if owner != self._node
@@ -128,7 +130,7 @@ class RegionRepair(OutboxReader):
                 response = [
                     b"",
                     *self._ledger.repair_status(
-                        region, self._poll_request_rows(owner, owner_repairs)
+                        region, self._build_poll_rows(owner, owner_repairs)
                     ),
                 ]
             self._collect_incomplete_repairs(owner, owner_repairs, response, incomplete)
@@ -136,7 +138,7 @@ class RegionRepair(OutboxReader):
             if repair.number not in incomplete:
                 self._outbox.complete_repair(repair)
 
-    def _poll_request_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
+    def _build_poll_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
         """Return the rows of a request that polls a replica for the progress of repairs.
 
         Each row is [partition, sequence number]. The sequence number is the one that the replica

@@ -65,7 +65,7 @@ class _Batch(msgspec.Struct):
 class OutboxReader(Component):
     """Base class of the services that remove entries from the outbox."""
 
-    def _preserve_unsupported_record(self, document_id: DocumentId, record: bytes) -> None:
+    def _preserve_newer_release_record(self, document_id: DocumentId, record: bytes) -> None:
         """Save a record written by a newer release before its outbox entry is removed.
 
         The outbox may have the only copy, so the record is stored as a hint or in quarantine.
@@ -95,7 +95,7 @@ class Shipping(OutboxReader):
         self.shipped_bytes = 0
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
-        work = await self._ship()
+        work = await self._ship_round()
         self._log_progress()
         has_outbox = self._target_region in self._outbox.regions
         if self._shipped_since_last_log or (
@@ -106,11 +106,11 @@ class Shipping(OutboxReader):
         self._outbox.call_on_next_append(partial(wake, written))
         return written
 
-    async def _ship(self) -> Work:
+    async def _ship_round(self) -> Work:
         target = self._choose_target_node()
-        if target is None or self._clock.monotonic_s() < self._backoff.until_s:
+        if target is None or self._clock.monotonic_s() < self._backoff.retry_at_s:
             return Work.IDLE
-        batches = islice(self._batches(), _BATCHES_PER_ROUND)
+        batches = islice(self._build_batches(), _BATCHES_PER_ROUND)
         in_flight: deque[tuple[_Batch, asyncio.Future[Outcome] | None]] = deque()
         count = 0
         while True:
@@ -118,7 +118,7 @@ class Shipping(OutboxReader):
                 len(in_flight) < _BATCHES_IN_FLIGHT_MAX
                 and (batch := next(batches, None)) is not None
             ):
-                in_flight.append((batch, self._send(target, batch)))
+                in_flight.append((batch, self._send_batch(target, batch)))
                 count += 1
             if not in_flight:
                 return Work.BUSY if count == _BATCHES_PER_ROUND else Work.IDLE
@@ -146,14 +146,14 @@ class Shipping(OutboxReader):
         first = (position + self._failure_count) % len(nodes)
         return next(filter(self._transport.connected, nodes[first:] + nodes[:first]), None)
 
-    def _batches(self) -> Iterator[_Batch]:
+    def _build_batches(self) -> Iterator[_Batch]:
         after, upto = self._outbox.cursors[self._target_region].sequence, self._outbox.last_sequence
         batch = _Batch()
         while after < upto and (
             entries := self._outbox.read(after, self._settings.regions.batch_bytes_max)
         ):
             for entry in entries:
-                record = self._record_of(entry)
+                record = self._read_entry_record(entry)
                 if record is not None and batch.size_bytes + len(record) > RECORD_BYTES_MAX:
                     yield batch
                     batch = _Batch()
@@ -171,7 +171,7 @@ class Shipping(OutboxReader):
         if batch.last is not None:
             yield batch
 
-    def _record_of(self, entry: OutboxEntry) -> bytes | None:
+    def _read_entry_record(self, entry: OutboxEntry) -> bytes | None:
         """Return an outbox entry's record, or None if it has expired or can't be read (rule 3)."""
         partition = partition_of(entry.document_id, self._rings.partitions)
         try:
@@ -185,12 +185,12 @@ class Shipping(OutboxReader):
         except UnsupportedFormat:
             has_expired = False
             if entry.record is not None:
-                self._preserve_unsupported_record(entry.document_id, entry.record)
+                self._preserve_newer_release_record(entry.document_id, entry.record)
         if not has_expired:
             self._outbox.schedule_repair(self._target_region, partition, entry.coordinated_ms)
         return None
 
-    def _send(self, target: NodeId, batch: _Batch) -> "asyncio.Future[Outcome] | None":
+    def _send_batch(self, target: NodeId, batch: _Batch) -> "asyncio.Future[Outcome] | None":
         if not batch.records:
             return None
         codec, packed = self._packer.pack(batch.records)
@@ -206,7 +206,7 @@ class Shipping(OutboxReader):
         contexts = b"".join(span.context for span in spans)
         op, fields = traced(contexts, Op.SHIP, [codec, packed])
         response = self._requester.send(target, op, fields, len(packed))
-        response.add_done_callback(partial(_end_spans, spans))
+        response.add_done_callback(partial(_end_trace_spans, spans))
         return response
 
     def _log_progress(self) -> None:
@@ -227,7 +227,7 @@ class Shipping(OutboxReader):
         self._shipped_since_last_log, self._trace_ids_since_last_log = 0, {}
 
     def _back_off(self, target: NodeId, lost: Lost) -> None:
-        self._backoff.fail(self._clock.monotonic_s())
+        self._backoff.record_failure(self._clock.monotonic_s())
         self._failure_count += 1
         self._log.info(
             "shipping.postponed",
@@ -238,7 +238,7 @@ class Shipping(OutboxReader):
         )
 
 
-def _end_spans(spans: Sequence[OpenSpan], completed: "asyncio.Future[Outcome]") -> None:
+def _end_trace_spans(spans: Sequence[OpenSpan], completed: "asyncio.Future[Outcome]") -> None:
     if completed.cancelled():
         return
     response = completed.result()

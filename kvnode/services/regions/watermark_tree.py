@@ -42,12 +42,12 @@ from kvnode.topology.watching import is_large
 
 #: The time between two direct watermarks, and between two reports in the tree, in shipping
 #: intervals.
-_SHIP_INTERVALS_PER_WATERMARK: Final = 5
-_SHIP_INTERVALS_PER_REPORT: Final = 10
+_SHIPPING_INTERVALS_PER_WATERMARK: Final = 5
+_SHIPPING_INTERVALS_PER_REPORT: Final = 10
 #: The most children of one node in the tree.
 CHILDREN_MAX: Final = 8
 #: A report expires after this many intervals, because its sender may have a new parent.
-_REPORT_TTL_INTERVALS: Final = 3.0
+_REPORT_TTL_IN_INTERVALS: Final = 3.0
 #: The approximate size of a report and of its response.
 _REPORT_BYTES: Final = 512
 
@@ -65,7 +65,7 @@ class MinWatermark(
     node: NodeId
 
 
-class Report(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The aggregated watermarks that a node sends to its parent in the tree."""
 
     #: The epoch of the layout that defines the order of the members.
@@ -73,14 +73,16 @@ class Report(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     #: A bitmap of the members that the report covers.
     members: bytes
     #: The minimum watermark for each other region.
-    least: tuple[MinWatermark, ...]
+    minimum_watermarks: tuple[MinWatermark, ...]
 
-    def for_region(self, region: str) -> MinWatermark | None:
-        return next((minimum for minimum in self.least if minimum.region == region), None)
+    def minimum_for_region(self, region: str) -> MinWatermark | None:
+        return next(
+            (minimum for minimum in self.minimum_watermarks if minimum.region == region), None
+        )
 
 
 #: The fields of a REPORT request and of its response, which starts with the responder's time.
-_ReportRequest = tuple[Report | None, tuple[RegionWatermark, ...]]
+_ReportRequest = tuple[WatermarkReport | None, tuple[RegionWatermark, ...]]
 _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
@@ -108,13 +110,15 @@ class WatermarkTree(Component):
         self._neighbours = neighbours
         self._checked_in_peers = checked_in_peers
         self._observe_clock = observe_clock
-        self.interval_s = _SHIP_INTERVALS_PER_WATERMARK * context.settings.regions.ship_interval_s
+        self.interval_s = (
+            _SHIPPING_INTERVALS_PER_WATERMARK * context.settings.regions.ship_interval_s
+        )
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
         #: The other regions' watermarks in the parent's last response.
         self._watermarks_from_parent: tuple[RegionWatermark, ...] = ()
         #: For each child, the arrival time and the content of its latest report.
-        self._child_reports: dict[NodeId, tuple[float, Report]] = {}
+        self._child_reports: dict[NodeId, tuple[float, WatermarkReport]] = {}
         #: For each other region, the last watermark of all members that was sent. Only the root has
         #: any.
         self._last_sent_watermarks: dict[str, RegionWatermark] = {}
@@ -125,7 +129,7 @@ class WatermarkTree(Component):
         if not is_large(len(self._rings.region_of)):
             await self._send_watermarks_directly()
             return Work.IDLE
-        self.interval_s = _SHIP_INTERVALS_PER_REPORT * self._settings.regions.ship_interval_s
+        self.interval_s = _SHIPPING_INTERVALS_PER_REPORT * self._settings.regions.ship_interval_s
         own: tuple[MinWatermark, ...] = ()
         neighbours = self._neighbours()
         # See rule 1. A node without neighbours has not been confirmed by anyone.
@@ -150,7 +154,7 @@ class WatermarkTree(Component):
         for peer in self._neighbours():
             region = region_of[peer]
             if region in self._outbox.regions:
-                self._send_report(peer, None, [self._watermark_for(region, report)])
+                self._send_report(peer, None, [self._watermark_to_send(region, report)])
         return Work.IDLE
 
     async def _send_watermarks_directly(self) -> None:
@@ -168,17 +172,19 @@ class WatermarkTree(Component):
             # A peer that misses this message gets a later watermark the next time.
             on_response = partial(self._on_watermark_response, peer, self._clock.wall_ms())
             fields = [watermark_ms]
-            self._transport.request(peer, Op.WATERMARK, self._deadline_s(), fields, 64, on_response)
+            self._transport.request(
+                peer, Op.WATERMARK, self._request_deadline_s(), fields, 64, on_response
+            )
 
     def _on_watermark_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
         if not isinstance(outcome, Lost):
-            (theirs_ms,) = outcome
-            self._observe_clock(peer, sent_ms, theirs_ms)
+            (peer_time_ms,) = outcome
+            self._observe_clock(peer, sent_ms, peer_time_ms)
 
-    def _combine_reports(self, own: tuple[MinWatermark, ...]) -> Report:
+    def _combine_reports(self, own: tuple[MinWatermark, ...]) -> WatermarkReport:
         """Combine this node's watermarks with its children's recent reports."""
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
-        oldest_s = now_s - _REPORT_TTL_INTERVALS * self.interval_s
+        oldest_s = now_s - _REPORT_TTL_IN_INTERVALS * self.interval_s
         self._child_reports = {
             node: received
             for node, received in self._child_reports.items()
@@ -190,20 +196,22 @@ class WatermarkTree(Component):
         size_bytes = len(layout.ids) // 8 + 1
         if own:
             bit = 1 << layout.ids.index(self._node) if self._node in layout.ids else 0
-            reports.append(Report(layout.epoch, bit.to_bytes(size_bytes, "little"), own))
+            reports.append(WatermarkReport(layout.epoch, bit.to_bytes(size_bytes, "little"), own))
         members, minima = 0, []
         for report in reports:
             members |= int.from_bytes(report.members, "little")
         for region in self._outbox.regions:
             found = [
-                minimum for report in reports if (minimum := report.for_region(region)) is not None
+                minimum
+                for report in reports
+                if (minimum := report.minimum_for_region(region)) is not None
             ]
             # If any report lacks a region, no minimum for that region covers the entire subtree.
             if found and len(found) == len(reports):
                 minima.append(min(found))
-        return Report(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(minima))
+        return WatermarkReport(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(minima))
 
-    def _watermark_for(self, region: str, report: Report) -> RegionWatermark:
+    def _watermark_to_send(self, region: str, report: WatermarkReport) -> RegionWatermark:
         """Return the watermark of this entire region, to be sent to ``region`` (rules 3 and 5).
 
         It is the minimum over all members. If ``report`` lacks a member, the previous watermark is
@@ -212,7 +220,7 @@ class WatermarkTree(Component):
         members = int.from_bytes(report.members, "little")
         ids = self._rings.layouts[self._region].ids
         missing = [node for index, node in enumerate(ids) if not members >> index & 1]
-        minimum = report.for_region(region)
+        minimum = report.minimum_for_region(region)
         if missing or minimum is None:
             known = self._last_sent_watermarks.get(region)
             until_ms = known.until_ms if known is not None and known.epoch == report.epoch else 0
@@ -225,12 +233,12 @@ class WatermarkTree(Component):
         return watermark
 
     def _send_report(
-        self, peer: NodeId, report: Report | None, regions: Sequence[RegionWatermark]
+        self, peer: NodeId, report: WatermarkReport | None, regions: Sequence[RegionWatermark]
     ) -> None:
         fields = msgspec.to_builtins([report, regions], builtin_types=(bytes,))
         on_response = partial(self._on_report_response, peer, self._clock.wall_ms())
         self._transport.request(
-            peer, Op.REPORT, self._deadline_s(), fields, _REPORT_BYTES, on_response
+            peer, Op.REPORT, self._request_deadline_s(), fields, _REPORT_BYTES, on_response
         )
 
     def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:

@@ -23,7 +23,7 @@ from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
 
 #: Partitions are compacted when at most this many records remain for each removed record.
-_REMAINING_PER_REMOVED_RECORD_MAX: Final = 3
+_REMAINING_TO_REMOVED_RATIO_MAX: Final = 3
 #: The target number of records in a group of partitions, which is a few LevelDB tables.
 _RECORDS_PER_COMPACTION: Final = 32_000
 
@@ -37,7 +37,7 @@ class Compaction(Component):
         super().__init__(context)
         self.interval_s = context.settings.lifecycle.sweep_interval_s
         self._sweep = sweep
-        self.compacted_count = 0
+        self.compacted_partition_count = 0
 
     async def run_once(self) -> Work:
         due = self._next_partitions_to_compact()
@@ -45,10 +45,10 @@ class Compaction(Component):
             return Work.IDLE
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
             return Work.THROTTLED
-        removed = sum(self._sweep.removed.pop(partition, 0) for partition in due)
+        removed = sum(self._sweep.removed_count_by_partition.pop(partition, 0) for partition in due)
         size_bytes = await self._replica.records.compact(due[0], due[-1])
         self._budget.spend(self.name, size_bytes)
-        self.compacted_count += len(due)
+        self.compacted_partition_count += len(due)
         self._log.debug(
             "partition.compacted", partition=due[0], partitions=len(due), removed=removed
         )
@@ -56,20 +56,21 @@ class Compaction(Component):
 
     def _next_partitions_to_compact(self) -> Sequence[int]:
         """Return the sorted partitions of the first group that needs compaction, if any."""
-        removed = self._sweep.removed
+        removed = self._sweep.removed_count_by_partition
         # Partitions that this node has handed over are included.
         partitions = sorted({*self._rings.partitions_of(self._node), *removed})
         if not removed:
             return ()
-        left = self._replica.records.count / len(partitions)
-        group_size = ceil(_RECORDS_PER_COMPACTION / max(1, left))
+        records_per_partition = self._replica.records.count / len(partitions)
+        group_size = ceil(_RECORDS_PER_COMPACTION / max(1, records_per_partition))
         for start in range(0, len(partitions), group_size):
             group = partitions[start : start + group_size]
             removed_count = sum(removed.get(partition, 0) for partition in group)
             is_enough = (
                 removed_count
-                and removed_count * _REMAINING_PER_REMOVED_RECORD_MAX >= left * len(group)
+                and removed_count * _REMAINING_TO_REMOVED_RATIO_MAX
+                >= records_per_partition * len(group)
             )
-            if is_enough and not any(map(self._sweep.is_due, group)):
+            if is_enough and not any(map(self._sweep.has_removable_records, group)):
                 return group
         return ()

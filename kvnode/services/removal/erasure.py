@@ -33,25 +33,27 @@ from kvnode.storage.keys import record_key
 from kvnode.topology.settings import LifecycleSettings
 
 #: A key range, from the start key up to the stop key.
-Range = tuple[bytes, bytes]
+KeyRange = tuple[bytes, bytes]
 
 REWRITE_STEP_BYTES_MAX: Final = 256 * 1024 * 1024
 #: Rewriting a gap of this size between two slots is cheaper than another step.
 REWRITE_GAP_BYTES_MAX: Final = 32 * 1024 * 1024
 #: Fractions of the deadline: the latest start of a pass, its intended end, and the check interval,
 #: which is also the minimum time between two passes.
-_PASS_START_DEADLINE_FRACTION: Final = 1 / 2
-_PASS_END_DEADLINE_FRACTION: Final = 3 / 4
-CHECK_DEADLINE_FRACTION: Final = 1 / 16
+_PASS_START_FRACTION_OF_DEADLINE: Final = 1 / 2
+_PASS_END_FRACTION_OF_DEADLINE: Final = 3 / 4
+CHECK_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 16
 
 
-def check_interval_s(settings: LifecycleSettings) -> float:
+def erasure_check_interval_s(settings: LifecycleSettings) -> float:
     """Return the polling interval of the services that must meet the erasure deadline."""
-    return min(settings.sweep_interval_s, CHECK_DEADLINE_FRACTION * settings.erasure_deadline_s)
+    return min(
+        settings.sweep_interval_s, CHECK_INTERVAL_FRACTION_OF_DEADLINE * settings.erasure_deadline_s
+    )
 
 
 def count_ranges_in_next_step(
-    ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], int]
+    ranges: Sequence[KeyRange], size_bytes: Callable[[bytes, bytes], int]
 ) -> int:
     """Return how many of the sorted key ranges to rewrite together, at least one (rule 3).
 
@@ -85,18 +87,18 @@ class Erasure(Component):
         lifecycle = context.settings.lifecycle
         self._residue = context.replica.residue
         self._erasure_deadline_s = lifecycle.erasure_deadline_s
-        self._check_interval_s = check_interval_s(lifecycle)
+        self._check_interval_s = erasure_check_interval_s(lifecycle)
         self.interval_s = self._check_interval_s
         #: Held during a step, from claiming its slots until their marks are cleared.
-        self._step_lock = asyncio.Lock()
+        self._rewrite_lock = asyncio.Lock()
         #: The ranges that the current pass has yet to rewrite.
-        self._ranges_to_rewrite: list[Range] = []
+        self._ranges_to_rewrite: list[KeyRange] = []
         self._pass_started_at_s = -inf
         self._rewritten_bytes_at_pass_start = 0
         self.rewritten_bytes = 0
 
     @property
-    def pending_s(self) -> float:
+    def oldest_unerased_age_s(self) -> float:
         """The age of the oldest removed content that may still be in a file, or 0 if none is."""
         oldest_ms = self._residue.oldest_ms()
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
@@ -106,9 +108,9 @@ class Erasure(Component):
         self.interval_s = self._check_interval_s
         now_s = self._clock.monotonic_s()
         if not self._ranges_to_rewrite:
-            if not self._is_pass_due(now_s):
+            if not self._is_rewrite_pass_due(now_s):
                 return Work.IDLE
-            self._ranges_to_rewrite = self._key_ranges_of(self._residue.slots())
+            self._ranges_to_rewrite = self._key_ranges_of_slots(self._residue.slots())
             self._pass_started_at_s, self._rewritten_bytes_at_pass_start = (
                 now_s,
                 self.rewritten_bytes,
@@ -125,7 +127,9 @@ class Erasure(Component):
             self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
             return Work.IDLE
         paced_s = size_bytes / self._settings.antientropy.rate_bytes_per_s
-        left_s = _PASS_END_DEADLINE_FRACTION * self._erasure_deadline_s - self.pending_s
+        left_s = (
+            _PASS_END_FRACTION_OF_DEADLINE * self._erasure_deadline_s - self.oldest_unerased_age_s
+        )
         allowed_s = left_s * (before - len(self._ranges_to_rewrite)) / before
         self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
         return Work.IDLE if self.interval_s > 0 else Work.BUSY
@@ -135,7 +139,7 @@ class Erasure(Component):
 
         Returns the number of bytes written. Raises NotExpunged if the files could not be rewritten.
         """
-        ranges = self._key_ranges_of(
+        ranges = self._key_ranges_of_slots(
             [slot for slot in NON_RECORD_SLOTS if self._residue.is_marked(slot)]
         )
         ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
@@ -145,25 +149,28 @@ class Erasure(Component):
             size_bytes += await self._rewrite_next_ranges(ranges)
         return size_bytes
 
-    def _is_pass_due(self, now_s: float) -> bool:
-        if now_s - self._pass_started_at_s < CHECK_DEADLINE_FRACTION * self._erasure_deadline_s:
+    def _is_rewrite_pass_due(self, now_s: float) -> bool:
+        if (
+            now_s - self._pass_started_at_s
+            < CHECK_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s
+        ):
             return False
         nodes = self._rings.nodes_of(self._region)
         turn = nodes.index(self._node) if self._node in nodes else 0
-        share = _PASS_START_DEADLINE_FRACTION - CHECK_DEADLINE_FRACTION * (
+        share = _PASS_START_FRACTION_OF_DEADLINE - CHECK_INTERVAL_FRACTION_OF_DEADLINE * (
             turn % self._settings.replication.copies % 3
         )
-        return self.pending_s >= share * self._erasure_deadline_s
+        return self.oldest_unerased_age_s >= share * self._erasure_deadline_s
 
-    def _key_ranges_of(self, slots: Sequence[bytes]) -> list[Range]:
+    def _key_ranges_of_slots(self, slots: Sequence[bytes]) -> list[KeyRange]:
         return [(slot, self._residue.slot_end_key(slot)) for slot in slots]
 
-    async def _rewrite_next_ranges(self, ranges: list[Range]) -> int:
+    async def _rewrite_next_ranges(self, ranges: list[KeyRange]) -> int:
         """Rewrite the files of the first few key ranges, and remove those ranges from the list.
 
         Returns the number of bytes written.
         """
-        async with self._step_lock:
+        async with self._rewrite_lock:
             length = count_ranges_in_next_step(ranges, self._replica.size_bytes)
             slots = [start for start, _ in ranges[:length]]
             size_bytes = await self._replica.expunge(slots, ranges[length - 1][1])

@@ -57,7 +57,7 @@ from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.rings import Rings
 
 #: The page size when searching for the newest tombstone.
-_PAGE = 1000
+_TOMBSTONES_PER_PAGE = 1000
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class Proposal(msgspec.Struct, frozen=True):
     newest_deleted_ms: int
 
 
-class Agreement:
+class PurgeVoter:
     """This node's decisions in the purge protocol: what to propose, and how to vote."""
 
     def __init__(self, replica: Replica, rings: Rings) -> None:
@@ -80,7 +80,7 @@ class Agreement:
         self._rings = rings
         self._lifecycle = replica.lifecycle
 
-    def layouts(self) -> list[list[object]] | None:
+    def stable_layout_versions(self) -> list[list[object]] | None:
         """Return the layout versions of all active regions, or None during a layout change."""
         region_states = self._replica.region_states
         active = (region_states.own_region, *region_states.other_active_regions)
@@ -110,7 +110,7 @@ class Agreement:
             self._newest_deleted_ms(partition, due),
         )
 
-    def replica_veto(self, proposal: Proposal) -> str | None:
+    def replica_veto_reason(self, proposal: Proposal) -> str | None:
         """Return why this replica can't agree to a purge, or None if it can.
 
         The replica's state can change at the next ``await``, so the caller must store its vote
@@ -126,9 +126,9 @@ class Agreement:
             partition, state.purged_up_to, proposal.bucket
         ):
             return "differs"
-        return self.pending_writes_veto(proposal)
+        return self.pending_writes_veto_reason(proposal)
 
-    def pending_writes_veto(self, proposal: Proposal) -> str | None:
+    def pending_writes_veto_reason(self, proposal: Proposal) -> str | None:
         """Return a veto reason if this node holds writes that could resurrect a purged document.
 
         These writes are hints for the partition, and outbox entries that are no newer than the
@@ -150,7 +150,7 @@ class Agreement:
         if proposal.bucket > self._lifecycle.first_bucket_to_compare():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
-        veto = self.replica_veto(proposal)
+        veto = self.replica_veto_reason(proposal)
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
             self._replica.set_purge_state(proposal.partition, state.promise(proposal.bucket))
@@ -172,7 +172,7 @@ class Agreement:
         for number in records.forest.bucket_numbers_before(DELETED, partition, bucket):
             last = b""
             place = Bucket(DELETED, partition, number)
-            while page := records.entries_in_bucket(place, last, _PAGE):
+            while page := records.entries_in_bucket(place, last, _TOMBSTONES_PER_PAGE):
                 newest_ms = max([newest_ms, *(deleted_ms for _, deleted_ms in page)])
                 last = page[-1][0]
         return newest_ms
@@ -199,7 +199,7 @@ class Purge(Component):
         self.interval_s = context.settings.lifecycle.sweep_interval_s
         self._is_absent = context.is_absent
         self._region_states = context.replica.region_states
-        self._agreement = Agreement(context.replica, context.rings)
+        self._voter = PurgeVoter(context.replica, context.rings)
         self._owned_partitions: tuple[PartitionId, ...] = ()
         self._next_partition_index = 0
         self._purged_partition_count = 0
@@ -218,7 +218,7 @@ class Purge(Component):
             partition = self._owned_partitions[self._next_partition_index]
             self._next_partition_index += 1
             leader = next(filter(self._is_up, self._rings.owners(partition)), None)
-            proposal = self._agreement.propose(partition) if leader == self._node else None
+            proposal = self._voter.propose(partition) if leader == self._node else None
             if proposal is not None:
                 await self._run_proposal(proposal)
                 return Work.BUSY
@@ -232,9 +232,9 @@ class Purge(Component):
     async def _run_proposal(self, proposal: Proposal) -> None:
         """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
         await self._replica.durable()
-        layouts = self._agreement.layouts()
-        veto = "layout" if layouts is None else self._agreement.replica_veto(proposal)
-        absent = self.absent()
+        layouts = self._voter.stable_layout_versions()
+        veto = "layout" if layouts is None else self._voter.replica_veto_reason(proposal)
+        absent = self.long_absent_nodes()
         if veto is None and not self._has_majority(self._region, proposal.partition, absent):
             veto = "minority"
         if veto is not None:
@@ -247,10 +247,10 @@ class Purge(Component):
             if node != self._node and node not in absent and not is_gone(region_of[node])
         ]
         state_changes = self._region_states.change_count
-        aware = dict.fromkeys(filter(self._knows_region_states, others))
+        informed_nodes = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
         responses = await self._requester.send_all(others, Op.PROMISE, fields)
-        remote_veto = self._find_veto(proposal.partition, responses, aware)
+        remote_veto = self._find_veto(proposal.partition, responses, informed_nodes)
         if remote_veto is not None:
             self._record_veto(proposal, *remote_veto)
             return
@@ -259,13 +259,13 @@ class Purge(Component):
             return
         if (
             self._region_states.change_count != state_changes
-            or self._agreement.layouts() != layouts
+            or self._voter.stable_layout_versions() != layouts
         ):
             reason = "unaware" if self._region_states.change_count != state_changes else "layout"
             self._record_veto(proposal, self._node, reason)
             return
         self.vetoes.pop(proposal.partition, None)
-        self._agreement.commit(proposal)
+        self._voter.commit(proposal)
         await self._replica.durable()
         fields = [proposal.partition, proposal.bucket, proposal.newest_deleted_ms]
         # A node that misses this message learns of the purge from the next repair.
@@ -273,14 +273,17 @@ class Purge(Component):
         self._purged_partition_count += 1
 
     def _find_veto(
-        self, partition: int, responses: Sequence[tuple[NodeId, Outcome]], aware: Container[NodeId]
+        self,
+        partition: int,
+        responses: Sequence[tuple[NodeId, Outcome]],
+        informed_nodes: Container[NodeId],
     ) -> tuple[NodeId, str] | None:
         """Return a node whose response blocks the purge, with the reason, or None.
 
-        ``aware`` contains the nodes that know which regions are declared gone. A node blocks the
-        purge if it vetoes or is not in ``aware``. An unresponsive node blocks it too, unless its
-        own region reports that it has been down for longer than the tombstone retention. In each
-        region, a majority of the replicas must also have responded (rules 2 and 4 to 6).
+        ``informed_nodes`` contains the nodes that know which regions are declared gone. A node
+        blocks the purge if it vetoes or is not among them. An unresponsive node blocks it too,
+        unless its own region reports that it has been down for longer than the tombstone retention.
+        In each region, a majority of the replicas must also have responded (rules 2 and 4 to 6).
         """
         unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}
@@ -289,7 +292,7 @@ class Purge(Component):
                 unresponsive[node] = response.code
             elif response[0] is not None:
                 return node, str(response[0])
-            elif node not in aware:
+            elif node not in informed_nodes:
                 return node, "unaware"
             else:
                 absent_in.setdefault(self._rings.region_of[node], []).append(response[1])
@@ -303,7 +306,7 @@ class Purge(Component):
                 return self._rings.owners_in(region, partition)[0], "minority"
         return None
 
-    def absent(self) -> list[NodeId]:
+    def long_absent_nodes(self) -> list[NodeId]:
         """Return this region's nodes that have been down for longer than the tombstone retention.
 
         Purges proceed without them (rule 4).
@@ -334,13 +337,13 @@ class Purge(Component):
         check_bucket(proposal.bucket)
         check_time(proposal.newest_deleted_ms)
         veto: str | None
-        if not self._agreement.has_stable_layouts(layouts):
+        if not self._voter.has_stable_layouts(layouts):
             veto = "layout"
         elif self._replica.owns(proposal.partition):
-            veto = self._agreement.promise(proposal)
+            veto = self._voter.promise(proposal)
         else:
-            veto = self._agreement.pending_writes_veto(proposal)
-        promised = partial(connection.reply, request_id, [veto, self.absent()], 0)
+            veto = self._voter.pending_writes_veto_reason(proposal)
+        promised = partial(connection.reply, request_id, [veto, self.long_absent_nodes()], 0)
         self._replica.require_space()
         self._replica.when_durable(promised, deferrable=False)
 

@@ -37,7 +37,7 @@ REQUESTS_MAX: Final = 256
 _ATTEMPTS_MAX: Final = 3
 
 
-class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The state of one document's erasure on this node, as returned to an ERASE request."""
 
     #: When the work finished, on this node's clock, or None while it is in progress.
@@ -63,7 +63,7 @@ class EraseRequests(Component):
     def __init__(self, context: ServiceContext, erasure: Erasure) -> None:
         super().__init__(context)
         self._erasure = erasure
-        self._requests: dict[_EraseRequestKey, Progress] = {}
+        self._requests: dict[_EraseRequestKey, EraseProgress] = {}
         self._request_arrived: asyncio.Future[None] | None = None
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -75,14 +75,18 @@ class EraseRequests(Component):
         document_id, encoded = fields
         check_id(document_id)
         if not isinstance(encoded, bytes):
-            raise TypeError(f"the record in ERASE must be bytes, not {type(encoded).__name__}")
+            raise TypeError(
+                f"the record in an ERASE request must be bytes, not {type(encoded).__name__}"
+            )
         tombstone = decode(document_id, encoded).tombstone
         if tombstone is None or not tombstone.erased:
-            raise ValueError("the record in ERASE must be a tombstone with the erased flag set")
+            raise ValueError(
+                "the record in an ERASE request must be a tombstone with the erased flag set"
+            )
         progress = self.request(document_id, tombstone)
         connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
 
-    def request(self, document_id: bytes, tombstone: Tombstone) -> Progress:
+    def request(self, document_id: bytes, tombstone: Tombstone) -> EraseProgress:
         """Start erasing a document, unless that was already requested. Return the progress.
 
         Raises StoreError if too many erasures are in progress, or if the cluster's data format does
@@ -96,7 +100,7 @@ class EraseRequests(Component):
                 if (oldest := next(ended, None)) is None:
                     raise Overloaded(f"{REQUESTS_MAX} erasures are in progress: try again later")
                 del self._requests[oldest]
-            self._requests[request] = Progress()
+            self._requests[request] = EraseProgress()
             if self._request_arrived is not None:
                 wake(self._request_arrived)
         return self._requests[request]
@@ -117,7 +121,7 @@ class EraseRequests(Component):
             progress.failure, progress.set_aside = failure, set_aside
         return Work.BUSY
 
-    async def _erase_all(self, batch: Mapping[_EraseRequestKey, Progress]) -> None:
+    async def _erase_all(self, batch: Mapping[_EraseRequestKey, EraseProgress]) -> None:
         await self._remove_content_from_all_rows(batch)
         for _ in range(_ATTEMPTS_MAX):
             size_bytes = await self._erasure.erase_now([document_id for document_id, _ in batch])
@@ -131,7 +135,7 @@ class EraseRequests(Component):
         )
 
     async def _remove_content_from_all_rows(
-        self, batch: Mapping[_EraseRequestKey, Progress]
+        self, batch: Mapping[_EraseRequestKey, EraseProgress]
     ) -> bool:
         """Durably remove the documents' content from records, hints, the outbox and quarantine.
 

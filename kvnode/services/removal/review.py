@@ -30,9 +30,12 @@ from kvnode.replica.copies import SLOTS, Copy, pages_of_copies
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import record_in
-from kvnode.services.removal.erasure import CHECK_DEADLINE_FRACTION, check_interval_s
-from kvnode.services.removal.window import ROUND_DEADLINE_FRACTION
+from kvnode.services.delivery import record_from_response
+from kvnode.services.removal.erasure import (
+    CHECK_INTERVAL_FRACTION_OF_DEADLINE,
+    erasure_check_interval_s,
+)
+from kvnode.services.removal.window import ROUND_INTERVAL_FRACTION_OF_DEADLINE
 from kvnode.services.service import Work
 from kvnode.topology.ids import partition_of
 
@@ -46,9 +49,9 @@ class CopyReview(Component):
         super().__init__(context)
         self._erasure_deadline_s = context.settings.lifecycle.erasure_deadline_s
         self._lifecycle = context.replica.lifecycle
-        self.interval_s = check_interval_s(context.settings.lifecycle)
+        self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
         self._next_round_at_s = -inf
-        self._pages: Iterator[list[Copy]] | None = None
+        self._remaining_pages: Iterator[list[Copy]] | None = None
         self._round_started_at_s, self._round_cutoff_ms = -inf, 0
         self._is_round_complete = True
         #: All content that was erased or expired before this time has been dropped. Initially it is
@@ -56,12 +59,12 @@ class CopyReview(Component):
         self.processed_until_ms = self._clock.wall_ms()
 
     async def run_once(self) -> Work:
-        if self._pages is None:
+        if self._remaining_pages is None:
             if self._clock.monotonic_s() < self._next_round_at_s:
                 return Work.IDLE
             self._start_round()
-            self._pages = pages_of_copies(self._replica)
-        page = next(self._pages, None)
+            self._remaining_pages = pages_of_copies(self._replica)
+        page = next(self._remaining_pages, None)
         if page is not None:
             await self._review_page(page)
         elif not self._drop_votes_of_moved_partitions():
@@ -75,16 +78,21 @@ class CopyReview(Component):
         self._round_cutoff_ms = self._lifecycle.passed_on_all_clocks_ms()
         self._is_round_complete = self._round_cutoff_ms > 0
         # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
-        met_before_ms = (
-            self._round_cutoff_ms - 2 * CHECK_DEADLINE_FRACTION * self._erasure_deadline_s * 1000
+        conflict_cutoff_ms = (
+            self._round_cutoff_ms
+            - 2 * CHECK_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s * 1000
         )
         self._replica.conflicts.erase_fingerprints(
-            lambda conflict: conflict.met_at_ms < met_before_ms
+            lambda conflict: conflict.met_at_ms < conflict_cutoff_ms
         )
 
     def _end_round(self) -> None:
-        self._pages = None
-        share = ROUND_DEADLINE_FRACTION if self._is_round_complete else CHECK_DEADLINE_FRACTION
+        self._remaining_pages = None
+        share = (
+            ROUND_INTERVAL_FRACTION_OF_DEADLINE
+            if self._is_round_complete
+            else CHECK_INTERVAL_FRACTION_OF_DEADLINE
+        )
         self._next_round_at_s = self._round_started_at_s + share * self._erasure_deadline_s
         if self._is_round_complete:
             self.processed_until_ms = max(self.processed_until_ms, self._round_cutoff_ms)
@@ -103,7 +111,7 @@ class CopyReview(Component):
         for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
             self._is_round_complete &= any(map(_is_found_or_absent, responses))
-            for encoded in filter(None, map(record_in, responses)):
+            for encoded in filter(None, map(record_from_response, responses)):
                 tombstone = _decode_or_empty(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
                     break
@@ -115,10 +123,10 @@ class CopyReview(Component):
         if ends_ms is None or ends_ms > lifecycle.passed_on_all_clocks_ms():
             return False
         if tombstone is None and ends_ms // lifecycle.bucket_ms < lifecycle.first_retained_bucket():
-            self._drop(copy, None, ends_ms)
+            self._drop_copy_content(copy, None, ends_ms)
         elif tombstone is not None and self._replica.format.allows_v2:
             erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
-            self._drop(copy, erased, ends_ms)
+            self._drop_copy_content(copy, erased, ends_ms)
         else:
             return False
         return True
@@ -127,12 +135,12 @@ class CopyReview(Component):
         assert record.create is not None
         if not tombstone.erased or tombstone.purge_at_ms <= record.create.created_at_ms:
             return False
-        self._drop(
+        self._drop_copy_content(
             copy, tombstone, self._lifecycle.estimate_erasure_time_ms(record.create, tombstone)
         )
         return True
 
-    def _drop(self, copy: Copy, tombstone: Tombstone | None, ended_ms: int) -> None:
+    def _drop_copy_content(self, copy: Copy, tombstone: Tombstone | None, ended_ms: int) -> None:
         copy.drop(tombstone)
         self._replica.residue.mark(SLOTS[copy.location], ended_ms)
 

@@ -26,7 +26,7 @@ from kvnode.record import merge
 from kvnode.replica.quarantine import QuarantinedCopy, State
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import is_absent, record_in
+from kvnode.services.delivery import is_absent, record_from_response
 from kvnode.services.service import Work
 
 #: Copies examined per call of ``run_once``.
@@ -55,10 +55,12 @@ class StaleCopyResolver(Component):
         unresolved = [copy for copy in copies if copy.state is State.ASKED]
         pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
         orphans_before = self._replica.quarantine.counts[State.ORPHAN]
-        epochs = [self._purge_state_token(copy.document_id) for copy in unresolved]
-        for copy, outcomes, before in zip(unresolved, pending, epochs, strict=True):
+        state_versions = [
+            self._purge_and_region_state_version(copy.document_id) for copy in unresolved
+        ]
+        for copy, outcomes, before in zip(unresolved, pending, state_versions, strict=True):
             responses = [await outcome for outcome in outcomes.values()]
-            if self._purge_state_token(copy.document_id) == before:
+            if self._purge_and_region_state_version(copy.document_id) == before:
                 self._merge_or_mark_orphan(copy, responses)
         await self._replica.durable()
         if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:
@@ -66,7 +68,7 @@ class StaleCopyResolver(Component):
         return Work.BUSY if self._resume_after_id else Work.IDLE
 
     def _merge_or_mark_orphan(self, copy: QuarantinedCopy, outcomes: Sequence[Outcome]) -> None:
-        known = [record for record in map(record_in, outcomes) if record is not None]
+        known = [record for record in map(record_from_response, outcomes) if record is not None]
         try:
             if known:
                 copies = [decode(copy.document_id, encoded) for encoded in (copy.encoded, *known)]

@@ -19,7 +19,7 @@ from typing import Final
 
 from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.removal.erasure import check_interval_s
+from kvnode.services.removal.erasure import erasure_check_interval_s
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId
@@ -40,19 +40,19 @@ class Sweep(Component):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self.interval_s = check_interval_s(context.settings.lifecycle)
+        self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
         self.expired_count = 0
         self.purged_count = 0
         self._last_logged_counts = (0, 0)
         #: For each family, the most recently removed ids, oldest first. Each maps to a time that
         #: had certainly passed at its removal. A document created after that time is a new one
         #: under the same key.
-        self.sampled: dict[Family, dict[DocumentId, int]] = {
+        self.sampled_ids: dict[Family, dict[DocumentId, int]] = {
             DELETED: {},
             EXPIRING: {},
         }
         #: For each partition, the number of records removed since its last compaction.
-        self.removed: dict[int, int] = {}
+        self.removed_count_by_partition: dict[int, int] = {}
         self._next_partition = 0
 
     async def run_once(self) -> Work:
@@ -85,7 +85,7 @@ class Sweep(Component):
         ends = [(number + 1) * forest.bucket_ms for number in numbers if number is not None]
         return min([self._clock.wall_ms(), *ends])
 
-    def is_due(self, partition: int) -> bool:
+    def has_removable_records(self, partition: int) -> bool:
         """Return whether a partition has expired records or purged tombstones left to remove."""
         lifecycle = self._replica.lifecycle
         return bool(
@@ -144,7 +144,9 @@ class Sweep(Component):
         return len(found) + corrected
 
     def count_removed_records(self, partition: int, count: int) -> None:
-        self.removed[partition] = self.removed.get(partition, 0) + count
+        self.removed_count_by_partition[partition] = (
+            self.removed_count_by_partition.get(partition, 0) + count
+        )
 
     def _log_progress(self) -> None:
         purged, expired = (
@@ -157,12 +159,14 @@ class Sweep(Component):
             self._log.info("document.expired", documents=expired)
         self._last_logged_counts = (self.purged_count, self.expired_count)
 
-    def sample_removed_id(self, family: Family, document_id: DocumentId, before_ms: int) -> None:
+    def sample_removed_id(
+        self, family: Family, document_id: DocumentId, removal_time_ms: int
+    ) -> None:
         """Add a removed document's id to the sample that ``RemovalVerifier`` checks.
 
         If the sample is full, its oldest id is evicted.
         """
-        sampled = self.sampled[family]
-        sampled[document_id] = before_ms
+        sampled = self.sampled_ids[family]
+        sampled[document_id] = removal_time_ms
         if len(sampled) > _SAMPLE_SIZE:
             del sampled[next(iter(sampled))]

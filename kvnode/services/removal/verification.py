@@ -10,7 +10,7 @@ from typing import Final
 from kvnode.codec import DELETED, LASTING, lifetime_of
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import is_absent, record_in
+from kvnode.services.delivery import is_absent, record_from_response
 from kvnode.services.integrity import is_valid
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
@@ -35,21 +35,21 @@ class RemovalVerifier(Component):
     async def run_once(self) -> Work:
         # Take the ids out first, because the sweep continues in the meantime and may evict them.
         taken = [
-            (family, document_id, before_ms)
-            for family, sampled in self._sweep.sampled.items()
-            for document_id, before_ms in list(sampled.items())[:_IDS_PER_RUN]
+            (family, document_id, removal_time_ms)
+            for family, sampled in self._sweep.sampled_ids.items()
+            for document_id, removal_time_ms in list(sampled.items())[:_IDS_PER_RUN]
         ]
         for family, document_id, _ in taken:
-            del self._sweep.sampled[family][document_id]
+            del self._sweep.sampled_ids[family][document_id]
         pending = [self._fetch_from_replicas(document_id) for _, document_id, _ in taken]
-        for (family, document_id, before_ms), outcomes in zip(taken, pending, strict=True):
+        for (family, document_id, removal_time_ms), outcomes in zip(taken, pending, strict=True):
             responses = {node: await response for node, response in outcomes.items()}
             if self._replica.owns(partition_of(document_id, self._rings.partitions)):
                 responses[self._node] = list(self._replica.fetch(document_id, None))
             live = [
                 node
                 for node, response in responses.items()
-                if self._has_surviving_copy(document_id, response, before_ms)
+                if self._has_surviving_copy(document_id, response, removal_time_ms)
             ]
             if live:
                 self.surviving_copy_count += 1
@@ -58,23 +58,23 @@ class RemovalVerifier(Component):
             elif all(map(is_absent, responses.values())):
                 self.verified_count += 1
             else:
-                self._sweep.sample_removed_id(family, document_id, before_ms)
+                self._sweep.sample_removed_id(family, document_id, removal_time_ms)
         return Work.IDLE
 
     def _has_surviving_copy(
-        self, document_id: DocumentId, response: Outcome, before_ms: int
+        self, document_id: DocumentId, response: Outcome, removal_time_ms: int
     ) -> bool:
         """Return whether a FETCH response has a live copy of a document that this node removed.
 
-        A document created after ``before_ms`` does not count, because it is a new one with the same
-        key.
+        A document created after ``removal_time_ms`` does not count, because it is a new one with
+        the same key.
         """
-        encoded = record_in(response)
+        encoded = record_from_response(response)
         if encoded is None or not is_valid(document_id, encoded):
             # A corrupt copy proves nothing, so the replica is queried again later.
             return False
         lifetime = lifetime_of(encoded)
-        if lifetime.family is DELETED or lifetime.created_at_ms > before_ms:
+        if lifetime.family is DELETED or lifetime.created_at_ms > removal_time_ms:
             return False
-        past_ms = max(before_ms, self._replica.lifecycle.passed_on_all_clocks_ms())
+        past_ms = max(removal_time_ms, self._replica.lifecycle.passed_on_all_clocks_ms())
         return lifetime.family is LASTING or lifetime.ends_at_ms > past_ms

@@ -26,12 +26,12 @@ from kvnode.errors import StoreError
 from kvnode.ports import PAGE_BYTES
 from kvnode.record import Record, Tombstone
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.removal.erasure import check_interval_s
+from kvnode.services.removal.erasure import erasure_check_interval_s
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 
 #: The longest time between two rounds, as a fraction of the erasure deadline.
-ROUND_DEADLINE_FRACTION: Final = 1 / 4
+ROUND_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 4
 _INTERVAL_TO_SCAN_TIME_RATIO: Final = 20
 #: The limits of one call of ``run_once``. A call blocks clients, so it takes only about 1 ms.
 _RECORDS_PER_RUN: Final = 32
@@ -47,8 +47,10 @@ class RecoveryWindow(Component):
         super().__init__(context)
         lifecycle = context.settings.lifecycle
         self._lifecycle = context.replica.lifecycle
-        self.interval_s = check_interval_s(lifecycle)
-        self._round_interval_max_s = ROUND_DEADLINE_FRACTION * lifecycle.erasure_deadline_s
+        self.interval_s = erasure_check_interval_s(lifecycle)
+        self._round_interval_max_s = (
+            ROUND_INTERVAL_FRACTION_OF_DEADLINE * lifecycle.erasure_deadline_s
+        )
         self._next_round_at_s = -inf
         self._current_round: Iterator[None] | None = None
         #: For each partition and bucket number, the bucket's digest at its last scan, and the time
@@ -75,20 +77,20 @@ class RecoveryWindow(Component):
 
     def _run_round(self) -> Iterator[None]:
         """Scan all partitions once for content to erase, and yield after each small batch."""
-        started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.passed_on_all_clocks_ms()
-        erased_before, seen = self.erased_count, 0
+        started_s, cutoff_ms = self._clock.monotonic_s(), self._lifecycle.passed_on_all_clocks_ms()
+        erased_before, bucket_count = self.erased_count, 0
         for partition in range(self._rings.partitions):
             digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
             scanned = {
                 number: known
                 for number, known in self._scanned_buckets.pop(partition, {}).items()
-                if digests.get(number) == known[0] and known[1] > past_ms
+                if digests.get(number) == known[0] and known[1] > cutoff_ms
             }
-            seen += len(digests)
-            if len(scanned) < len(digests) or seen >= _BUCKETS_PER_RUN:
+            bucket_count += len(digests)
+            if len(scanned) < len(digests) or bucket_count >= _BUCKETS_PER_RUN:
                 # The digests include records that are not durable yet, which a scan would miss.
                 # Yielding makes the caller wait until they are.
-                seen = 0
+                bucket_count = 0
                 yield
             for number in [number for number in digests if number not in scanned]:
                 ends_ms = inf
@@ -98,7 +100,7 @@ class RecoveryWindow(Component):
                 scanned[number] = digests[number], ends_ms
             if scanned:
                 self._scanned_buckets[partition] = scanned
-        self.processed_until_ms = max(self.processed_until_ms, past_ms)
+        self.processed_until_ms = max(self.processed_until_ms, cutoff_ms)
         if erased := self.erased_count - erased_before:
             self._log.info("recovery_window.ended", documents=erased)
         round_interval_s = self._round_interval_max_s
@@ -108,7 +110,7 @@ class RecoveryWindow(Component):
                 _INTERVAL_TO_SCAN_TIME_RATIO * (self._clock.monotonic_s() - started_s),
             )
         # With a wrong clock there is no confirmed time, so the round did nothing and is repeated.
-        self._next_round_at_s = started_s + (round_interval_s if past_ms > 0 else 0)
+        self._next_round_at_s = started_s + (round_interval_s if cutoff_ms > 0 else 0)
 
     def _erase_overdue_content(self, bucket: Bucket) -> Iterator[float]:
         """Erase the overdue content in one time bucket of deleted records, a page at a time.
@@ -118,7 +120,7 @@ class RecoveryWindow(Component):
         """
         records, after = self._replica.records, b""
         while page := records.entries_in_bucket(bucket, after, _RECORDS_PER_RUN):
-            past_ms, earliest_ms, size_bytes = self._lifecycle.passed_on_all_clocks_ms(), inf, 0
+            cutoff_ms, earliest_ms, size_bytes = self._lifecycle.passed_on_all_clocks_ms(), inf, 0
             for after, _ in page:
                 try:
                     stored = records.latest(after)
@@ -127,21 +129,23 @@ class RecoveryWindow(Component):
                     # The scrub replaces a corrupt record, so it is read again in the next round.
                     earliest_ms = 0
                     continue
-                earliest_ms = min(earliest_ms, self._erase_if_window_ended(after, record, past_ms))
+                earliest_ms = min(
+                    earliest_ms, self._erase_if_window_ended(after, record, cutoff_ms)
+                )
                 size_bytes += len(stored or b"")
                 if size_bytes >= PAGE_BYTES:
                     break
             yield earliest_ms
 
-    def _erase_if_window_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
-        """Erase a deleted record's content if its recovery window or TTL ended by ``past_ms``.
+    def _erase_if_window_ended(self, document_id: bytes, record: Record, cutoff_ms: int) -> float:
+        """Erase a deleted record's content if its recovery window or TTL ended by ``cutoff_ms``.
 
         If the content is not due yet, returns the time at which it will be. Otherwise returns inf.
         """
         tombstone, ends_ms = record.tombstone, self._lifecycle.content_expiry_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:
             return inf
-        if ends_ms > past_ms:
+        if ends_ms > cutoff_ms:
             return ends_ms
         erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
         self._replica.erase_stored(document_id, erased)

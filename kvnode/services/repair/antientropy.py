@@ -22,7 +22,7 @@ import msgspec
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.jobs import Job, JobState
-from kvnode.services.repair.exchange import PeerLost, RepairSession, RepairStats
+from kvnode.services.repair.exchange import RepairAborted, RepairSession, RepairStats
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
@@ -35,25 +35,25 @@ _ATTEMPTS_MAX: Final = 3
 _POLL_INTERVAL_S: Final = 0.25
 
 
-class Round(msgspec.Struct):
+class RepairRound(msgspec.Struct):
     """The schedule and progress of the repair rounds with one peer."""
 
     #: The partitions that both nodes replicate.
-    shared: tuple[int, ...]
+    shared_partitions: tuple[int, ...]
     interval_s: float
     due_s: float
     #: The partitions that the current round has yet to repair.
-    left: deque[int]
+    remaining_partitions: deque[int]
     #: For each partition, the attempts in this round after which it still differed.
     failed_attempts: dict[int, int]
     #: When the current round started, in Unix milliseconds, or 0 if it has not started.
     started_ms: int = 0
     backoff: Backoff = msgspec.field(default_factory=Backoff)
     #: When the last complete round started, in Unix milliseconds, or 0 if there was none.
-    complete_ms: int = 0
+    last_complete_started_ms: int = 0
 
     def is_due(self, now_s: float) -> bool:
-        return bool(self.shared) and self.due_s <= now_s
+        return bool(self.shared_partitions) and self.due_s <= now_s
 
 
 class AntiEntropy(Component):
@@ -76,12 +76,12 @@ class AntiEntropy(Component):
         self._transfer_peers = transfer_peers
         # A random delay keeps the nodes from repairing simultaneously after a full restart.
         self._initial_delay_fraction = context.entropy.uniform(0.0, 1.0)
-        self.rounds: dict[NodeId, Round] = {}
+        self.rounds: dict[NodeId, RepairRound] = {}
         self.totals = RepairStats()
         self._repair_job: Job | None = None
         #: The peers that the operator's repair job is still waiting for.
-        self._peers_pending_for_job: dict[NodeId, None] = {}
-        self._totals_before_job = RepairStats()
+        self._peers_left_in_repair_job: dict[NodeId, None] = {}
+        self._stats_at_job_start = RepairStats()
         self.layout_changed()
 
     def layout_changed(self) -> None:
@@ -100,10 +100,12 @@ class AntiEntropy(Component):
         for peer, partitions in sorted(shared.items()):
             interval_s = local_s if self._rings.region_of[peer] == self._region else remote_s
             first_s = now_s + self._initial_delay_fraction * interval_s
-            round_ = self.rounds.get(peer) or Round((), interval_s, first_s, deque(), {})
-            round_.shared = tuple(partitions)
+            round_ = self.rounds.get(peer) or RepairRound((), interval_s, first_s, deque(), {})
+            round_.shared_partitions = tuple(partitions)
             kept = frozenset(partitions)
-            round_.left = deque(partition for partition in round_.left if partition in kept)
+            round_.remaining_partitions = deque(
+                partition for partition in round_.remaining_partitions if partition in kept
+            )
             rounds[peer] = round_
         self.rounds = rounds
 
@@ -115,15 +117,19 @@ class AntiEntropy(Component):
         now_s = self._clock.monotonic_s()
         for peer in self._active_peers():
             round_ = self.rounds[peer]
-            round_.left.clear()
+            round_.remaining_partitions.clear()
             round_.started_ms = 0
             round_.due_s = now_s
             round_.backoff.reset()
-            self._peers_pending_for_job[peer] = None
+            self._peers_left_in_repair_job[peer] = None
         if self._repair_job is None or self._repair_job.state is not JobState.RUNNING:
-            total = sum(len(self.rounds[peer].shared) for peer in self._peers_pending_for_job)
-            self._repair_job = self._jobs.begin("repair", total, self._peers_pending_for_job.clear)
-            self._totals_before_job = msgspec.structs.replace(self.totals)
+            total = sum(
+                len(self.rounds[peer].shared_partitions) for peer in self._peers_left_in_repair_job
+            )
+            self._repair_job = self._jobs.begin(
+                "repair", total, self._peers_left_in_repair_job.clear
+            )
+            self._stats_at_job_start = msgspec.structs.replace(self.totals)
         self._update_job(self._repair_job)
         return self._repair_job
 
@@ -133,24 +139,24 @@ class AntiEntropy(Component):
         return [
             peer
             for peer, round_ in self.rounds.items()
-            if round_.shared and not is_gone(region_of[peer])
+            if round_.shared_partitions and not is_gone(region_of[peer])
         ]
 
     def _update_job(self, job: Job) -> None:
         active = self._active_peers()
-        for peer in [peer for peer in self._peers_pending_for_job if peer not in active]:
-            del self._peers_pending_for_job[peer]
+        for peer in [peer for peer in self._peers_left_in_repair_job if peer not in active]:
+            del self._peers_left_in_repair_job[peer]
         left = sum(
-            len(self.rounds[peer].left) or len(self.rounds[peer].shared)
-            for peer in self._peers_pending_for_job
+            len(self.rounds[peer].remaining_partitions) or len(self.rounds[peer].shared_partitions)
+            for peer in self._peers_left_in_repair_job
         )
         job.done = job.total - left
         job.detail = {
-            "peers": list(self._peers_pending_for_job),
-            "pushed": self.totals.pushed - self._totals_before_job.pushed,
-            "pulled": self.totals.pulled - self._totals_before_job.pulled,
+            "peers": list(self._peers_left_in_repair_job),
+            "pushed": self.totals.pushed - self._stats_at_job_start.pushed,
+            "pulled": self.totals.pulled - self._stats_at_job_start.pulled,
         }
-        if not self._peers_pending_for_job:
+        if not self._peers_left_in_repair_job:
             self._jobs.end(job)
 
     async def run_once(self) -> Work:
@@ -161,14 +167,14 @@ class AntiEntropy(Component):
         for peer, round_ in list(self.rounds.items()):
             if not (has_priority_work or round_.is_due(now_s)):
                 continue
-            if not self._is_up(peer) or now_s < round_.backoff.until_s:
+            if not self._is_up(peer) or now_s < round_.backoff.retry_at_s:
                 continue
             priority = self._ledger.next_priority_batch(
-                peer, round_.shared, _PARTITIONS_PER_RUN, now_s
+                peer, round_.shared_partitions, _PARTITIONS_PER_RUN, now_s
             )
             if priority:
                 session = await self._run_session(peer, round_, priority)
-                self._ledger.clear_retry_delay(peer, session.unfinished)
+                self._ledger.clear_retry_delay(peer, session.unfinished_partitions)
             elif round_.is_due(now_s):
                 await self._continue_round(peer, round_)
             else:
@@ -181,35 +187,41 @@ class AntiEntropy(Component):
                 return Work.BUSY
         return Work.IDLE
 
-    async def _continue_round(self, peer: NodeId, round_: Round) -> None:
-        if not round_.left:
-            round_.left.extend(round_.shared)
+    async def _continue_round(self, peer: NodeId, round_: RepairRound) -> None:
+        if not round_.remaining_partitions:
+            round_.remaining_partitions.extend(round_.shared_partitions)
             round_.failed_attempts.clear()
             round_.started_ms = self._clock.wall_ms()
-        unit = [round_.left.popleft() for _ in range(min(_PARTITIONS_PER_RUN, len(round_.left)))]
-        session = await self._run_session(peer, round_, unit)
+        batch = [
+            round_.remaining_partitions.popleft()
+            for _ in range(min(_PARTITIONS_PER_RUN, len(round_.remaining_partitions)))
+        ]
+        session = await self._run_session(peer, round_, batch)
         if round_.backoff.wait_s or not round_.started_ms:
             # The peer stopped responding, or an operator has restarted the round.
             return
-        round_.left.extendleft(reversed(session.unfinished))
-        for partition in unit:
-            if partition not in session.complete and partition not in session.unfinished:
+        round_.remaining_partitions.extendleft(reversed(session.unfinished_partitions))
+        for partition in batch:
+            if (
+                partition not in session.repaired_partitions
+                and partition not in session.unfinished_partitions
+            ):
                 round_.failed_attempts[partition] = failed_attempts = (
                     round_.failed_attempts.get(partition, 0) + 1
                 )
                 if failed_attempts < _ATTEMPTS_MAX:
-                    round_.left.append(partition)
-        if not round_.left:
-            self._peers_pending_for_job.pop(peer, None)
+                    round_.remaining_partitions.append(partition)
+        if not round_.remaining_partitions:
+            self._peers_left_in_repair_job.pop(peer, None)
             round_.due_s = self._clock.monotonic_s() + round_.interval_s
             if all(
                 failed_attempts < _ATTEMPTS_MAX
                 for failed_attempts in round_.failed_attempts.values()
             ):
-                round_.complete_ms = round_.started_ms
+                round_.last_complete_started_ms = round_.started_ms
 
     async def _run_session(
-        self, peer: NodeId, round_: Round, partitions: Sequence[int]
+        self, peer: NodeId, round_: RepairRound, partitions: Sequence[int]
     ) -> RepairSession:
         session = RepairSession(self._context, peer, self.name)
         attempt = self._ledger.start_attempt(peer)
@@ -217,22 +229,22 @@ class AntiEntropy(Component):
             first_expiring = self._replica.lifecycle.first_bucket_to_compare()
             await session.run(partitions, first_expiring)
             round_.backoff.reset()
-        except PeerLost as lost:
-            round_.left.clear()
-            round_.backoff.fail(self._clock.monotonic_s())
+        except RepairAborted as lost:
+            round_.remaining_partitions.clear()
+            round_.backoff.record_failure(self._clock.monotonic_s())
             self._log.info("antientropy.postponed", peer=peer, reason=str(lost))
-        self._record_stats(peer, session.outcomes)
-        self._ledger.finish_attempt(attempt, session.complete, session.fenced_on_peer)
+        self._record_stats(peer, session.stats)
+        self._ledger.finish_attempt(attempt, session.repaired_partitions, session.fenced_on_peer)
         return session
 
-    def _record_stats(self, peer: NodeId, outcomes: RepairStats) -> None:
+    def _record_stats(self, peer: NodeId, stats: RepairStats) -> None:
         for field in RepairStats.__struct_fields__:
-            setattr(self.totals, field, getattr(self.totals, field) + getattr(outcomes, field))
-        if outcomes.pushed or outcomes.pulled or outcomes.quarantined:
+            setattr(self.totals, field, getattr(self.totals, field) + getattr(stats, field))
+        if stats.pushed or stats.pulled or stats.quarantined:
             self._log.info(
                 "replica.repaired",
                 peer=peer,
-                pushed=outcomes.pushed,
-                pulled=outcomes.pulled,
-                quarantined=outcomes.quarantined,
+                pushed=stats.pushed,
+                pulled=stats.pulled,
+                quarantined=stats.quarantined,
             )

@@ -56,7 +56,7 @@ from kvnode.storage.keys import Bucket, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 
 #: The most records in flight to or from the peer.
-_BATCH_RECORDS: Final = 128
+_RECORDS_PER_BATCH: Final = 128
 #: The size of the first batch of fetches when records may be large, since their size is not known
 #: in advance.
 _INITIAL_FETCH_BATCH_SIZE: Final = 8
@@ -65,11 +65,11 @@ _PREFETCHED_PAGES: Final = 16
 #: The most Merkle tree nodes in one request.
 _TREE_NODES_PER_REQUEST: Final = 1024
 #: The estimated size of a row of digests, and of one entry in a listing.
-_ROW_BYTES: Final = 32
-_ENTRY_BYTES: Final = 26
+_DIGEST_ROW_BYTES: Final = 32
+_LISTING_ENTRY_BYTES: Final = 26
 
 
-class Difference(msgspec.Struct):
+class RecordDifferences(msgspec.Struct):
     """The records that a repair must push, pull or quarantine so that two replicas match."""
 
     #: Records that the peer lacks, or has in a different state.
@@ -85,7 +85,7 @@ class Difference(msgspec.Struct):
     @property
     def is_full(self) -> bool:
         """Whether enough differences have accumulated to reconcile them as one batch."""
-        return len(self) >= _BATCH_RECORDS or sum(map(len, self.push.values())) >= PAGE_BYTES
+        return len(self) >= _RECORDS_PER_BATCH or sum(map(len, self.push.values())) >= PAGE_BYTES
 
     def add(
         self,
@@ -114,8 +114,8 @@ class Difference(msgspec.Struct):
             self.pull += missing
 
 
-class PeerLost(Exception):
-    """A repair was aborted because the peer failed or rejected a request.
+class RepairAborted(Exception):
+    """A repair was aborted because a request failed, or because the partition was fenced here.
 
     The records that were repaired before then are kept.
     """
@@ -135,53 +135,54 @@ class RepairStats(msgspec.Struct):
 class RepairSession(Component):
     """One anti-entropy repair of some partitions with one peer.
 
-    Its traffic counts toward the rate limit of the service named ``kind``.
+    Its traffic counts toward the rate limit of the service named ``service_name``.
     """
 
-    def __init__(self, context: ServiceContext, peer: NodeId, kind: str) -> None:
+    def __init__(self, context: ServiceContext, peer: NodeId, service_name: str) -> None:
         super().__init__(context)
         self._reader = TreeReader(context.replica)
         self._peer = peer
-        self._service_name = kind
-        self.outcomes = RepairStats()
+        self._service_name = service_name
+        self.stats = RepairStats()
         #: The partitions that matched or were fully repaired.
-        self.complete: list[int] = []
+        self.repaired_partitions: list[int] = []
         self.fenced_on_peer: list[int] = []
         #: The time bucket up to which both sides had purged tombstones when the current partition's
         #: repair started, or None before the first repair.
         self._purged_up_to_bucket: int | None = None
         #: The partitions that were left incomplete because the byte budget was exhausted.
-        self.unfinished: list[int] = []
+        self.unfinished_partitions: list[int] = []
         #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
-            _INITIAL_FETCH_BATCH_SIZE if self._replica.format.allows_v2 else _BATCH_RECORDS
+            _INITIAL_FETCH_BATCH_SIZE if self._replica.format.allows_v2 else _RECORDS_PER_BATCH
         )
 
     async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
-        """Compare and repair partitions. Raises PeerLost.
+        """Compare and repair partitions. Raises RepairAborted if the session can't continue.
 
-        The results are left in ``complete``, ``unfinished``, ``fenced_on_peer`` and ``outcomes``.
+        The results are left in ``repaired_partitions``, ``unfinished_partitions``,
+        ``fenced_on_peer`` and ``stats``.
         """
         try:
             rows = []
             for partition in partitions:
                 state = self._replica.lifecycle.purge_state(partition)
-                root = self._reader.root(partition, first_expiring)
+                root = self._reader.root_digest(partition, first_expiring)
                 rows.append([partition, state.purged_up_to, state.newest_deleted_ms, root])
             (differing,) = await self._request(
-                Op.COMPARE, [first_expiring, rows], _ROW_BYTES * len(rows)
+                Op.COMPARE, [first_expiring, rows], _DIGEST_ROW_BYTES * len(rows)
             )
-            self._count_transferred_bytes(_ROW_BYTES * len(differing))
+            self._count_transferred_bytes(_DIGEST_ROW_BYTES * len(differing))
             complete = dict.fromkeys(partitions)
             for row in differing:
                 partition, equal = self._compare_root(row, first_expiring)
-                succeeded = equal or await self._repair(partition, first_expiring)
+                succeeded = equal or await self._repair_partition(partition, first_expiring)
                 if not succeeded or partition in self.fenced_on_peer:
                     del complete[partition]
-            self.outcomes.compared += len(complete)
-            self.complete = list(complete)
+            self.stats.compared += len(complete)
+            self.repaired_partitions = list(complete)
         except (TypeError, ValueError, IndexError) as error:
-            raise PeerLost(f"malformed response: {error}") from error
+            raise RepairAborted(f"the peer sent a malformed repair response: {error}") from error
 
     def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
         """Record how far the peer has purged a partition, and compare the Merkle tree roots.
@@ -195,9 +196,9 @@ class RepairSession(Component):
             self.fenced_on_peer.append(partition)
         self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
         same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to
-        return partition, same_purge and root == self._reader.root(partition, first_expiring)
+        return partition, same_purge and root == self._reader.root_digest(partition, first_expiring)
 
-    async def _repair(self, partition: int, first_expiring: int) -> bool:
+    async def _repair_partition(self, partition: int, first_expiring: int) -> bool:
         """Repair one partition, and return whether that finished without any failure."""
         push = not self._replica.fenced[partition]
         # A node that no longer owns the partition still pushes its records
@@ -206,27 +207,27 @@ class RepairSession(Component):
         if not (push or pull):
             return False
         if self._purged_up_to_bucket is not None and self._is_rate_limit_reached():
-            self.unfinished.append(partition)
+            self.unfinished_partitions.append(partition)
             return False
         self._purged_up_to_bucket = self._replica.lifecycle.purge_state(partition).purged_up_to
         segments = deque(await self._differing_segments(partition, first_expiring))
-        difference, succeeded = Difference(), True
-        async with aclosing(self._pages(segments)) as pages:
+        difference, succeeded = RecordDifferences(), True
+        async with aclosing(self._iter_page_pairs(segments)) as pages:
             async for ours, theirs in pages:
                 difference.add(ours, theirs, push=push, pull=pull)
                 if not difference.is_full:
                     continue
                 succeeded &= await self._reconcile(partition, difference, pull=pull)
                 if difference.pull or self._is_rate_limit_reached():
-                    self.unfinished.append(partition)
+                    self.unfinished_partitions.append(partition)
                     return False
-                difference = Difference()
+                difference = RecordDifferences()
         succeeded &= await self._reconcile(partition, difference, pull=pull)
         if difference.pull:
-            self.unfinished.append(partition)
+            self.unfinished_partitions.append(partition)
         return succeeded
 
-    async def _pages(
+    async def _iter_page_pairs(
         self, segments: deque[Segment]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
         """Yield (local records, peer's digests) for the given Merkle tree ranges, page by page."""
@@ -240,7 +241,7 @@ class RepairSession(Component):
             segment, after, pending = prefetched.popleft()
             rows, *is_truncated = _require_response(await pending)
             theirs = {DocumentId(check_id(raw_id)): digest for raw_id, digest in rows}
-            self._count_transferred_bytes(_ENTRY_BYTES * len(theirs))
+            self._count_transferred_bytes(_LISTING_ENTRY_BYTES * len(theirs))
             upto = list(theirs)[-1] if is_truncated or len(theirs) == PAGE_ENTRIES else None
             ours, stopped_at = self._reader.list_page(segment, after, upto)
             # This side may have several pages in a range where the peer has few records.
@@ -264,12 +265,12 @@ class RepairSession(Component):
     async def _differing_segments(self, partition: int, first_expiring: int) -> list[Segment]:
         """Return a partition's time buckets and Merkle tree leaves that differ from the peer's."""
         reader = self._reader
-        our_buckets = reader.buckets(partition, first_expiring)
-        (rows,) = await self._request(Op.BUCKETS, [partition, first_expiring], _ROW_BYTES)
+        our_buckets = reader.bucket_digests(partition, first_expiring)
+        (rows,) = await self._request(Op.BUCKETS, [partition, first_expiring], _DIGEST_ROW_BYTES)
         for _, number, _ in rows:
             check_bucket(number)
         their_buckets = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
-        self._count_transferred_bytes(_ROW_BYTES * len(rows))
+        self._count_transferred_bytes(_DIGEST_ROW_BYTES * len(rows))
         segments: list[Segment] = [
             bucket
             for bucket in sorted({*our_buckets, *their_buckets})
@@ -279,10 +280,10 @@ class RepairSession(Component):
         while spans:
             requested, spans = spans[:_TREE_NODES_PER_REQUEST], spans[_TREE_NODES_PER_REQUEST:]
             wire = [[span.first, span.width] for span in requested]
-            (packed,) = await self._request(Op.TREE, [wire], _ROW_BYTES * len(wire))
+            (packed,) = await self._request(Op.TREE, [wire], _DIGEST_ROW_BYTES * len(wire))
             self._count_transferred_bytes(sum(map(len, packed)))
             for span, ours, digests in zip(
-                requested, reader.children(requested), packed, strict=True
+                requested, reader.child_digests(requested), packed, strict=True
             ):
                 our_digests, their_digests = digests_from_bytes(ours), digests_from_bytes(digests)
                 for child, our, their in zip(
@@ -292,25 +293,30 @@ class RepairSession(Component):
                         (segments if child.width == 1 else spans).append(child)
         return segments
 
-    async def _reconcile(self, partition: int, difference: Difference, *, pull: bool) -> bool:
+    async def _reconcile(
+        self, partition: int, difference: RecordDifferences, *, pull: bool
+    ) -> bool:
         """Merge the differing records on both sides, and return whether all succeeded.
 
         If large records exhaust the rate limit, fetching stops early, and the remaining ids stay in
         ``difference.pull``.
         """
         succeeded = True
-        for batch in _batches(difference.push):
+        for batch in _split_into_batches(difference.push):
             if self._replica.fenced[partition]:
-                raise PeerLost("this replica was fenced during the repair")
+                raise RepairAborted(
+                    f"partition {partition} was fenced during the repair, so this node may not "
+                    "send its records until it has been rebuilt"
+                )
             succeeded &= await self._push(batch, pull=pull)
         for document_id in difference.to_quarantine:
-            self.outcomes.quarantined += self._replica.quarantine_if_maybe_purged(document_id)
+            self.stats.quarantined += self._replica.quarantine_if_maybe_purged(document_id)
         # Reads see only durable state, and the partition may be unfenced right after this.
         if difference.to_quarantine:
             await self._replica.durable()
-        stop_bytes = self.outcomes.size_bytes + LISTING_RECORD_BYTES_MAX
+        stop_bytes = self.stats.size_bytes + LISTING_RECORD_BYTES_MAX
         while difference.pull:
-            if self.outcomes.size_bytes > stop_bytes and self._is_rate_limit_reached():
+            if self.stats.size_bytes > stop_bytes and self._is_rate_limit_reached():
                 return False
             ids, difference.pull = (
                 difference.pull[: self._fetch_batch_size],
@@ -324,15 +330,15 @@ class RepairSession(Component):
         self._count_transferred_bytes(sum(map(len, records.values())))
         rows = [(self._peer, document_id, encoded) for document_id, encoded in records.items()]
         outcomes = await deliver(
-            self._merges, rows, self._deadline_s(), sender_purged=self._purged_up_to_bucket
+            self._merges, rows, self._request_deadline_s(), sender_purged=self._purged_up_to_bucket
         )
-        for document_id, held in zip(records, outcomes, strict=True):
-            if isinstance(held, Lost):
-                succeeded &= held.code == UnsupportedFormat.code
+        for document_id, outcome in zip(records, outcomes, strict=True):
+            if isinstance(outcome, Lost):
+                succeeded &= outcome.code == UnsupportedFormat.code
                 continue
-            self.outcomes.pushed += 1
-            if held is not None and pull:
-                succeeded &= self._merge_from_peer(document_id, held)
+            self.stats.pushed += 1
+            if outcome is not None and pull:
+                succeeded &= self._merge_from_peer(document_id, outcome)
         await self._replica.durable()
         return succeeded
 
@@ -341,15 +347,17 @@ class RepairSession(Component):
             (document_id, self._requester.send(self._peer, Op.FETCH, [document_id, None]))
             for document_id in ids
         ]
-        succeeded, before_bytes = True, self.outcomes.size_bytes
+        succeeded, before_bytes = True, self.stats.size_bytes
         for document_id, future in pending:
             response = await future
             if isinstance(response, Lost):
                 succeeded = False
             elif response[0] == FetchResult.FOUND:
                 succeeded &= self._merge_from_peer(document_id, response[1])
-        fitting = len(ids) * PAGE_BYTES // max(1, self.outcomes.size_bytes - before_bytes)
-        self._fetch_batch_size = max(1, min(fitting, 2 * self._fetch_batch_size, _BATCH_RECORDS))
+        fitting = len(ids) * PAGE_BYTES // max(1, self.stats.size_bytes - before_bytes)
+        self._fetch_batch_size = max(
+            1, min(fitting, 2 * self._fetch_batch_size, _RECORDS_PER_BATCH)
+        )
         await self._replica.durable()
         return succeeded
 
@@ -367,33 +375,33 @@ class RepairSession(Component):
         except StoreError:
             # The record is corrupt, or the disk is overloaded. The next session finds it again.
             return False
-        self.outcomes.pulled += 1
+        self.stats.pulled += 1
         return True
 
     def _is_rate_limit_reached(self) -> bool:
         return self._budget.allowed_bytes(self._service_name, self._clock.monotonic_s()) <= 0
 
     def _count_transferred_bytes(self, size_bytes: int) -> None:
-        self.outcomes.size_bytes += size_bytes
+        self.stats.size_bytes += size_bytes
         self._budget.spend(self._service_name, size_bytes)
 
     async def _request(self, op: Op, fields: Fields, size_bytes: int) -> Fields:
         return _require_response(await self._send(op, fields, size_bytes))
 
     def _send(
-        self, op: Op, fields: Fields, size_bytes: int = _ROW_BYTES
+        self, op: Op, fields: Fields, size_bytes: int = _DIGEST_ROW_BYTES
     ) -> "asyncio.Future[Outcome]":
         self._count_transferred_bytes(size_bytes)
         return self._requester.send(self._peer, op, fields, size_bytes)
 
 
-def _batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, bytes]]:
+def _split_into_batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, bytes]]:
     batch: dict[DocumentId, bytes] = {}
     size_bytes = 0
     for document_id, encoded in records.items():
         batch[document_id] = encoded
         size_bytes += len(encoded)
-        if len(batch) == _BATCH_RECORDS or size_bytes >= PAGE_BYTES:
+        if len(batch) == _RECORDS_PER_BATCH or size_bytes >= PAGE_BYTES:
             yield batch
             batch, size_bytes = {}, 0
     if batch:
@@ -402,5 +410,5 @@ def _batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, b
 
 def _require_response(outcome: Outcome) -> Fields:
     if isinstance(outcome, Lost):
-        raise PeerLost(f"{outcome.code}: {outcome.detail}")
+        raise RepairAborted(f"{outcome.code}: {outcome.detail}")
     return outcome

@@ -54,16 +54,16 @@ class _Delivery(NamedTuple):
 
     receiver: NodeId
     document_id: DocumentId
-    value: bytes
+    encoded_hint: bytes
     #: The outcome to count if the receiver accepts the hint.
-    fate: HintRemovalReason
+    removal_reason: HintRemovalReason
 
 
 class _TargetState(msgspec.Struct):
     """The state of hint delivery to one target node."""
 
     #: The id after which the next batch starts. It is empty between rounds.
-    after: bytes = b""
+    resume_after_id: bytes = b""
     backoff: Backoff = msgspec.field(default_factory=Backoff)
     in_flight: asyncio.Task[None] | None = None
     #: Whether all hints must be scanned, because the layout may have changed since the last round
@@ -98,7 +98,7 @@ class Handoff(Component):
     def backoff_remaining_s(self, target: NodeId) -> float:
         """Return the time until a failed target is retried, or 0 if it is not in backoff."""
         state = self._target_states.get(target)
-        return max(0.0, state.backoff.until_s - self._clock.monotonic_s()) if state else 0.0
+        return max(0.0, state.backoff.retry_at_s - self._clock.monotonic_s()) if state else 0.0
 
     async def run_once(self) -> Work:
         work = self._start_batches()
@@ -144,9 +144,9 @@ class Handoff(Component):
                 return Work.THROTTLED if work is Work.IDLE else work
             batch = self._next_batch(target, max(1, left_bytes // (len(ready) - number)))
             state = self._target_states[target]
-            work = Work.BUSY if batch or state.after else work
+            work = Work.BUSY if batch or state.resume_after_id else work
             if batch:
-                self._budget.spend(self.name, sum(len(delivery.value) for delivery in batch))
+                self._budget.spend(self.name, sum(len(delivery.encoded_hint) for delivery in batch))
                 self._last_served_target = target
                 state.in_flight = asyncio.get_running_loop().create_task(
                     self._deliver(target, batch), name=f"handoff to {target}"
@@ -171,14 +171,14 @@ class Handoff(Component):
         hints and moved partitions (rules 5 and 6).
         """
         state = self._target_states[target]
-        if state.in_flight or self._clock.monotonic_s() < state.backoff.until_s:
+        if state.in_flight or self._clock.monotonic_s() < state.backoff.retry_at_s:
             return False
         # A round that has started is finished even if its target goes down, so that the age of the
         # oldest hint is known.
         certainly_passed_ms = self._replica.clock_guard.certainly_passed_ms()
         is_due = (
             state.needs_scan
-            or state.after
+            or state.resume_after_id
             or self._hints.is_age_check_due(target, certainly_passed_ms)
         )
         is_member = target in self._rings.layouts[self._region].ids
@@ -191,48 +191,52 @@ class Handoff(Component):
         """
         state, hints, now_ms = self._target_states[target], self._hints, self._clock.wall_ms()
         certainly_passed_ms = self._replica.clock_guard.certainly_passed_ms()
-        if not state.after:
+        if not state.resume_after_id:
             state.needs_scan = False
             hints.start_age_check(target, now_ms)
         batch: list[_Delivery] = []
         dropped: Counter[HintRemovalReason] = Counter()
-        kept = 0
-        found = hints.page_after(target, state.after, HINTS_PER_BATCH)
-        for document_id, value in found:
+        kept_count = 0
+        found = hints.page_after(target, state.resume_after_id, HINTS_PER_BATCH)
+        for document_id, encoded_hint in found:
             if size_bytes <= 0:
                 break
-            state.after = document_id
-            held_at_ms, record = decode_hint(value)
+            state.resume_after_id = document_id
+            stored_at_ms, record = decode_hint(encoded_hint)
             partition = partition_of(document_id, self._rings.partitions)
-            is_expired = hints.is_expired(held_at_ms, certainly_passed_ms)
+            is_expired = hints.is_expired(stored_at_ms, certainly_passed_ms)
             is_moved = target not in self._rings.owners_in(self._region, partition)
-            fate: HintRemovalReason = "expired" if is_expired and not is_moved else "delivered"
+            removal_reason: HintRemovalReason = (
+                "expired" if is_expired and not is_moved else "delivered"
+            )
             if is_corrupt(document_id, record):
                 # Check locally, because a target's "corrupt record" error may refer to its own
                 # copy.
-                fate = "corrupt"
-            if fate == "corrupt" or (
+                removal_reason = "corrupt"
+            if removal_reason == "corrupt" or (
                 (is_expired or is_moved) and self._is_stored_locally(document_id, record)
             ):
-                dropped[fate] += hints.remove_hint(target, document_id, value, fate)
+                dropped[removal_reason] += hints.remove_hint(
+                    target, document_id, encoded_hint, removal_reason
+                )
                 continue
             if is_expired:
                 hints.schedule_age_check(target, certainly_passed_ms)
             else:
-                hints.update_oldest_hint_time(target, held_at_ms)
+                hints.update_oldest_hint_time(target, stored_at_ms)
             receiver = self._choose_receiver(None if is_expired or is_moved else target, partition)
             if receiver is not None:
-                batch.append(_Delivery(receiver, document_id, value, fate))
-                size_bytes -= len(value)
+                batch.append(_Delivery(receiver, document_id, encoded_hint, removal_reason))
+                size_bytes -= len(encoded_hint)
             elif is_expired or is_moved:
-                kept += 1
+                kept_count += 1
                 state.needs_scan = state.needs_scan or is_moved
         else:
             if is_last_page(found, HINTS_PER_BATCH):
-                state.after = b""
-        self._log_results(target, dropped, kept)
-        if kept and not batch:
-            state.backoff.fail(self._clock.monotonic_s())
+                state.resume_after_id = b""
+        self._log_results(target, dropped, kept_count)
+        if kept_count and not batch:
+            state.backoff.record_failure(self._clock.monotonic_s())
         return batch
 
     def _choose_receiver(self, target: NodeId | None, partition: PartitionId) -> NodeId | None:
@@ -257,9 +261,9 @@ class Handoff(Component):
             return False
 
     async def _deliver(self, target: NodeId, batch: list[_Delivery]) -> None:
-        deadline_s = min(self._deadline_s(), self._flush_deadline_s)
+        deadline_s = min(self._request_deadline_s(), self._flush_deadline_s)
         records = [
-            (delivery.receiver, delivery.document_id, decode_hint(delivery.value)[1])
+            (delivery.receiver, delivery.document_id, decode_hint(delivery.encoded_hint)[1])
             for delivery in batch
         ]
         outcomes = await deliver(self._merges, records, deadline_s)
@@ -272,31 +276,41 @@ class Handoff(Component):
             if isinstance(held, Lost):
                 lost.append((delivery, held))
             else:
-                arrived[delivery.fate] += 1
-                self._hints.remove_hint(target, delivery.document_id, delivery.value, delivery.fate)
+                arrived[delivery.removal_reason] += 1
+                self._hints.remove_hint(
+                    target, delivery.document_id, delivery.encoded_hint, delivery.removal_reason
+                )
         await self._replica.durable()
         state.needs_scan = state.needs_scan or any(
             delivery.receiver != target for delivery, _ in lost
         )
         moved = any(delivery.receiver != target for delivery in batch)
         self._log_results(
-            target, arrived, sum(delivery.fate == "expired" for delivery, _ in lost), moved=moved
+            target,
+            arrived,
+            sum(delivery.removal_reason == "expired" for delivery, _ in lost),
+            moved=moved,
         )
         if arrived:
             state.backoff.reset()
         else:
-            state.backoff.fail(self._clock.monotonic_s())
+            state.backoff.record_failure(self._clock.monotonic_s())
             reason, wait_s = lost[-1][1].code, state.backoff.wait_s
             self._log.info("handoff.postponed", target=target, reason=reason, wait_s=wait_s)
 
     def _log_results(
-        self, target: NodeId, ended: Counter[HintRemovalReason], kept: int, *, moved: bool = False
+        self,
+        target: NodeId,
+        removed_counts: Counter[HintRemovalReason],
+        kept_count: int,
+        *,
+        moved: bool = False,
     ) -> None:
-        for fate, count in (+ended).items():
-            if fate == "delivered":
+        for removal_reason, count in (+removed_counts).items():
+            if removal_reason == "delivered":
                 to_others = {"moved": True} if moved else {}
                 self._log.info("hint.delivered", target=target, hints=count, **to_others)
             else:
-                self._log.warning("hint.dropped", reason=fate, target=target, hints=count)
-        if kept:
-            self._log.warning("hint.kept", reason="no replica has the document", hints=kept)
+                self._log.warning("hint.dropped", reason=removal_reason, target=target, hints=count)
+        if kept_count:
+            self._log.warning("hint.kept", reason="no replica has the document", hints=kept_count)

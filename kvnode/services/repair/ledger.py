@@ -62,7 +62,7 @@ class RepairLedger(Component):
         #: The sequence number of the latest attempt (rule 1).
         self.sequence = 0
         #: For each partition and peer, the sequence number of the last complete repair.
-        self._last_completed_sequence: dict[tuple[int, NodeId], int] = {}
+        self._last_completed_attempt_number: dict[tuple[int, NodeId], int] = {}
         #: For each peer, the partitions for which a repair has been requested.
         self._requested_partitions: dict[NodeId, dict[int, None]] = {}
         #: The sequence number at the time when partitions were last fenced.
@@ -73,9 +73,9 @@ class RepairLedger(Component):
         #: For each peer and partition, the time of the last priority repair.
         self._last_attempt_at_s: dict[NodeId, dict[int, float]] = {}
 
-    def is_complete(self, partition: int, peer: NodeId, since: int) -> bool:
+    def was_repaired_since(self, partition: int, peer: NodeId, since: int) -> bool:
         """Return whether a partition was repaired with a peer after sequence number ``since``."""
-        return self._last_completed_sequence.get((partition, peer), 0) > since
+        return self._last_completed_attempt_number.get((partition, peer), 0) > since
 
     def request(self, partition: int, peer: NodeId) -> None:
         """Request a repair of a partition with a peer ahead of the regular schedule."""
@@ -83,7 +83,7 @@ class RepairLedger(Component):
 
     def layout_changed(self) -> None:
         """Discard all completed and requested repairs, after a layout change (rule 3)."""
-        self._last_completed_sequence.clear()
+        self._last_completed_attempt_number.clear()
         self._requested_partitions.clear()
         for repair in self._replica.hints.pending_repairs():
             if not self._both_nodes_are_replicas(repair):
@@ -128,7 +128,7 @@ class RepairLedger(Component):
 
     def _check_and_request_repairs(self, region: str, partition: int, since: int) -> bool:
         owners = self._rings.owners_in(region, partition)
-        missing = [peer for peer in owners if not self.is_complete(partition, peer, since)]
+        missing = [peer for peer in owners if not self.was_repaired_since(partition, peer, since)]
         if self._replica.owns(partition):
             for peer in missing:
                 self.request(partition, peer)
@@ -158,7 +158,7 @@ class RepairLedger(Component):
             partition
             for partition in self.fenced_partitions()
             if partition in shared and not self._rebuild_sources.get(partition, {}).get(peer, False)
-        ] or self.requested(peer)
+        ] or self.partitions_awaiting_repair(peer)
         # Retries are delayed, because an attempt can keep failing: the peer may be fenced or
         # unresponsive, or clients may be writing to the partition.
         attempted_s = self._last_attempt_at_s.setdefault(peer, {})
@@ -167,16 +167,16 @@ class RepairLedger(Component):
             for partition in missing
             if attempted_s.get(partition, -inf) + _RETRY_DELAY_S <= now_s
         ]
-        unit = sorted(ready, key=lambda partition: attempted_s.get(partition, -inf))[:limit]
-        attempted_s.update(dict.fromkeys(unit, now_s))
-        return unit
+        batch = sorted(ready, key=lambda partition: attempted_s.get(partition, -inf))[:limit]
+        attempted_s.update(dict.fromkeys(batch, now_s))
+        return batch
 
     def clear_retry_delay(self, peer: NodeId, partitions: Sequence[int]) -> None:
         """Allow an immediate retry for partitions whose repair was cut short by the rate limit."""
         for partition in partitions:
             self._last_attempt_at_s[peer].pop(partition, None)
 
-    def requested(self, peer: NodeId) -> list[PartitionId]:
+    def partitions_awaiting_repair(self, peer: NodeId) -> list[PartitionId]:
         """Return the sorted partitions that are waiting for a priority repair with a peer."""
         # A fenced partition must be rebuilt first (rule 2).
         fenced = self._replica.fenced
@@ -210,7 +210,7 @@ class RepairLedger(Component):
                     self._rebuild_sources.setdefault(partition, {})[peer] = partition in complete
                     self._unfence_if_rebuilt(partition)
             elif partition in complete:
-                self._last_completed_sequence[partition, peer] = attempt.number
+                self._last_completed_attempt_number[partition, peer] = attempt.number
                 self._requested_partitions.get(peer, {}).pop(partition, None)
                 if partition in attempt.lost_hint_repairs:
                     self._replica.hints.complete_repair(attempt.lost_hint_repairs[partition])

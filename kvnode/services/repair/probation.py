@@ -49,20 +49,20 @@ class ProbationReview(Component):
                 replica.probation.end(partition)
             elif not replica.fenced[partition] and now_s >= since_s + IN_FLIGHT_TAKES_WAIT_S:
                 known = self._partitions_awaiting_repair.get(partition)
-                after = (
+                after_sequence = (
                     known[1] if known is not None and known[0] == since_s else self._ledger.sequence
                 )
-                waiting[partition] = since_s, after
-                if self._has_enough_repairs(PartitionId(partition), after):
+                waiting[partition] = since_s, after_sequence
+                if self._has_enough_repairs(PartitionId(partition), after_sequence):
                     replica.probation.end(partition)
         self._partitions_awaiting_repair = waiting
         return Work.IDLE
 
-    def _has_enough_repairs(self, partition: PartitionId, after: int) -> bool:
+    def _has_enough_repairs(self, partition: PartitionId, after_sequence: int) -> bool:
         """Return whether a partition has had enough repairs to end its probation (rule 1).
 
-        Only repairs with a sequence number above ``after`` count. If there are too few, the missing
-        repairs are requested.
+        Only repairs with a sequence number above ``after_sequence`` count. If there are too few,
+        the missing repairs are requested.
         """
         is_enough = True
         for region in (self._region, *self._replica.region_states.other_active_regions):
@@ -70,7 +70,8 @@ class ProbationReview(Component):
             missing = [
                 owner
                 for owner in ring.voters(partition)
-                if owner != self._node and not self._ledger.is_complete(partition, owner, after)
+                if owner != self._node
+                and not self._ledger.was_repaired_since(partition, owner, after_sequence)
             ]
             unrepaired = len(missing) + (region == self._region)
             if missing and unrepaired > len(ring.readers(partition)) // 2:

@@ -26,7 +26,7 @@ from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import DIGEST_BYTES, Span, digest_of, tail_of
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import record_in
+from kvnode.services.delivery import record_from_response
 from kvnode.services.integrity import is_corrupt, is_valid
 from kvnode.services.service import Work
 from kvnode.storage.keys import LEAVES, Bucket
@@ -48,7 +48,7 @@ class _BucketCheck(msgspec.Struct):
     #: The bucket's digest in the Merkle trees when the check started.
     digest_at_start: int
     digest: int = 0
-    after: bytes = b""
+    resume_after_id: bytes = b""
 
 
 class Scrub(Component):
@@ -63,7 +63,7 @@ class Scrub(Component):
         self._buckets_to_check: list[Bucket] = []
         #: The bucket check that the next call of ``run_once`` continues.
         self._unfinished_bucket_check: _BucketCheck | None = None
-        self.passes = 0
+        self.completed_pass_count = 0
         self.corrupt_count = 0
         self.healed_count = 0
 
@@ -91,7 +91,7 @@ class Scrub(Component):
         size_bytes = self._check_leaves(corrupt)
         self._budget.spend(self.name, size_bytes + self._next_leaf - first)
         for document_id in corrupt:
-            await self._replace_corrupt(document_id)
+            await self._replace_corrupt_record(document_id)
         if self._next_leaf < LEAVES:
             return Work.BUSY
         self._buckets_to_check = list(self._replica.records.forest.all_buckets())
@@ -99,7 +99,7 @@ class Scrub(Component):
 
     def _finish_pass(self) -> Work:
         self._next_leaf = 0
-        self.passes += 1
+        self.completed_pass_count += 1
         return Work.IDLE
 
     async def _check_buckets(self) -> None:
@@ -110,7 +110,7 @@ class Scrub(Component):
         if self._unfinished_bucket_check is not None:
             # Writes that the digest includes may not have been on disk yet, so start again.
             self._unfinished_bucket_check = replace(
-                self._unfinished_bucket_check, digest=0, after=b""
+                self._unfinished_bucket_check, digest=0, resume_after_id=b""
             )
             await self._replica.durable()
 
@@ -124,12 +124,12 @@ class Scrub(Component):
         if records.forest.digest_of_bucket(bucket) != check.digest_at_start:
             return 0
         count = size_bytes = 0
-        while page := records.entries_in_bucket(bucket, check.after, _RECORDS_PER_RUN):
+        while page := records.entries_in_bucket(bucket, check.resume_after_id, _RECORDS_PER_RUN):
             for document_id, _ in page:
                 if size_bytes >= PAGE_BYTES:
                     self._unfinished_bucket_check = check
                     return count
-                count, check.after = count + 1, document_id
+                count, check.resume_after_id = count + 1, document_id
                 try:
                     encoded = records.durable(document_id)
                     if encoded is None:
@@ -193,21 +193,21 @@ class Scrub(Component):
         complete = [row for row in page if tail_of(row[0]) < last]
         if complete:
             return complete, last
-        after = page[-1][0]
-        while more := in_span(Span(last, 1), after, _RECORDS_PER_RUN):
+        resume_after_id = page[-1][0]
+        while more := in_span(Span(last, 1), resume_after_id, _RECORDS_PER_RUN):
             page += more
-            after = more[-1][0]
+            resume_after_id = more[-1][0]
         return page, last + 1
 
-    async def _replace_corrupt(self, document_id: DocumentId) -> None:
+    async def _replace_corrupt_record(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        epoch = self._purge_state_token(document_id)
+        state_version = self._purge_and_region_state_version(document_id)
         for owner, pending in self._fetch_from_replicas(document_id).items():
             response = await pending
-            if self._purge_state_token(document_id) != epoch:
+            if self._purge_and_region_state_version(document_id) != state_version:
                 break
-            encoded = record_in(response)
+            encoded = record_from_response(response)
             if encoded is None:
                 continue
             try:

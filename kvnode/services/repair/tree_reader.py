@@ -58,7 +58,7 @@ class TreeReader:
         self._records = replica.records
         self.partitions = replica.records.forest.partitions
 
-    def root(self, partition: int, first_expiring: int) -> int:
+    def root_digest(self, partition: int, first_expiring: int) -> int:
         """Return a partition's Merkle tree root, excluding expired and purged records."""
         first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to
         return self._records.forest.root(partition, first_expiring, first_deleted)
@@ -86,11 +86,11 @@ class TreeReader:
             check_partition(partition, self.partitions)
             self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
-            ours = self.root(partition, first_expiring)
-            is_suspect = not self._replica.is_readable(partition)
-            if is_suspect or state.purged_up_to != bucket or root != ours:
+            ours = self.root_digest(partition, first_expiring)
+            is_unreadable = not self._replica.is_readable(partition)
+            if is_unreadable or state.purged_up_to != bucket or root != ours:
                 differing.append(
-                    [partition, state.purged_up_to, state.newest_deleted_ms, ours, is_suspect]
+                    [partition, state.purged_up_to, state.newest_deleted_ms, ours, is_unreadable]
                 )
         # Respond only once all records that were reported as matching are durable.
         reply = partial(connection.reply, request_id, [differing], 32 * len(differing))
@@ -102,8 +102,11 @@ class TreeReader:
     ) -> None:
         (spans,) = fields
         if len(spans) > SPANS_MAX:
-            raise ValueError(f"too many spans: {len(spans)}; the limit is {SPANS_MAX}")
-        packed = self.children([span_from_wire(span) for span in spans])
+            raise ValueError(
+                f"too many spans of Merkle tree leaves in one request: {len(spans)}; "
+                f"the limit is {SPANS_MAX}"
+            )
+        packed = self.child_digests([span_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
     def _handle_buckets(
@@ -112,7 +115,7 @@ class TreeReader:
         partition, first_expiring = fields
         check_partition(partition, self.partitions)
         check_bucket(first_expiring)
-        found = self.buckets(partition, first_expiring)
+        found = self.bucket_digests(partition, first_expiring)
         rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
         connection.reply(request_id, [rows], 24 * len(rows))
 
@@ -129,7 +132,7 @@ class TreeReader:
         is_truncated = stopped_at is not None and len(rows) < PAGE_ENTRIES
         connection.reply(request_id, [rows, True] if is_truncated else [rows], 32 * len(rows))
 
-    def children(self, spans: Iterable[Span]) -> list[bytes]:
+    def child_digests(self, spans: Iterable[Span]) -> list[bytes]:
         """For each given Merkle tree node, return the digests of its children as packed bytes."""
         forest = self._records.forest
         return [
@@ -137,7 +140,7 @@ class TreeReader:
             for span in spans
         ]
 
-    def buckets(self, partition: int, first_expiring: int) -> dict[Bucket, int]:
+    def bucket_digests(self, partition: int, first_expiring: int) -> dict[Bucket, int]:
         """Return the digests of a partition's time buckets, except expired and purged ones."""
         forest = self._records.forest
         firsts = {
@@ -200,14 +203,14 @@ class TreeReader:
         else:
             rows, size_bytes = [], 0
             for document_id, _ in self._records.entries_in_bucket(segment, after, limit):
-                rows.append((document_id, self._read(document_id)))
+                rows.append((document_id, self._read_record_or_empty(document_id)))
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= PAGE_BYTES:
                     break
         found = [row for row in rows if self._is_valid_record_of_segment(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
-    def _read(self, document_id: bytes) -> bytes:
+    def _read_record_or_empty(self, document_id: bytes) -> bytes:
         """Return a document's durable record, or empty bytes if it is missing or unreadable."""
         try:
             return self._records.durable(document_id) or b""
@@ -239,7 +242,8 @@ def span_from_wire(raw: object) -> Span:
     first, width = msgspec.convert(raw, tuple[int, int])
     if width < 1 or width & (width - 1) or first % width or not 0 <= first <= LEAVES - width:
         raise ValueError(
-            f"no such span of Merkle tree leaves: first leaf {first}, width {width}; the width "
-            "must be a power of two that divides the first leaf, and the span must fit the tree"
+            f"invalid range of Merkle tree leaves (start {first}, width {width}): the width must "
+            "be a power of two, the start must be a multiple of the width, and the range must lie "
+            f"within the tree's {LEAVES} leaves"
         )
     return Span(first, width)

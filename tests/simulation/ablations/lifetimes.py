@@ -11,7 +11,7 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.requests import Requester
 from kvnode.services.membership import checkin
 from kvnode.services.membership.checkin import CheckIn
-from kvnode.services.removal.purge import Agreement, Proposal, Purge
+from kvnode.services.removal.purge import Proposal, Purge, PurgeVoter
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
@@ -42,7 +42,7 @@ _DAMAGED = test_antientropy.test_document_deleted_while_corrupt_is_eventually_pu
 @ablation("I6: ", first_failing(test_lifecycle.test_purge_waits_for_a_down_node))
 def purged_without_proof(patch):
     """Replicas agree to a purge without checking their records or querying other nodes."""
-    patch.setattr(Agreement, "replica_veto", lambda self, proposal: None)
+    patch.setattr(PurgeVoter, "replica_veto_reason", lambda self, proposal: None)
     patch.setattr(Requester, "send_all", _answer_yes)
 
 
@@ -82,8 +82,8 @@ def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
 @instead(Purge, "_handle_purge_proposal", "it forgot its promise", first_failing(_PROMISED))
 def promise_before_it_is_durable(self, connection, request_id, _, fields):
     """A replica sends its promise before it is durable, so a power loss can erase it."""
-    veto = self._agreement.promise(Proposal(*fields[:-1]))
-    connection.reply(request_id, [veto, self.absent()], 0)
+    veto = self._voter.promise(Proposal(*fields[:-1]))
+    connection.reply(request_id, [veto, self.long_absent_nodes()], 0)
 
 
 @instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
@@ -111,7 +111,7 @@ def reads_served_without_a_lease(patch):
     patch.setattr(Replica, "leased_until_s", always, raising=False)
 
 
-@instead(checkin, "lease_end_s", "deleted while a3 was away", first_failing(_PAUSED))
+@instead(checkin, "lease_expiry_s", "deleted while a3 was away", first_failing(_PAUSED))
 def leases_never_expire(answered_s, lease_s):
     """A node that was confirmed once trusts its disk for ever."""
     return _ever(answered_s)

@@ -47,10 +47,10 @@ def outbox_entry_written_after_response(self, original, document_id, record):
     asyncio.get_running_loop().call_later(0.5, original, self, document_id, record)
 
 
-@instead(Shipping, "_send", "I20|still", first_failing(_HOLE))
+@instead(Shipping, "_send_batch", "I20|still", first_failing(_HOLE))
 def cursor_moved_when_sent(self, original, target, batch):
     """A batch counts as acknowledged as soon as it is sent."""
-    self._outbox.acknowledge(self._region, batch.last)
+    self._outbox.acknowledge(self._target_region, batch.last)
     return original(self, target, batch)
 
 

@@ -441,7 +441,7 @@ class _Unlisted(list[Any]):
 @instead(Purge, "_run_proposal", "assert|I6: ", partial(_RETURNS, 0))
 async def purged_without_a_node_that_has_returned(self, original, proposal):
     """A purge does not check after the vote whether the absent nodes have returned."""
-    absent = _Unlisted(Purge.absent(self))
+    absent = _Unlisted(Purge.long_absent_nodes(self))
     with pytest.MonkeyPatch.context() as during:
-        during.setattr(self, "absent", lambda: absent)
+        during.setattr(self, "long_absent_nodes", lambda: absent)
         await original(self, proposal)

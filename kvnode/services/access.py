@@ -78,7 +78,8 @@ class AccessSync(Component):
         """
         if len(entries) > ENTRIES_PER_PAGE:
             raise ValueError(
-                f"too many entries: {len(entries)}; send at most {ENTRIES_PER_PAGE} per request"
+                f"too many access entries: {len(entries)}; "
+                f"send at most {ENTRIES_PER_PAGE} per request"
             )
         new_entries = self._registry.merge(entries, self.now_s)
         if new_entries:

@@ -142,8 +142,8 @@ class RegionLinks(Component):
             )
         if gone and region_states.is_own_region_gone:
             raise Refused(
-                f"{self._node} is in region {region_states.own_region}, which is gone itself; "
-                "use a node of an active region"
+                f"{self._node} can't declare region {region} gone, because its own region "
+                f"{region_states.own_region} is declared gone; send the request to an active region"
             )
         if region_states.is_gone(region) != gone:
             self._merge_states({region: region_states.state_counter_of(region) + 1}, source=None)

@@ -90,7 +90,7 @@ def _cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
 def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -> list[Check]:
     certificates, settings, is_ready = process.certificates, process.settings, client.ready
     certificate_warning = (
-        certificates.trouble(process.clock.wall_ms() / 1000) if certificates else ""
+        certificates.warning_text(process.clock.wall_ms() / 1000) if certificates else ""
     )
     return [
         Check("draining", Weight.UNREADY, "draining" * is_draining),

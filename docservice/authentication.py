@@ -59,7 +59,7 @@ class Authenticator:
         self.rejection_counts = dict.fromkeys(
             [*map(str, Reason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
         )
-        verifier.changed.append(self._token_cache.clear)
+        verifier.key_change_callbacks.append(self._token_cache.clear)
 
     def grant(self, token: str, address: str) -> Grant:
         """Verify a token and return its permissions. ``address`` is the client's IP address.

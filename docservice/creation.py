@@ -16,7 +16,7 @@ from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
     PartitionId,
-    masked,
+    apply_tenant_mask,
     uuid7,
     uuid8_of_key,
 )
@@ -131,7 +131,7 @@ def new_documents(
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:
             fingerprint = _fingerprint(checksum, ttl_s, attributes)
-        stored_id = masked(document_id, int.from_bytes(mask, "big"))
+        stored_id = apply_tenant_mask(document_id, int.from_bytes(mask, "big"))
         expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_MS
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
         flat += stored_id, encode(stored_id, Record(create))

@@ -82,8 +82,8 @@ from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
     UUID7_RANDOM_BYTES,
     DocumentId,
+    creation_time_ms,
     mask_of_tenant,
-    minted_ms,
     partition_of_tail,
     uuid8_of_key,
 )
@@ -583,7 +583,7 @@ class DocumentService:
         with a wrong clock may have given the id to a real document. Raises StoreError if no record
         is found and a replica is unreachable.
         """
-        if minted_ms(document_id) <= now_ms + self._clock_skew_ms:
+        if creation_time_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
         for options in (ReadOptions(1, sloppy=True), ReadOptions(self.copies, sloppy=False)):
             if (await self._store.read(document_id, options, deadline_s)).record is not None:

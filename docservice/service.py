@@ -100,7 +100,7 @@ class Service:
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
             authenticator.access.change_callbacks.append(self._evict_callers)
-            authenticator.verifier.changed.append(self._evict_callers)
+            authenticator.verifier.key_change_callbacks.append(self._evict_callers)
 
     def admit(self, token: str, scope: Scope | None, address: Callable[[], str]) -> Caller:
         """Authenticate a request, check its scope and charge it to its tenant's quota.

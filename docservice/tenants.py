@@ -25,7 +25,7 @@ from kvnode.store import (
     UniformResults,
     WriteOptions,
 )
-from kvnode.topology.ids import format_document_id, masked
+from kvnode.topology.ids import apply_tenant_mask, format_document_id
 from kvnode.tracing import CURRENT, OpenSpan, use_span
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class TenantStore:
 
     def stored_id(self, document_id: bytes) -> bytes:
         """Return the id under which one of this tenant's documents is stored."""
-        return masked(document_id, self._id_mask) if self._id_mask else document_id
+        return apply_tenant_mask(document_id, self._id_mask) if self._id_mask else document_id
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
@@ -71,7 +71,7 @@ class TenantStore:
         started_s = self._now_s()
         creating: Awaitable[Sequence[Result]] = self._store.create(records, options, deadline_s)
         if CURRENT.get() is not None:
-            ids = [masked(stored_id, self._id_mask) for stored_id in records.ids]
+            ids = [apply_tenant_mask(stored_id, self._id_mask) for stored_id in records.ids]
             creating = self._await_with_spans("create", ids, options, creating)
         results = await creating
         if self._metrics is not None:

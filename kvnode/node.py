@@ -71,7 +71,7 @@ from kvnode.storage.identity import (
     increase_incarnation,
     pop_replacement_marker,
 )
-from kvnode.topology.ids import DocumentId, NodeId, mask_of_tenant, masked
+from kvnode.topology.ids import DocumentId, NodeId, apply_tenant_mask, mask_of_tenant
 from kvnode.topology.layout import Layout
 from kvnode.topology.rings import Rings, Version
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -163,7 +163,7 @@ class Node:
 
     def stored_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
         """Return the id under which a tenant's document is stored."""
-        return masked(document_id, mask_of_tenant(self._secret, tenant))
+        return apply_tenant_mask(document_id, mask_of_tenant(self._secret, tenant))
 
     def all_peers(self) -> list[NodeId]:
         """Return the other nodes of all regions."""
@@ -387,7 +387,7 @@ class Node:
             on_refused=lambda peer, why: self.log.warning(
                 "peer.refused", peer=peer or "unknown", reason=why
             ),
-            on_silent=self._on_unresponsive,
+            on_peer_unresponsive=self._on_unresponsive,
             tls=self.certificates.contexts if self.certificates else None,
             release=self._release,
             coalescing=self._coalescing,

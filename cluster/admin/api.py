@@ -221,9 +221,9 @@ def open_response(
         yield response
         keep_open = reuse is not None
     except ssl.SSLError as error:
-        from kvnode.security.listener import reason_of  # noqa: PLC0415 (it imports asyncio)
+        from kvnode.security.listener import handshake_failure_reason  # noqa: PLC0415 (it imports asyncio)
 
-        raise AccessDenied(node, reason_of(error)) from error
+        raise AccessDenied(node, handshake_failure_reason(error)) from error
     except TimeoutError as error:
         was_connected = connection.sock is not None
         raise NoResponse(f"no response within {timeout_s:g} s") from (

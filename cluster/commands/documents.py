@@ -20,8 +20,8 @@ from cluster.terminal import print_json, print_stderr, printable
 from docservice.client.wire import (
     Answer,
     about,
-    erasing,
     result_in,
+    with_erase_flag,
 )
 
 #: The header ``Stele-Acks`` of the document API.
@@ -132,7 +132,7 @@ def rm(
         deletes = {document_id: about("delete", document_id) for document_id in documents or []}
         if key:
             deletes = {key: about("delete", None, key)}
-        responses = call.send_all(erasing(delete, erase) for delete in deletes.values())
+        responses = call.send_all(with_erase_flag(delete, erase) for delete in deletes.values())
         for name, (node, response) in zip(deletes, responses, strict=True):
             if call.is_json:
                 _, document = result_in(response, deletes[name])

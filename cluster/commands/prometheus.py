@@ -13,7 +13,7 @@ from cluster.commands.options import Invocation, Reporter
 from cluster.errors import EXIT_DEGRADED
 from cluster.terminal import print_json, print_stderr
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.security.identity import ANY_NODE
+from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.settings import ClusterSettings, host_and_port
 
 _BACKUP_METRIC: Final = "stele_backup_complete_timestamp_seconds"
@@ -93,7 +93,7 @@ def prometheus_configuration(settings: ClusterSettings, authority: str, token: s
         "tls_config:",
         f"  ca_file: {json.dumps(authority)}",
         "  # A name that is in the certificate of each node.",
-        f"  server_name: {ANY_NODE}",
+        f"  server_name: {SHARED_NODE_DNS_NAME}",
     ]
     if not settings.auth.metrics_open:
         lines += ["authorization:", f"  credentials_file: {json.dumps(token)}"]

@@ -14,7 +14,7 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
 from cluster.terminal import print_stderr
-from kvnode.security.identity import name_of_operator
+from kvnode.security.identity import operator_revocation_name
 from kvnode.security.tokens import Scope
 from kvnode.views.nodes import AccessView, Quota
 
@@ -41,7 +41,7 @@ def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
 
     This revokes every operator file that has been created for NAME up to now.
     """
-    access = _send_access_request(call, routes.revoke(name_of_operator(name)))
+    access = _send_access_request(call, routes.revoke(operator_revocation_name(name)))
     call.finish(access, f"the files of operator {name} are now revoked")
 
 

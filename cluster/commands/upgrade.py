@@ -93,9 +93,9 @@ def _lacks_upgrade_route(node: NodeSettings) -> bool:
 def _describe_blockers(view: UpgradeView) -> str:
     """Return the steps that are needed before the upgrade can be finalized, or "" if none."""
     sentences = []
-    if outdated := view.named("outdated"):
+    if outdated := view.ids_in_state("outdated"):
         sentences.append(f"Older release on {', '.join(outdated)}: upgrade and restart each.")
-    if down := view.named("down"):
+    if down := view.ids_in_state("down"):
         sentences.append(
             f"No connection to {', '.join(down)}: start each. For a lost node run "
             "`stele replace NODE`, and for a lost region `stele region gone REGION`."

@@ -13,7 +13,7 @@ from cluster.edge.envoy_replies import JsonObject, header_matcher, reply_mappers
 from cluster.edge.policy import EdgeTlsFiles, is_dns_name
 from kvnode.config import ports
 from kvnode.config.ports import Listener
-from kvnode.security.identity import ANY_NODE
+from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 
@@ -257,7 +257,7 @@ def _upstream_cluster(
         context = {
             "trusted_ca": {"filename": secure.authority},
             "match_typed_subject_alt_names": [
-                {"san_type": "DNS", "matcher": {"exact": ANY_NODE}},
+                {"san_type": "DNS", "matcher": {"exact": SHARED_NODE_DNS_NAME}},
             ],
         }
         upstream_tls = _tls_transport_socket("UpstreamTlsContext", validation_context=context)

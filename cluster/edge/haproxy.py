@@ -14,7 +14,7 @@ from cluster.edge.policy import EdgeTlsFiles, Problem, is_dns_name
 from docservice.http.problems import MEDIA_TYPE
 from kvnode.config import ports
 from kvnode.config.ports import Listener
-from kvnode.security.identity import ANY_NODE
+from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 
@@ -88,10 +88,12 @@ def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) ->
     http = settings.http
     verified = []
     if secure:
-        verify = f"verify required ca-file {_quoted(secure.authority)} verifyhost {ANY_NODE}"
+        verify = (
+            f"verify required ca-file {_quoted(secure.authority)} verifyhost {SHARED_NODE_DNS_NAME}"
+        )
         # Without an explicit SNI name, newer releases use the Host of the client's request, and
         # then expect that name in the node's certificate.
-        sni = f"sni str({ANY_NODE}) check-sni {ANY_NODE}"
+        sni = f"sni str({SHARED_NODE_DNS_NAME}) check-sni {SHARED_NODE_DNS_NAME}"
         verified = [f"default-server ssl check-ssl {verify} {sni}"]
     return "defaults", [
         "mode http",

@@ -34,7 +34,7 @@ import msgspec
 
 from docservice.client.errors import CATALOGUE, TYPE_PREFIX
 from kvnode.errors import Outcome
-from kvnode.topology.settings import ClusterSettings, NodeSettings, is_address, is_loopback
+from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_address, is_loopback
 
 #: The interval of health checks. A node that reports "not ready" is taken out of rotation at once,
 #: and an unresponsive node after CHECK_FAILURES_MAX checks.
@@ -161,7 +161,7 @@ def nodes_local_region_first(settings: ClusterSettings, region: str) -> Iterator
 
 def is_dns_name(host: str) -> bool:
     """Whether a host must be resolved by DNS, because it is neither an address nor localhost."""
-    return not (is_address(host) or is_loopback(host))
+    return not (is_ip_address(host) or is_loopback(host))
 
 
 def statistics_host(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> str:

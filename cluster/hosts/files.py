@@ -37,7 +37,7 @@ from kvnode.config.nodefile import TrustBundle, read_tables_and_bundle, read_tru
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.identity import Credentials, Redacted, is_name
+from kvnode.security.identity import Credentials, Redacted, is_valid_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import CertificateWarning, expiry_warning
@@ -167,11 +167,11 @@ class ClusterFiles:
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
         """Return a list with a warning if the operator's certificate expires soon, or else []."""
-        from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
+        from kvnode.security.authority import expires_at_s  # noqa: PLC0415 (as above)
 
         bundle = read_trust_bundle(self._directory.cluster_file)
         assert bundle is not None
-        left_s = expires_s(bundle.credentials[0].certificate) - now_s
+        left_s = expires_at_s(bundle.credentials[0].certificate) - now_s
         expiring = expiry_warning(
             _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _EXPIRY_WARNING_S
         )
@@ -247,10 +247,10 @@ class ClusterFiles:
 
     def shared_host_names(self) -> set[str]:
         """Return the host names that are in every node's certificate, such as a load balancer's."""
-        from kvnode.security.authority import hosts_in  # noqa: PLC0415 (as above)
+        from kvnode.security.authority import certificate_hosts  # noqa: PLC0415 (as above)
 
         name_sets = [
-            hosts_in(credentials.certificate)
+            certificate_hosts(credentials.certificate)
             for _, bundle in self.node_files()
             for credentials in bundle.credentials
         ]
@@ -301,7 +301,7 @@ class ClusterFiles:
 
     def new_operator(self, name: str) -> Path:
         """Create the operator file for another person, and return its path."""
-        if not is_name(name):
+        if not is_valid_name(name):
             raise UsageError(
                 f"{name!r} is not a valid operator name. Use letters, digits and ._@- only."
             )

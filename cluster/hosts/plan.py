@@ -30,7 +30,7 @@ from kvnode.topology.settings import (
     ClusterSettings,
     EdgeSettings,
     NodeSettings,
-    is_address,
+    is_ip_address,
     is_loopback,
 )
 
@@ -95,14 +95,14 @@ def parse_host_spec(argument: str) -> HostSpec:
         options[key] = value
     listen = _parse_address(argument, address)
     host = _parse_address(argument, options.get("advertise", address))
-    if is_address(host) and ipaddress.ip_address(host).is_unspecified:
+    if is_ip_address(host) and ipaddress.ip_address(host).is_unspecified:
         raise UsageError(
             f"{argument}: peers cannot connect to {host}. Add the address at which they reach the "
             f"node, such as {name}={address},advertise=10.0.0.1."
         )
     if listen == host:
         # On the host itself, its name often resolves to a loopback address.
-        listen = "" if is_address(host) or is_loopback(host) else ANY_IPV4
+        listen = "" if is_ip_address(host) or is_loopback(host) else ANY_IPV4
     weight_text = options.get("weight", "1")
     try:
         weight = float(weight_text)
@@ -114,7 +114,7 @@ def parse_host_spec(argument: str) -> HostSpec:
 def _parse_address(argument: str, text: str) -> str:
     # A fully qualified DNS name may end in a dot, but names in certificates do not.
     bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
-    if is_address(bare) or _HOST_NAME_PATTERN.fullmatch(bare):
+    if is_ip_address(bare) or _HOST_NAME_PATTERN.fullmatch(bare):
         return bare
     ports = (
         " Do not include a port: all hosts use the same ports, set with --port-base."

@@ -55,7 +55,7 @@ class AsyncClient(ClientCore):
 
     async def __aenter__(self) -> Self:
         self._is_closed = False
-        await self._open()
+        await self._open_transport()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -74,7 +74,7 @@ class AsyncClient(ClientCore):
         other._loop = other._transport_holder = None  # noqa: SLF001 (an object of the same class)
         return other
 
-    async def _open(self) -> "HttpTransport":
+    async def _open_transport(self) -> "HttpTransport":
         loop = asyncio.get_running_loop()
         if self._loop is loop:
             return self._transport
@@ -101,7 +101,7 @@ class AsyncClient(ClientCore):
     ) -> None:
         numbered = enumerate(batches)
 
-        async def work() -> None:
+        async def run_remaining_batches() -> None:
             for number, batch in numbered:
                 await run(number, batch)
                 progress(len(batch))
@@ -109,7 +109,7 @@ class AsyncClient(ClientCore):
         try:
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(concurrency):
-                    tasks.create_task(work())
+                    tasks.create_task(run_remaining_batches())
         except* Exception as errors:  # noqa: BLE001 (raised by the caller's iterable or progress)
             raise errors.exceptions[0] from None
 

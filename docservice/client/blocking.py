@@ -70,14 +70,14 @@ class _Connection:
         # With TLS, sendall would restart the timeout for each record.
         rest = memoryview(data)
         while rest:
-            self.limit_timeout()
+            self.update_socket_timeout()
             rest = rest[self.socket.send(rest) :]
 
     def receive(self) -> bytes:
-        self.limit_timeout()
+        self.update_socket_timeout()
         return self.socket.recv(_RECEIVE_BYTES)
 
-    def limit_timeout(self) -> None:
+    def update_socket_timeout(self) -> None:
         left_s = _remaining_s(self.deadline_s)
         if not left_s <= self._timeout_s <= left_s + _TIMEOUT_SLACK_S:
             self._timeout_s = left_s + _TIMEOUT_SLACK_S / 2
@@ -100,7 +100,7 @@ class _Server:
         self.is_tls = parts.scheme == "https"
         self.host = parts.hostname or ""
         self.port = parts.port or (443 if self.is_tls else 80)
-        self.prefix = quote(parts.path, safe="/%:@!$&'()*+,;=")
+        self.path_prefix = quote(parts.path, safe="/%:@!$&'()*+,;=")
         authority = parts.netloc.rpartition("@")[2]
         if not authority.isascii():
             authority = self.host.encode("idna").decode() + (f":{parts.port}" if parts.port else "")
@@ -109,7 +109,7 @@ class _Server:
             credentials = unquote(f"{parts.username}:{parts.password or ''}").encode("latin-1")
             self.header_lines += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"
         #: The most recently used connection is last.
-        self.idle: list[_Connection] = []
+        self.idle_connections: list[_Connection] = []
         #: How many requests have a connection or are opening one.
         self.active_count = 0
         #: The requests that wait for a free slot, in order of arrival.
@@ -123,7 +123,7 @@ class _Server:
         body = request.body or b""
         if request.method == "POST":
             lines += f"Content-Length: {len(body)}\r\n"
-        start = f"{request.method} {self.prefix}{request.target} HTTP/1.1\r\n"
+        start = f"{request.method} {self.path_prefix}{request.target} HTTP/1.1\r\n"
         return f"{start}{self.header_lines}{lines}\r\n".encode() + body
 
 
@@ -137,7 +137,7 @@ class BlockingTransport:
 
     def __init__(self, connections_max: int, trust: "SSLContext | None" = None) -> None:
         #: The id of the process that owns the connections.
-        self.process = getpid()
+        self.owner_pid = getpid()
         self._connections_max = connections_max or float("inf")
         self._tls_context = trust
         self._lock = threading.RLock()
@@ -154,8 +154,8 @@ class BlockingTransport:
         This avoids ``shutdown()``, which in a forked child would also break the parent's sockets.
         """
         for server in tuple(self._servers.values()):
-            while server.idle:
-                server.idle.pop().socket.close()
+            while server.idle_connections:
+                server.idle_connections.pop().socket.close()
 
     def close(self) -> None:
         """Close all connections. Calls in other threads raise TransportClosed."""
@@ -184,7 +184,7 @@ class BlockingTransport:
         server = self._servers.get(url) or self._servers.setdefault(url, _Server(url, self._lock))
         data = server.encode(request, headers)
         connect_s = request.connect_timeout_s or timeout_s
-        connection, keeps_alive = self._acquire(server, started_s, connect_s), False
+        connection, keeps_alive = self._acquire_slot(server, started_s, connect_s), False
         try:
             if connection is None:
                 connection = self._connect(server, started_s, connect_s)
@@ -201,13 +201,15 @@ class BlockingTransport:
             if self._closed.is_set():
                 raise TransportClosed from error
             if isinstance(error, TimeoutError):
-                raise sockets.timed_out(url, timeout_s) from error
-            raise sockets.hung_up(url, error) from error
+                raise sockets.response_timeout_error(url, timeout_s) from error
+            raise sockets.broken_connection_error(url, error) from error
         finally:
-            self._release(server, connection, keeps_alive)
+            self._release_slot(server, connection, keeps_alive)
         return response
 
-    def _acquire(self, server: _Server, started_s: float, timeout_s: float) -> _Connection | None:
+    def _acquire_slot(
+        self, server: _Server, started_s: float, timeout_s: float
+    ) -> _Connection | None:
         """Wait until the server is below its connection limit, and reserve a connection slot.
 
         Returns an idle connection to reuse, or None if the caller must open a new one.
@@ -218,8 +220,8 @@ class BlockingTransport:
             if self._closed.is_set():
                 raise TransportClosed
             server.active_count += 1
-            while server.idle:
-                connection = server.idle.pop()
+            while server.idle_connections:
+                connection = server.idle_connections.pop()
                 if connection.is_reusable(started_s):
                     self._busy_connections.add(connection)
                     return connection
@@ -238,12 +240,14 @@ class BlockingTransport:
         try:
             left_s = min(started_s + timeout_s - monotonic(), _TIMEOUT_S_MAX)
             if not server.slot_freed.wait_for(can_proceed, left_s):
-                raise sockets.connect_timed_out(server.url, timeout_s)
+                raise sockets.connect_timeout_error(server.url, timeout_s)
         finally:
             server.waiters.remove(ticket)
             server.slot_freed.notify_all()
 
-    def _release(self, server: _Server, connection: _Connection | None, keeps_alive: bool) -> None:
+    def _release_slot(
+        self, server: _Server, connection: _Connection | None, keeps_alive: bool
+    ) -> None:
         with self._lock:
             server.active_count -= 1
             if server.waiters:
@@ -255,9 +259,9 @@ class BlockingTransport:
                 connection.socket.close()
                 return
             connection.idle_since_s = now_s = monotonic()
-            server.idle.append(connection)
-            if now_s - server.idle[0].idle_since_s > IDLE_S_MAX:
-                server.idle.pop(0).socket.close()
+            server.idle_connections.append(connection)
+            if now_s - server.idle_connections[0].idle_since_s > IDLE_S_MAX:
+                server.idle_connections.pop(0).socket.close()
 
     def _connect(self, server: _Server, started_s: float, timeout_s: float) -> _Connection:
         """Open a connection to a server. Raises NoAnswer if that fails; nothing was sent then."""
@@ -265,11 +269,11 @@ class BlockingTransport:
         try:
             connected = _connect_tcp(server.host, server.port, deadline_s)
             if server.is_tls:
-                connected = self._handshake(server, connected, deadline_s)
+                connected = self._tls_handshake(server, connected, deadline_s)
         except TimeoutError as error:
-            raise sockets.connect_timed_out(server.url, timeout_s) from error
+            raise sockets.connect_timeout_error(server.url, timeout_s) from error
         except (OSError, UnicodeError) as error:
-            raise sockets.unreachable(server.url, error) from error
+            raise sockets.unreachable_error(server.url, error) from error
         connection = _Connection(connected, deadline_s)
         with self._lock:
             if self._closed.is_set():
@@ -278,7 +282,7 @@ class BlockingTransport:
             self._busy_connections.add(connection)
         return connection
 
-    def _handshake(
+    def _tls_handshake(
         self, server: _Server, tcp_socket: socket.socket, deadline_s: float
     ) -> socket.socket:
         import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)
@@ -293,9 +297,9 @@ class BlockingTransport:
                     tcp_socket, server_hostname=server.host.rstrip(".")
                 )
             except ssl.SSLCertVerificationError as error:
-                raise sockets.untrusted(server.url, error) from error
+                raise sockets.untrusted_certificate_error(server.url, error) from error
             except ssl.SSLError as error:
-                raise sockets.unreachable(server.url, error, in_handshake=True) from error
+                raise sockets.unreachable_error(server.url, error, in_handshake=True) from error
 
 
 def _connect_tcp(host: str, port: int, deadline_s: float) -> socket.socket:

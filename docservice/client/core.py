@@ -120,7 +120,7 @@ class ClientCore(ABC):
         #: The latest Stele-Routing header of any server. It specifies how keys are hashed.
         self._routing: Routing | None = None
         self._deadline_s = arguments.number(options.get("deadline_s", 10.0), "deadline_s")
-        self._how_or_default = _how_or_default(options.get("how"), How())
+        self._default_how = _how_or_default(options.get("how"), How())
         self._retrying = arguments.instance(
             options.get("retrying", Retrying()), "retrying", Retrying
         )
@@ -151,7 +151,7 @@ class ClientCore(ABC):
         """Create the source of bearer tokens from ``given``, the client's ``token`` option."""
 
     @abstractmethod
-    async def _open(self) -> Transport:
+    async def _open_transport(self) -> Transport:
         """Return the transport, and open it if needed. Raises RuntimeError after ``close``."""
 
     @abstractmethod
@@ -259,7 +259,7 @@ class ClientCore(ABC):
             PreconditionFailed: ``if_match`` did not match, and nothing was deleted.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        operation = wire.erasing(wire.about("delete", document_id, key), erase)
+        operation = wire.with_erase_flag(wire.about("delete", document_id, key), erase)
         await self._run_single(operation, how, wire.etag_in(if_match))
 
     async def take(
@@ -280,8 +280,8 @@ class ClientCore(ABC):
     async def _run_single(
         self, operation: Operation, how: How | None, if_match: str | None = None
     ) -> Result:
-        response = await self._call(
-            wire.single_request(operation, _how_or_default(how, self._how_or_default), if_match)
+        response = await self._send_with_retries(
+            wire.single_request(operation, _how_or_default(how, self._default_how), if_match)
         )
         found = wire.result_in(response, operation)
         if (session := self._session.get()) is not None and found[1]:
@@ -351,7 +351,7 @@ class ClientCore(ABC):
         """Run operations in bulk requests, and return a result or an error for each."""
         arguments.callback(progress, "progress")
         concurrency = arguments.whole(concurrency, "concurrency", low=1)
-        how = _how_or_default(how, self._how_or_default)
+        how = _how_or_default(how, self._default_how)
         results: dict[int, list[Result]] = {}
         session = self._session.get()
         # An explicit session keeps a token for every document, which needs smaller batches. That
@@ -404,7 +404,7 @@ class ClientCore(ABC):
         while pending:
             sent = list(pending.values())
             try:
-                response = await self._call(wire.bulk_request(sent, how), deadline_s)
+                response = await self._send_with_retries(wire.bulk_request(sent, how), deadline_s)
                 found = [
                     (self._reject_if_stale(result, name), name)
                     for result, name in wire.results_in(response, sent)
@@ -442,11 +442,11 @@ class ClientCore(ABC):
 
     # Sending one request.
 
-    async def _call(self, request: Request, deadline_s: float | None = None) -> Answer:
+    async def _send_with_retries(self, request: Request, deadline_s: float | None = None) -> Answer:
         """Send a request, with retries and failover. Raises SteleError."""
         if deadline_s is None:
             deadline_s = self._now() + self._deadline_s
-        transport = await self._open()
+        transport = await self._open_transport()
         headers = self._build_headers(request)
         if self._token_source is not None:
             headers["Authorization"] = await self._token_source.header(deadline_s - self._now())
@@ -455,9 +455,9 @@ class ClientCore(ABC):
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
-        tail = self._document_id_low_bits(request)
+        id_low_bits = self._document_id_low_bits(request)
         for retry in count():
-            endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, tail)
+            endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, id_low_bits)
             if ready_in_s and self._now() + ready_in_s < deadline_s:
                 await self._sleep(ready_in_s)
             try:
@@ -582,7 +582,7 @@ class ClientCore(ABC):
             routing = parse_routing(response.headers["stele-routing"])
             if routing is not None:
                 self._routing = routing
-                endpoint.learn(routing, self._now())
+                endpoint.cache_routing(routing, self._now())
         if response.status < 300:
             return response
         error = wire.error_in(response, request)

@@ -6,12 +6,12 @@ from typing import Final
 
 from docservice.client.wire import Answer
 
-HEAD_BYTES_MAX: Final = 64 * 1024
+HEADER_BYTES_MAX: Final = 64 * 1024
 #: Far above the largest bulk response.
 BODY_BYTES_MAX: Final = 256 * 1024 * 1024
-_STATUS_LINE: Final = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])(?:\s|$)")
+_STATUS_LINE_PATTERN: Final = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])(?:\s|$)")
 _CONTENT_LENGTH_PATTERN: Final = re.compile(r"[0-9]{1,18}")
-_CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;|$)")
+_CHUNK_SIZE_PATTERN: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;|$)")
 
 #: Returns the next bytes of a connection, or b"" at EOF.
 Receive = Callable[[], bytes]
@@ -35,8 +35,8 @@ class _Reader:
             if found:
                 self.buffer = after
                 return before
-            if len(self.buffer) > HEAD_BYTES_MAX:
-                raise MalformedResponse(f"the response header exceeds {HEAD_BYTES_MAX:,} bytes")
+            if len(self.buffer) > HEADER_BYTES_MAX:
+                raise MalformedResponse(f"the response header exceeds {HEADER_BYTES_MAX:,} bytes")
             self.buffer += self._receive_more()
 
     def read_exactly(self, size: int) -> bytes:
@@ -54,7 +54,7 @@ class _Reader:
     def read_chunked(self) -> bytes:
         body = bytearray()
         while True:
-            found = _CHUNK_SIZE.match(self.read_until(b"\r\n"))
+            found = _CHUNK_SIZE_PATTERN.match(self.read_until(b"\r\n"))
             if found is None:
                 raise MalformedResponse("the response has an invalid chunk size")
             if not (size := int(found[1], 16)):
@@ -62,7 +62,7 @@ class _Reader:
             _check_size(len(body) + size)
             body += self.read_exactly(size)
             if self.read_exactly(2) != b"\r\n":
-                raise MalformedResponse("a chunk of the response is longer than its size")
+                raise MalformedResponse("a chunk of the response is longer than its declared size")
         while self.read_until(b"\r\n"):
             pass  # Trailers are ignored.
         return bytes(body)
@@ -89,7 +89,7 @@ def read_response(receive: Receive) -> tuple[Answer, bool]:
     reader, status = _Reader(receive), 100
     while status < 200:
         status_line, *lines = reader.read_until(b"\r\n\r\n").decode("latin-1").split("\n")
-        start = _STATUS_LINE.match(status_line)
+        start = _STATUS_LINE_PATTERN.match(status_line)
         if start is None:
             raise MalformedResponse("the response is not HTTP/1.1")
         status = int(start[2])

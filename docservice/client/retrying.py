@@ -110,18 +110,22 @@ class Endpoint(msgspec.Struct, eq=False):
     rests_until_s: float = 0.0
     latency_s: float = 0.0
     routing: Routing | None = None
-    routing_until_s: float = 0.0
+    routing_expires_at_s: float = 0.0
 
-    def learn(self, routing: Routing, now_s: float) -> None:
+    def cache_routing(self, routing: Routing, now_s: float) -> None:
         """Cache the partitions that this server has reported."""
-        self.routing, self.routing_until_s = routing, now_s + ROUTING_CACHE_TTL_S
+        self.routing, self.routing_expires_at_s = routing, now_s + ROUTING_CACHE_TTL_S
 
-    def may_own(self, tail: int, now_s: float) -> bool:
+    def may_be_replica(self, id_low_bits: int, now_s: float) -> bool:
         """Whether the server may be a replica of a document, given the last 16 bits of its id.
 
         Also True if the server's partitions are unknown, or the cached list has expired.
         """
-        return self.routing is None or now_s >= self.routing_until_s or self.routing.owns(tail)
+        return (
+            self.routing is None
+            or now_s >= self.routing_expires_at_s
+            or self.routing.owns(id_low_bits)
+        )
 
 
 class Endpoints:
@@ -152,14 +156,14 @@ class Endpoints:
         return len(self._all_endpoints)
 
     def choose(
-        self, now_s: float, tried: Sequence[Endpoint] = (), tail: int | None = None
+        self, now_s: float, tried: Sequence[Endpoint] = (), id_low_bits: int | None = None
     ) -> tuple[Endpoint, float]:
         """Return a server, and how long to wait before sending to it.
 
         Args:
             tried: The servers on which this request has failed. They are tried again only after all
                 servers have failed.
-            tail: The last 16 bits of the document's id, if they are known.
+            id_low_bits: The last 16 bits of the document's id, if they are known.
         """
         best = self._nearest_endpoints
         if tried or now_s < self._all_healthy_at_s:
@@ -167,8 +171,10 @@ class Endpoints:
             first_ready = min(best, key=lambda endpoint: endpoint.rests_until_s)
             if first_ready.rests_until_s > now_s:
                 return first_ready, first_ready.rests_until_s - now_s
-        if tail is not None:
-            best = [endpoint for endpoint in best if endpoint.may_own(tail, now_s)] or best
+        if id_low_bits is not None:
+            best = [
+                endpoint for endpoint in best if endpoint.may_be_replica(id_low_bits, now_s)
+            ] or best
         if len(best) == 1:
             return best[0], 0.0
         # Two different servers; Random.sample takes several times as long.

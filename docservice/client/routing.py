@@ -28,13 +28,13 @@ class Routing(msgspec.Struct, frozen=True):
     """A parsed Stele-Routing header."""
 
     #: "1" or "0" for each partition.
-    owned: str
+    partition_bits: str
     salt: bytes
     prefix: bytes
 
-    def owns(self, tail: int) -> bool:
+    def owns(self, id_low_bits: int) -> bool:
         """Whether the node is a replica of a document, given the last 16 bits of its id."""
-        return self.owned[tail * len(self.owned) >> 16] == "1"
+        return self.partition_bits[id_low_bits * len(self.partition_bits) >> 16] == "1"
 
     def id_low_bits_of_key(self, key: str) -> int:
         """Derive a document's id from its idempotency key, and return the id's last 16 bits."""

@@ -55,7 +55,7 @@ def trust_from(ca: object) -> "SSLContext | None":
         raise ValueError(f"cannot read the ca file {ca}: {error.strerror}") from error
 
 
-def untrusted(url: str, error: BaseException) -> Untrusted:
+def untrusted_certificate_error(url: str, error: BaseException) -> Untrusted:
     """Return the error for a certificate that failed verification."""
     reason = getattr(error, "verify_message", "") or error
     return Untrusted(
@@ -65,22 +65,22 @@ def untrusted(url: str, error: BaseException) -> Untrusted:
     )
 
 
-def unreachable(url: str, reason: object, *, in_handshake: bool = False) -> NoAnswer:
+def unreachable_error(url: str, reason: object, *, in_handshake: bool = False) -> NoAnswer:
     """Return the error for an attempt that could not connect, and therefore sent nothing."""
     remedy = "; if the server does not use TLS, use an http:// URL" if in_handshake else ""
     return NoAnswer(f"{without_password(url)} can't be reached: {reason}{remedy}", "not_applied")
 
 
-def connect_timed_out(url: str, timeout_s: float) -> NoAnswer:
+def connect_timeout_error(url: str, timeout_s: float) -> NoAnswer:
     """Return the error for an attempt that timed out while connecting."""
-    return unreachable(url, f"no connection within {timeout_s:.3g} s")
+    return unreachable_error(url, f"no connection within {timeout_s:.3g} s")
 
 
-def timed_out(url: str, timeout_s: float) -> NoAnswer:
+def response_timeout_error(url: str, timeout_s: float) -> NoAnswer:
     """Return the error for a request that was sent and got no complete response in time."""
     return NoAnswer(f"{without_password(url)} did not respond within {timeout_s:.3g} s", "unknown")
 
 
-def hung_up(url: str, reason: object) -> NoAnswer:
+def broken_connection_error(url: str, reason: object) -> NoAnswer:
     """Return the error for a connection that broke, or did not carry an HTTP response."""
     return NoAnswer(f"{without_password(url)} hung up: {reason}", "unknown")

@@ -62,32 +62,32 @@ class BlockingCore(ClientCore):
 
     def send(self, request: Request) -> Answer:
         """Send a request with retries, and return the raw response. Raises SteleError."""
-        return _run_to_completion(self._call(request))
+        return _run_to_completion(self._send_with_retries(request))
 
     def close(self) -> None:
         """Close all connections, and abort the calls that other threads have in flight."""
         with STATE_LOCK:
             transport, self._transport, self.is_closed = self._transport, None, True
-        if transport is not None and transport.process == os.getpid():
+        if transport is not None and transport.owner_pid == os.getpid():
             transport.close()
 
     def _new_token_source(self, given: object) -> TokenSource:
-        return _BlockingTokens(given, time.monotonic)
+        return _BlockingTokenSource(given, time.monotonic)
 
-    async def _open(self) -> BlockingTransport:
+    async def _open_transport(self) -> BlockingTransport:
         transport = self._transport
         # Some servers fork without running Python's fork hooks, so the process id is compared.
-        if transport is not None and transport.process == os.getpid():
+        if transport is not None and transport.owner_pid == os.getpid():
             return transport
         with STATE_LOCK:
             if self.is_closed:
                 raise TransportClosed
-            if self._transport is None or self._transport.process != os.getpid():
+            if self._transport is None or self._transport.owner_pid != os.getpid():
                 self._transport = BlockingTransport(self._connections_max, self._tls_context)
             return self._transport
 
     async def _sleep(self, seconds: float) -> None:
-        (await self._open()).sleep(seconds)
+        (await self._open_transport()).sleep(seconds)
 
     async def _run_batches(
         self, batches: Iterable[Batch], run: RunBatch, progress: Progress, concurrency: int
@@ -99,7 +99,7 @@ class BlockingCore(ClientCore):
             _run_to_completion(run(number, batch))
             return len(batch)
 
-        def collect() -> None:
+        def wait_for_one_batch() -> None:
             nonlocal in_flight
             call = finished.get()
             in_flight -= 1
@@ -113,9 +113,9 @@ class BlockingCore(ClientCore):
                 BackgroundCall(partial(run_batch, number, batch)).start(finished.put)
                 in_flight += 1
                 while in_flight == concurrency or not finished.empty():
-                    collect()
+                    wait_for_one_batch()
             while in_flight:
-                collect()
+                wait_for_one_batch()
         except Exception:
             # No request may outlive the call. Each one stops at its deadline at the latest.
             for _ in range(in_flight):
@@ -123,13 +123,13 @@ class BlockingCore(ClientCore):
             raise
 
 
-class _BlockingTokens(TokenSource):
+class _BlockingTokenSource(TokenSource):
     """Supplies bearer tokens to the blocking client.
 
     The user's token function runs in a thread, so that a request can time out even if it hangs.
     """
 
-    _call: BackgroundCall[Bearer] | None = None
+    _token_call: BackgroundCall[Bearer] | None = None
     #: An async function always gets the same event loop, because it may keep connections on it.
     _loop: "tuple[int, AbstractEventLoop] | None" = None
 
@@ -138,18 +138,18 @@ class _BlockingTokens(TokenSource):
             self._loop[1].close()
 
     def _is_token_call_running(self) -> bool:
-        return self._call is not None and self._call.is_running
+        return self._token_call is not None and self._token_call.is_running
 
     def _start_token_call(self) -> None:
-        self._call = BackgroundCall(self._run)
-        self._call.start()
+        self._token_call = BackgroundCall(self._fetch_token)
+        self._token_call.start()
 
     async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
-        call = self._call
+        call = self._token_call
         assert call is not None
         return call.result() if call.wait(within_s) else None
 
-    def _run(self) -> Bearer:
+    def _fetch_token(self) -> Bearer:
         assert self._token_function is not None
         token = self._token_function()
         if isinstance(token, Awaitable):
@@ -167,7 +167,7 @@ class _BlockingTokens(TokenSource):
         return self._loop[1]
 
 
-def _blocking(
+def _as_blocking_method(
     method: Callable[Concatenate[ClientCore, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate["Client", P], T]:
     @wraps(method)
@@ -192,13 +192,13 @@ class Client:
     Without ``with``, its connections are closed when it is garbage collected or the program exits.
     """
 
-    create = _blocking(ClientCore.create)
-    get = _blocking(ClientCore.get)
-    delete = _blocking(ClientCore.delete)
-    take = _blocking(ClientCore.take)
-    create_many = _blocking(ClientCore.create_many)
-    get_many = _blocking(ClientCore.get_many)
-    delete_many = _blocking(ClientCore.delete_many)
+    create = _as_blocking_method(ClientCore.create)
+    get = _as_blocking_method(ClientCore.get)
+    delete = _as_blocking_method(ClientCore.delete)
+    take = _as_blocking_method(ClientCore.take)
+    create_many = _as_blocking_method(ClientCore.create_many)
+    get_many = _as_blocking_method(ClientCore.get_many)
+    delete_many = _as_blocking_method(ClientCore.delete_many)
 
     def __init__(self, endpoints: Urls | Mapping[str, Urls], **options: Unpack[Options]) -> None:
         self._core = BlockingCore(endpoints, **options)

@@ -12,29 +12,29 @@ __all__ = ["LOOK_S", "RENEW_S", "Bearer", "Token", "Tokens"]
 class Tokens(TokenSource):
     """Supplies bearer tokens to the async client. The user's token function runs in a task."""
 
-    _call: asyncio.Task[Bearer] | None = None
+    _token_call: asyncio.Task[Bearer] | None = None
 
     def __init__(self, given: object) -> None:
         super().__init__(given, lambda: asyncio.get_running_loop().time())
 
     def _is_token_call_running(self) -> bool:
-        call = self._call
+        call = self._token_call
         return not (
             call is None or call.done() or call.get_loop() is not asyncio.get_running_loop()
         )
 
     def _start_token_call(self) -> None:
-        self._call = asyncio.create_task(self._run())
+        self._token_call = asyncio.create_task(self._fetch_token())
         # If every waiter has timed out, asyncio must not log the exception as never retrieved.
-        self._call.add_done_callback(lambda call: call.cancelled() or call.exception())
+        self._token_call.add_done_callback(lambda call: call.cancelled() or call.exception())
 
     async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
-        call = self._call
+        call = self._token_call
         assert call is not None
         await asyncio.wait([call], timeout=within_s)
         return call.result() if call.done() else None
 
-    async def _run(self) -> Bearer:
+    async def _fetch_token(self) -> Bearer:
         function = self._token_function
         assert function is not None
         # A synchronous function may block, and must not stall other requests.

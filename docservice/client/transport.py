@@ -54,16 +54,18 @@ class HttpTransport:
                 response_headers = {name.lower(): value for name, value in response.headers.items()}
                 return Answer(response.status, response_headers, body)
         except aiohttp.ClientConnectorCertificateError as error:
-            raise sockets.untrusted(url, error.certificate_error) from error
+            raise sockets.untrusted_certificate_error(url, error.certificate_error) from error
         except aiohttp.ClientConnectorError as error:
             in_handshake = isinstance(error, aiohttp.ClientConnectorSSLError)
-            raise sockets.unreachable(url, error, in_handshake=in_handshake) from error
+            raise sockets.unreachable_error(url, error, in_handshake=in_handshake) from error
         except TimeoutError as error:
             if sent:
-                raise sockets.timed_out(url, timeout_s) from error
-            raise sockets.connect_timed_out(url, request.connect_timeout_s or timeout_s) from error
+                raise sockets.response_timeout_error(url, timeout_s) from error
+            raise sockets.connect_timeout_error(
+                url, request.connect_timeout_s or timeout_s
+            ) from error
         except aiohttp.ClientError as error:
-            raise sockets.hung_up(url, error) from error
+            raise sockets.broken_connection_error(url, error) from error
 
     async def close(self) -> None:
         await self._session.close()

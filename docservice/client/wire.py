@@ -65,7 +65,7 @@ BULK_BYTES: Final = 1_000_000
 #: JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
 _JSON_TEXT_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _RANDOM_KEY_BYTES: Final = 16
-_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
@@ -212,7 +212,7 @@ def _content_fields(content: str | bytes) -> dict[str, str]:
     return {"content": b64encode(data).decode(), "encoding": "base64"}
 
 
-def erasing(operation: Operation, erase: object) -> Operation:
+def with_erase_flag(operation: Operation, erase: object) -> Operation:
     """Return a delete operation, with ``"erase": true`` added if ``erase`` is true.
 
     The field is never sent as false, because older nodes reject it.
@@ -235,7 +235,7 @@ def about(name: str, document_id: object, key: object = None) -> Operation:
     # objects.
     given = str(document_id) if isinstance(document_id, UUID) else document_id
     found = arguments.text(given, "document_id")
-    if not _UUID.fullmatch(found):
+    if not _UUID_PATTERN.fullmatch(found):
         shown = found if len(found) <= 80 else f"{found[:80]}..."
         raise refusal(InvalidId, f"{shown!r} is not a UUID")
     return {"op": name, "id": found.lower()}
@@ -269,10 +269,12 @@ def on_documents(
     arguments.instance(erase, "erase", bool)
     if keys is None:
         arguments.many(document_ids, "document_ids", name)
-        return _build_operations(lambda item: erasing(about(name, item), erase), document_ids or ())
+        return _build_operations(
+            lambda item: with_erase_flag(about(name, item), erase), document_ids or ()
+        )
     arguments.one_given(document_ids, "document_ids", "keys")
     arguments.many(keys, "keys", name)
-    return _build_operations(lambda item: erasing(about(name, None, item), erase), keys)
+    return _build_operations(lambda item: with_erase_flag(about(name, None, item), erase), keys)
 
 
 def _build_operations(

@@ -135,7 +135,7 @@ class _KeyRefresher:
             await asyncio.sleep(
                 FETCH_INTERVAL_MIN_S if self.provider.has_keys else RETRY_INTERVAL_S
             )
-            if not self.provider.trouble:
+            if not self.provider.fetch_error:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(REFRESH_INTERVAL_S - FETCH_INTERVAL_MIN_S):
                         await self._unknown_key_seen.wait()
@@ -145,9 +145,9 @@ class _KeyRefresher:
         try:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 published = await self._fetch()
-            count = self.provider.use(published)
+            count = self.provider.load_key_set(published)
         except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeys) as error:
-            self.provider.trouble = reason = _failure_reason(error)
+            self.provider.fetch_error = reason = _failure_reason(error)
             self._log_if_changed("provider.keys_missing", self._log.warning, reason=reason)
         else:
             self._log_if_changed("provider.keys_read", self._log.info, count=count)
@@ -157,18 +157,18 @@ class _KeyRefresher:
         """Use the keys that are cached on disk, unless they belong to another provider."""
         if self._cache_path is None or not self._cache_path.exists():
             return
-        trouble, settings = self.provider.trouble, self._settings
+        trouble, settings = self.provider.fetch_error, self._settings
         try:
             cached = msgspec.json.decode(self._cache_path.read_bytes(), type=_CachedKeys)
             if (cached.jwks, cached.issuer) != (settings.jwks, settings.issuer):
                 raise UnusableKeys(  # noqa: TRY301
                     f"The signing keys cached in {self._cache_path} are from another provider."
                 )
-            count = self.provider.use(cached.published)
+            count = self.provider.load_key_set(cached.published)
         except (OSError, UnusableKeys, msgspec.MsgspecError) as error:
             self._log.warning("provider.keys_not_recalled", reason=str(error))
         else:
-            self.provider.trouble = trouble
+            self.provider.fetch_error = trouble
             self._log.info("provider.keys_recalled", source=settings.jwks, count=count)
 
     def _save(self, published: bytes) -> None:

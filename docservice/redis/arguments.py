@@ -5,11 +5,15 @@ import re
 from typing import Final
 
 from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX
-from docservice.redis.replies import invalid, quoted, unsupported
+from docservice.redis.replies import (
+    invalid_command_error,
+    quote_argument,
+    unsupported_feature_error,
+)
 
 #: The prefix of the Stele key for a Redis key that has to be hashed.
 HASHED_KEY_PREFIX: Final = "redis-sha256:"
-_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_INTEGER_PATTERN: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _MS_PER_UNIT: Final = {b"EX": 1000, b"PX": 1}
 _UNSUPPORTED_OPTIONS: Final = {
     b"XX": "it only overwrites, and Stele keys are write-once",
@@ -20,7 +24,7 @@ _UNSUPPORTED_OPTIONS: Final = {
 }
 
 
-def stele_key(key: bytes) -> str:
+def to_idempotency_key(key: bytes) -> str:
     """Convert a Redis key to the idempotency key that the HTTP API uses for the same document.
 
     A key is used unchanged unless it is empty, too long or not UTF-8, in which case it is hashed. A
@@ -37,18 +41,18 @@ def stele_key(key: bytes) -> str:
     return HASHED_KEY_PREFIX + hashlib.sha256(key).hexdigest()
 
 
-def integer_in(argument: bytes) -> int | None:
+def parse_integer(argument: bytes) -> int | None:
     """Parse a signed 64-bit integer as strictly as Redis does."""
-    if _INTEGER.fullmatch(argument) and -(2**63) <= (number := int(argument)) < 2**63:
+    if _INTEGER_PATTERN.fullmatch(argument) and -(2**63) <= (number := int(argument)) < 2**63:
         return number
     return None
 
 
 def require_integer(argument: bytes) -> int:
     """Parse a signed 64-bit integer. Raises CommandError."""
-    number = integer_in(argument)
+    number = parse_integer(argument)
     if number is None:
-        raise invalid("value is not an integer or out of range")
+        raise invalid_command_error("value is not an integer or out of range")
     return number
 
 
@@ -59,9 +63,11 @@ def ttl_seconds(argument: bytes, unit: bytes, command: str) -> int:
     """
     ttl_s = -(-require_integer(argument) * _MS_PER_UNIT[unit] // 1000)
     if ttl_s <= 0:
-        raise invalid(f"invalid expire time in '{command}' command")
+        raise invalid_command_error(f"invalid expire time in '{command}' command")
     if ttl_s > TTL_SECONDS_MAX:
-        raise invalid(f"invalid expire time in '{command}' command: the limit is 100 years")
+        raise invalid_command_error(
+            f"invalid expire time in '{command}' command: the limit is 100 years"
+        )
     return ttl_s
 
 
@@ -74,10 +80,12 @@ def parse_set_options(options: list[bytes]) -> tuple[int | None, bool]:
             is_exclusive = True
         elif option in _UNSUPPORTED_OPTIONS:
             reason = _UNSUPPORTED_OPTIONS[option]
-            raise unsupported(f"SET option {quoted(option)} is not supported: {reason}")
+            raise unsupported_feature_error(
+                f"SET option {quote_argument(option)} is not supported: {reason}"
+            )
         else:
             following = next(remaining, None)
             if option not in _MS_PER_UNIT or unit not in (b"", option) or following is None:
-                raise invalid("syntax error")
+                raise invalid_command_error("syntax error")
             unit, amount = option, following
     return ttl_seconds(amount, unit, "set") if unit else None, is_exclusive

@@ -10,8 +10,16 @@ import msgspec
 from docservice.authentication import TokenMissing, Unauthorized
 from docservice.quotas import QuotaExceeded
 from docservice.redis import replies
-from docservice.redis.arguments import integer_in, require_integer
-from docservice.redis.replies import NULLS, OK, CommandError, bulk, invalid, quoted, unsupported
+from docservice.redis.arguments import parse_integer, require_integer
+from docservice.redis.replies import (
+    NULL_REPLY_BY_PROTOCOL,
+    OK,
+    CommandError,
+    bulk,
+    invalid_command_error,
+    quote_argument,
+    unsupported_feature_error,
+)
 from docservice.service import Service
 
 #: The release of Redis whose replies the supported commands follow. Clients choose commands by it.
@@ -20,7 +28,7 @@ REDIS_VERSION: Final = b"7.0.0"
 HANDSHAKE_BYTES_MAX: Final = 24 * 1024
 _CLIENT_NAME_PATTERN: Final = re.compile(rb"[!-~]*")
 _ALL_INFO_SECTIONS: Final = frozenset({b"all", b"default", b"everything"})
-NO_TRANSACTIONS: Final = (
+NO_TRANSACTIONS_MESSAGE: Final = (
     "Stele does not support transactions, so MULTI and all commands up to EXEC or DISCARD are "
     "rejected; use a pipeline without a transaction"
 )
@@ -33,7 +41,7 @@ class Client(msgspec.Struct, eq=False):
     #: Returns the client's IP address.
     address: Callable[[], str]
     #: Reserves memory until the running command has replied. Returns False if there is none.
-    reserve: Callable[[int], bool]
+    reserve_memory: Callable[[int], bool]
     is_authenticated: bool
     token: str = ""
     name: bytes = b""
@@ -64,9 +72,9 @@ class ClientCommands:
 
     def auth(self, client: Client, arguments: list[bytes]) -> bytes:
         if len(arguments) > 3:
-            raise invalid("syntax error")
+            raise invalid_command_error("syntax error")
         if len(arguments) == 2 and self._service.anonymous is not None:
-            raise invalid(
+            raise invalid_command_error(
                 "AUTH <password> called without any password configured for the default user. "
                 "This cluster is not secure and needs no token."
             )
@@ -74,19 +82,21 @@ class ClientCommands:
         return OK
 
     def hello(self, client: Client, arguments: list[bytes]) -> bytes:
-        protocol = integer_in(arguments[1]) if len(arguments) > 1 else client.protocol
+        protocol = parse_integer(arguments[1]) if len(arguments) > 1 else client.protocol
         if protocol is None:
-            raise invalid("Protocol version is not an integer or out of range")
-        if protocol not in NULLS:
+            raise invalid_command_error("Protocol version is not an integer or out of range")
+        if protocol not in NULL_REPLY_BY_PROTOCOL:
             raise CommandError("unsupported", "NOPROTO unsupported protocol version")
         options, password, name = arguments[2:], None, client.name
         while options:
             if options[0].upper() == b"AUTH" and len(options) >= 3:
                 password, options = options[2], options[3:]
             elif options[0].upper() == b"SETNAME" and len(options) >= 2:
-                name, options = _checked_name(options[1]), options[2:]
+                name, options = _validate_client_name(options[1]), options[2:]
             else:
-                raise invalid("Syntax error in HELLO option; it takes AUTH and SETNAME")
+                raise invalid_command_error(
+                    "Syntax error in HELLO option; it takes AUTH and SETNAME"
+                )
         if password is not None:
             self._authenticate(client, password)
         if not client.is_authenticated:
@@ -122,19 +132,19 @@ class ClientCommands:
             case [b"id"]:
                 return replies.integer(client.id)
             case [b"getname"]:
-                return bulk(client.name) if client.name else NULLS[client.protocol]
+                return bulk(client.name) if client.name else NULL_REPLY_BY_PROTOCOL[client.protocol]
             case [b"setname", name]:
-                client.name = _checked_name(name)
+                client.name = _validate_client_name(name)
                 return OK
             case [b"setinfo", attribute, _]:
                 if attribute.lower() not in (b"lib-name", b"lib-ver"):
-                    raise invalid(f"Unrecognized option {quoted(attribute)}")
+                    raise invalid_command_error(f"Unrecognized option {quote_argument(attribute)}")
                 return OK
             case [b"id" | b"getname" | b"setname" | b"setinfo" as subcommand, *_]:
-                raise replies.wrong_arity(f"client|{subcommand.decode()}")
-        raise unsupported(
-            f"unknown subcommand {quoted(arguments[1])}. Stele supports CLIENT ID, GETNAME, "
-            "SETNAME and SETINFO."
+                raise replies.wrong_arity_error(f"client|{subcommand.decode()}")
+        raise unsupported_feature_error(
+            f"unknown subcommand {quote_argument(arguments[1])}. Stele supports CLIENT ID, "
+            "GETNAME, SETNAME and SETINFO."
         )
 
     def info(self, client: Client, arguments: list[bytes]) -> bytes:
@@ -154,7 +164,7 @@ class ClientCommands:
 
     def select(self, _: Client, arguments: list[bytes]) -> bytes:
         if require_integer(arguments[1]) != 0:
-            raise unsupported("DB index is out of range: Stele has only database 0")
+            raise unsupported_feature_error("DB index is out of range: Stele has only database 0")
         return OK
 
     def quit(self, client: Client, _: list[bytes]) -> bytes:
@@ -163,24 +173,26 @@ class ClientCommands:
 
     def multi(self, client: Client, _: list[bytes]) -> bytes:
         client.is_in_transaction = True
-        raise unsupported(NO_TRANSACTIONS)
+        raise unsupported_feature_error(NO_TRANSACTIONS_MESSAGE)
 
     def exec(self, client: Client, _: list[bytes]) -> bytes:
         if not client.is_in_transaction:
-            raise invalid("EXEC without MULTI")
+            raise invalid_command_error("EXEC without MULTI")
         client.is_in_transaction = False
-        raise CommandError("unsupported", f"EXECABORT {NO_TRANSACTIONS}")
+        raise CommandError("unsupported", f"EXECABORT {NO_TRANSACTIONS_MESSAGE}")
 
     def discard(self, client: Client, _: list[bytes]) -> bytes:
         if not client.is_in_transaction:
-            raise invalid("DISCARD without MULTI")
+            raise invalid_command_error("DISCARD without MULTI")
         client.is_in_transaction = False
         return OK
 
 
-def _checked_name(name: bytes) -> bytes:
+def _validate_client_name(name: bytes) -> bytes:
     if not _CLIENT_NAME_PATTERN.fullmatch(name):
-        raise invalid("Client names cannot contain spaces, newlines or special characters.")
+        raise invalid_command_error(
+            "Client names cannot contain spaces, newlines or special characters."
+        )
     if len(name) > HANDSHAKE_BYTES_MAX:
-        raise invalid(f"the client name is longer than {HANDSHAKE_BYTES_MAX:,} bytes")
+        raise invalid_command_error(f"the client name is longer than {HANDSHAKE_BYTES_MAX:,} bytes")
     return name

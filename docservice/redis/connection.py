@@ -34,7 +34,7 @@ from docservice.redis.parser import (
     ProtocolError,
     parse_single_argument_command,
 )
-from docservice.redis.replies import CommandError, short_of_memory
+from docservice.redis.replies import CommandError, low_memory_error
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import Admission, ClientListener
 from kvnode.capacity.sockets import ClientSocket
@@ -49,7 +49,7 @@ KEYS_BYTES_MAX: Final = 256 * 1024
 DRAIN_CLOSE_DELAY_S: Final = 1.0
 LINGER_S: Final = 1.0
 #: After this many commands in a row, other connections get their turn.
-_COMMANDS_PER_TURN: Final = 128
+_COMMANDS_PER_LOOP_ITERATION: Final = 128
 #: The memory of a command in flight, without its arguments and its reply.
 _COMMAND_OVERHEAD_BYTES: Final = 2048
 
@@ -89,8 +89,8 @@ class Connection(ClientSocket):
         self._input_memory = MemoryReservation(listener.capacity)
         self._command_memory = MemoryReservation(listener.capacity)
         self._output_memory = MemoryReservation(listener.capacity)
-        #: Whether ``_serve`` is running, and whether it is scheduled for the loop's next iteration.
-        self._is_serving = self._is_serve_scheduled = False
+        #: Whether ``_process_commands`` is running, and whether it is scheduled to run again.
+        self._is_processing = self._is_processing_scheduled = False
         self._is_reading_paused = False
         #: Whether further input is ignored, and whether the client has closed its side.
         self._is_closing = self._has_eof = False
@@ -98,8 +98,8 @@ class Connection(ClientSocket):
         self._closing_error_reply = b""
         #: The start times for the deadlines of rule 4, by the coarse clock. None means not waiting.
         self._opened_at_s = self._last_active_s = listener.now_s
-        self._incomplete_since_s: float | None = None
-        self._stalled_since_s: float | None = None
+        self._partial_command_since_s: float | None = None
+        self._write_blocked_since_s: float | None = None
         self._draining_since_s: float | None = None
         self._closed_at_s: float | None = None
 
@@ -120,7 +120,7 @@ class Connection(ClientSocket):
         if admission is Admission.REFUSED:
             # Clients recognise this text.
             self._fail(CommandError("too-many-connections", "ERR max number of clients reached"))
-            self._serve()
+            self._process_commands()
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
@@ -138,10 +138,10 @@ class Connection(ClientSocket):
             self._last_active_s = listener.now_s
             self._start_command(arguments)
             if self.writing_paused or self._client.has_quit:
-                self._serve()
+                self._process_commands()
         else:
             self._parser.feed(data)
-            self._serve()
+            self._process_commands()
 
     def eof_received(self) -> bool:
         """Handle EOF from the client. Return True to keep the socket open for pending replies.
@@ -151,7 +151,7 @@ class Connection(ClientSocket):
         self._is_closing = self._has_eof = True
         if self._closed_at_s is not None or self._encrypted:
             return False
-        self._serve()
+        self._process_commands()
         return True
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -163,13 +163,13 @@ class Connection(ClientSocket):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._stalled_since_s = self._listener.now_s
+        self._write_blocked_since_s = self._listener.now_s
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._stalled_since_s = None
+        self._write_blocked_since_s = None
         self._output_memory.resize(0)
-        self._serve_soon()
+        self._schedule_processing()
 
     # Methods that the listener calls.
 
@@ -182,12 +182,12 @@ class Connection(ClientSocket):
             is_sent = not (self._encrypted or (transport and transport.get_write_buffer_size()))
             if now_s - self._closed_at_s > (LINGER_S if is_sent else http.body_timeout_s):
                 self._abort()
-        elif _has_timed_out(self._stalled_since_s, http.body_timeout_s, now_s):
+        elif _has_timed_out(self._write_blocked_since_s, http.body_timeout_s, now_s):
             self._abort()
-        elif _has_timed_out(self._incomplete_since_s, http.body_timeout_s, now_s):
+        elif _has_timed_out(self._partial_command_since_s, http.body_timeout_s, now_s):
             message = f"ERR the command did not arrive within {http.body_timeout_s:g} s"
             self._fail(CommandError("request-timeout", message))
-            self._serve()
+            self._process_commands()
         elif _has_timed_out(self._draining_since_s, DRAIN_CLOSE_DELAY_S, now_s) or (
             not self._client.is_authenticated and now_s - self._opened_at_s > http.idle_timeout_s
         ):
@@ -202,7 +202,7 @@ class Connection(ClientSocket):
         is_busy = (
             self._reply_slots
             or self._blocked_command
-            or self._parser.held_bytes
+            or self._parser.memory_bytes
             or self.writing_paused
         )
         return None if is_busy or self._is_closing else self._last_active_s
@@ -210,7 +210,7 @@ class Connection(ClientSocket):
     def drain(self) -> None:
         """Close the connection after replying to the commands that were already received."""
         self._is_closing = True
-        self._serve()
+        self._process_commands()
 
     # An evicted idle connection is closed silently, because an unsolicited error crashes some
     # clients.
@@ -225,13 +225,16 @@ class Connection(ClientSocket):
 
     # Running commands.
 
-    def _serve(self) -> None:
+    def _process_commands(self) -> None:
         """Parse and start as many buffered commands as limits allow, then apply backpressure."""
         transport = self.transport
-        if self._is_serving or transport is None or self._closed_at_s is not None:
+        if self._is_processing or transport is None or self._closed_at_s is not None:
             return
-        self._is_serving, self._last_active_s = True, self._listener.now_s
-        needs_input, budget = False, 0 if self._is_serve_scheduled else _COMMANDS_PER_TURN
+        self._is_processing, self._last_active_s = True, self._listener.now_s
+        needs_input, budget = (
+            False,
+            0 if self._is_processing_scheduled else _COMMANDS_PER_LOOP_ITERATION,
+        )
         slots, slots_max = self._reply_slots, self._dispatcher.concurrency
         while budget and len(slots) < slots_max and not self.writing_paused:
             if transport.is_closing():
@@ -241,16 +244,16 @@ class Connection(ClientSocket):
                 needs_input = True
                 break
             budget -= 1
-            self._incomplete_since_s = None
+            self._partial_command_since_s = None
             self._blocked_command = (
                 arguments if arguments and not self._start_command(arguments) else None
             )
             if self._blocked_command:
                 break
-        self._is_serving = False
+        self._is_processing = False
         if not budget:
-            self._serve_soon()
-        held = self._parser.held_bytes
+            self._schedule_processing()
+        held = self._parser.memory_bytes
         if (
             held
             or self._input_memory.size
@@ -260,14 +263,14 @@ class Connection(ClientSocket):
         ):
             self._update_flow_control(transport, held, needs_input)
 
-    def _serve_soon(self) -> None:
-        if not self._is_serve_scheduled:
-            self._is_serve_scheduled = True
-            self.loop.call_soon(self._run_scheduled_serve)
+    def _schedule_processing(self) -> None:
+        if not self._is_processing_scheduled:
+            self._is_processing_scheduled = True
+            self.loop.call_soon(self._run_scheduled_processing)
 
-    def _run_scheduled_serve(self) -> None:
-        self._is_serve_scheduled = False
-        self._serve()
+    def _run_scheduled_processing(self) -> None:
+        self._is_processing_scheduled = False
+        self._process_commands()
 
     def _next_command(self) -> list[bytes] | None:
         """Return the next command; [] if it was rejected, or None if more input is needed."""
@@ -302,10 +305,10 @@ class Connection(ClientSocket):
             return True
         if not reserved:
             # A large command was counted as input until now, so there is room for it.
-            self._input_memory.resize(min(self._input_memory.size, self._parser.held_bytes))
+            self._input_memory.resize(min(self._input_memory.size, self._parser.memory_bytes))
             size = _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments))
             reserved = size if self._command_memory.resize(size) else 0
-        slot, key = _ReplySlot(reserved), _key_of(command, arguments)
+        slot, key = _ReplySlot(reserved), _single_key(command, arguments)
         self._reply_slots.append(slot)
         self._busy_keys.add(key)
         listener.in_flight += 1
@@ -320,7 +323,7 @@ class Connection(ClientSocket):
         if None in self._busy_keys:
             return 0
         if isinstance(command, KeyCommand):
-            key = _key_of(command, arguments)
+            key = _single_key(command, arguments)
             if key is None or key in self._busy_keys:
                 return 0
         size = (
@@ -371,7 +374,7 @@ class Connection(ClientSocket):
         if self.transport is None:
             self._unregister()
         else:
-            self._serve()
+            self._process_commands()
 
     def _too_large_error(self, large: CommandTooLarge) -> CommandError:
         if not self._client.is_authenticated:
@@ -400,14 +403,14 @@ class Connection(ClientSocket):
             self._abort()
             return
         if not self._input_memory.resize(held + sum(map(len, self._blocked_command or ()))):
-            self._fail(short_of_memory())
+            self._fail(low_memory_error())
             needs_input = True
         if self._is_closing and needs_input and not self._reply_slots:
             self._close_gracefully(transport)
         if not needs_input or self._is_closing or not held:
-            self._incomplete_since_s = None
-        elif self._incomplete_since_s is None:
-            self._incomplete_since_s = self._listener.now_s
+            self._partial_command_since_s = None
+        elif self._partial_command_since_s is None:
+            self._partial_command_since_s = self._listener.now_s
         is_stalled = self.writing_paused and self._client.is_authenticated
         backlog_max = STALLED_BACKLOG_BYTES if is_stalled else BACKLOG_BYTES
         pauses = held > backlog_max and not needs_input and not self._is_closing
@@ -425,7 +428,7 @@ class Connection(ClientSocket):
 
     def _drop_input(self) -> None:
         self._is_closing, self._blocked_command, self._parser = True, None, Parser(0)
-        self._incomplete_since_s = None
+        self._partial_command_since_s = None
         self._input_memory.resize(0)
 
     def _close_gracefully(self, transport: asyncio.Transport) -> None:
@@ -447,7 +450,7 @@ class Connection(ClientSocket):
         return str(peer[0]) if peer else ""
 
 
-def _key_of(command: Command, arguments: list[bytes]) -> bytes | None:
+def _single_key(command: Command, arguments: list[bytes]) -> bytes | None:
     """Return the key of a command, or None if it does not have exactly one."""
     has_several = isinstance(command, KeyCommand) and command.takes_many_keys and len(arguments) > 2
     return None if has_several or len(arguments) < 2 else arguments[1]

@@ -18,9 +18,9 @@ from docservice.authentication import TokenMissing
 from docservice.documents import DocumentService
 from docservice.quotas import Account
 from docservice.redis import replies
-from docservice.redis.client import NO_TRANSACTIONS, Client, ClientCommands
+from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
 from docservice.redis.keyspace import KeyCommands, Outcome
-from docservice.redis.metrics import OTHER, RedisMetrics
+from docservice.redis.metrics import UNKNOWN_COMMAND_LABEL, RedisMetrics
 from docservice.redis.parser import ARGUMENTS_MAX
 from docservice.service import Caller, Service
 from kvnode.admin.metrics.requests import DurationHistogram
@@ -45,7 +45,7 @@ class ClientCommand(msgspec.Struct, frozen=True):
     name: str
     #: The valid numbers of arguments, including the name.
     arity: range
-    count: DurationHistogram
+    histogram: DurationHistogram
     run: Callable[[Client, list[bytes]], bytes]
 
 
@@ -57,7 +57,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
 
     name: str
     arity: range
-    count: DurationHistogram
+    histogram: DurationHistogram
     run: Callable[[Client, DocumentService, list[bytes]], Outcome]
     scopes: tuple[Scope, ...]
     takes_many_keys: bool
@@ -90,9 +90,9 @@ class Dispatcher:
         ]
         self._commands = {command.name.upper().encode(): command for command in commands}
         self._unknown_command = ClientCommand(
-            OTHER,
+            UNKNOWN_COMMAND_LABEL,
             range(_UNLIMITED_ARGUMENTS + 1),
-            metrics.create_histogram(OTHER),
+            metrics.create_histogram(UNKNOWN_COMMAND_LABEL),
             _unknown_command,
         )
 
@@ -108,7 +108,9 @@ class Dispatcher:
         try:
             _validate_command(client, command, arguments)
             if isinstance(command, KeyCommand):
-                caller = self._service.anonymous or self._admit(client, command, arguments)
+                caller = self._service.anonymous or self._authorize_and_charge_quota(
+                    client, command, arguments
+                )
                 account = caller.account
                 outcome = command.run(client, caller.documents, arguments)
             else:
@@ -119,20 +121,22 @@ class Dispatcher:
             return self._await_reply(command, outcome, account, started_s)
         if account is not None:
             account.charge(len(outcome))
-        command.count.add(self._now_s() - started_s)
+        command.histogram.add(self._now_s() - started_s)
         return outcome
 
     def reject(
         self, error: Exception, command: Command | None = None, duration_s: float = 0.0
     ) -> bytes:
         """Count an error and return its reply. ``command`` is None if the input was unparsable."""
-        command, code = command or self._unknown_command, replies.code_of(error)
-        if code == replies.INTERNAL:
+        command, code = command or self._unknown_command, replies.error_code(error)
+        if code == replies.INTERNAL_ERROR_CODE:
             self._log.error("redis.failed", command=command.name, exc_info=error)
-        command.count.add_failure(duration_s, code)
+        command.histogram.add_failure(duration_s, code)
         return replies.error_reply(error)
 
-    def _admit(self, client: Client, command: KeyCommand, arguments: list[bytes]) -> Caller:
+    def _authorize_and_charge_quota(
+        self, client: Client, command: KeyCommand, arguments: list[bytes]
+    ) -> Caller:
         caller = self._service.admit(client.token, command.scopes[0], client.address)
         for scope in command.scopes[1:]:
             self._service.require(caller, scope)
@@ -154,17 +158,17 @@ class Dispatcher:
             return self.reject(error, command, self._now_s() - started_s)
         if account is not None:
             account.charge(len(reply))
-        command.count.add(self._now_s() - started_s)
+        command.histogram.add(self._now_s() - started_s)
         return reply
 
 
 def _validate_command(client: Client, command: Command, arguments: list[bytes]) -> None:
     if len(arguments) not in command.arity:
-        raise replies.wrong_arity(command.name)
+        raise replies.wrong_arity_error(command.name)
     if not client.is_authenticated and command.name not in _ALLOWED_BEFORE_AUTH:
         raise TokenMissing
     if client.is_in_transaction and command.name not in _ALLOWED_IN_TRANSACTION:
-        raise replies.unsupported(NO_TRANSACTIONS)
+        raise replies.unsupported_feature_error(NO_TRANSACTIONS_MESSAGE)
 
 
 def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Command]:
@@ -225,8 +229,8 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
 
 
 def _unknown_command(_: Client, arguments: list[bytes]) -> bytes:
-    raise replies.unsupported(
-        f"unknown command {replies.quoted(arguments[0])}: Stele supports only a write-once subset "
-        "of Redis, in which a key is set once, read and deleted, and neither its value nor its TTL "
-        "can change"
+    raise replies.unsupported_feature_error(
+        f"unknown command {replies.quote_argument(arguments[0])}: Stele supports only a "
+        "write-once subset of Redis, in which a key is set once, read and deleted, and neither its "
+        "value nor its TTL can change"
     )

@@ -21,16 +21,16 @@ from docservice import objects
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
 from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService
-from docservice.redis.arguments import parse_set_options, stele_key, ttl_seconds
+from docservice.redis.arguments import parse_set_options, to_idempotency_key, ttl_seconds
 from docservice.redis.client import Client
 from docservice.redis.replies import (
-    NULLS,
+    NULL_REPLY_BY_PROTOCOL,
     OK,
     CommandError,
     array,
     bulk,
     integer,
-    short_of_memory,
+    low_memory_error,
 )
 from docservice.session import Session
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
@@ -78,14 +78,18 @@ class KeyCommands:
     # Reading.
 
     def get(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        document_id = documents.id_of_key(stele_key(arguments[1]))
+        document_id = documents.id_of_key(to_idempotency_key(arguments[1]))
         found = documents.read_local(document_id, self._read_options, Session())
         if found is not None:
             return bulk(found.create.content)
-        return self._value_reply(self._read, documents, document_id, NULLS[client.protocol])
+        return self._value_reply(
+            self._read, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.protocol]
+        )
 
     def mget(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        return self._mget_reply(client, documents, arguments[1:], NULLS[client.protocol])
+        return self._mget_reply(
+            client, documents, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.protocol]
+        )
 
     async def exists(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         count = 0
@@ -97,7 +101,9 @@ class KeyCommands:
         return integer(count)
 
     async def strlen(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        create = await self._read(documents, _id_of(documents, arguments[1]), self._deadline_s())
+        create = await self._read(
+            documents, _document_id_of_key(documents, arguments[1]), self._deadline_s()
+        )
         return integer(0 if create is None else len(create.content))
 
     async def ttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
@@ -109,7 +115,9 @@ class KeyCommands:
 
     async def _remaining_ttl_ms(self, documents: DocumentService, key: bytes) -> int:
         """Return the remaining TTL, -1 for a key without one, or -2 for a key without a value."""
-        create = await self._read(documents, _id_of(documents, key), self._deadline_s())
+        create = await self._read(
+            documents, _document_id_of_key(documents, key), self._deadline_s()
+        )
         if create is None:
             return -2
         if create.expires_at_ms == NEVER_MS:
@@ -138,8 +146,8 @@ class KeyCommands:
                         "response-full", f"ERR the values exceed {limit}; send fewer keys per MGET"
                     )
                 # The values are copied once more, into the reply.
-                if not client.reserve(2 * added):
-                    raise short_of_memory()
+                if not client.reserve_memory(2 * added):
+                    raise low_memory_error()
                 values += (null if create is None else bulk(create.content) for create in creates)
         return array(values)
 
@@ -157,20 +165,26 @@ class KeyCommands:
 
     def set(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         ttl_s, is_exclusive = parse_set_options(arguments[3:])
-        new = NewDocument(arguments[2], ttl_s, stele_key(arguments[1]), exclusive=is_exclusive)
-        return self._put(documents, new, lost=NULLS[client.protocol])
+        new = NewDocument(
+            arguments[2], ttl_s, to_idempotency_key(arguments[1]), exclusive=is_exclusive
+        )
+        return self._put(documents, new, lost=NULL_REPLY_BY_PROTOCOL[client.protocol])
 
     def setnx(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        new = NewDocument(arguments[2], None, stele_key(arguments[1]), exclusive=True)
+        new = NewDocument(arguments[2], None, to_idempotency_key(arguments[1]), exclusive=True)
         return self._put(documents, new, stored=integer(1), lost=integer(0))
 
     def setex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         ttl_s = ttl_seconds(arguments[2], b"EX", "setex")
-        return self._put(documents, NewDocument(arguments[3], ttl_s, stele_key(arguments[1])))
+        return self._put(
+            documents, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
+        )
 
     def psetex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         ttl_s = ttl_seconds(arguments[2], b"PX", "psetex")
-        return self._put(documents, NewDocument(arguments[3], ttl_s, stele_key(arguments[1])))
+        return self._put(
+            documents, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
+        )
 
     async def _put(
         self, documents: DocumentService, new: NewDocument, stored: bytes = OK, lost: bytes = b""
@@ -230,8 +244,10 @@ class KeyCommands:
     # Deleting.
 
     def getdel(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        document_id = _id_of(documents, arguments[1])
-        return self._value_reply(_take, documents, document_id, NULLS[client.protocol])
+        document_id = _document_id_of_key(documents, arguments[1])
+        return self._value_reply(
+            _take, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.protocol]
+        )
 
     async def delete(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
@@ -240,7 +256,7 @@ class KeyCommands:
             async for batch in batches:
                 count += sum(isinstance(result, Create) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
-                    raise _error_of_delete(errors, count)
+                    raise _choose_delete_error(errors, count)
         return integer(count)
 
     # Shared steps.
@@ -256,7 +272,7 @@ class KeyCommands:
 
         async def attempt(key: bytes) -> Create | Exception | None:
             try:
-                return await fetch(documents, _id_of(documents, key), deadline_s)
+                return await fetch(documents, _document_id_of_key(documents, key), deadline_s)
             except Exception as error:  # noqa: BLE001 (the command raises it)
                 return error
 
@@ -264,8 +280,8 @@ class KeyCommands:
             yield await run_concurrently(map(attempt, keys[start : start + self.concurrency]))
 
 
-def _id_of(documents: DocumentService, key: bytes) -> DocumentId:
-    return documents.id_of_key(stele_key(key))
+def _document_id_of_key(documents: DocumentService, key: bytes) -> DocumentId:
+    return documents.id_of_key(to_idempotency_key(key))
 
 
 def _origin_log_fields() -> dict[str, str]:
@@ -287,7 +303,7 @@ async def _take(
         return None
 
 
-def _error_of_delete(errors: list[Exception], deleted: int) -> Exception:
+def _choose_delete_error(errors: list[Exception], deleted: int) -> Exception:
     """Choose the error to report for a DEL in which some keys failed.
 
     If any key may have been deleted, the chosen error never claims that nothing was changed.

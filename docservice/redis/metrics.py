@@ -11,7 +11,7 @@ from kvnode.admin.metrics.requests import REQUEST_BOUNDS_S, DurationHistogram, m
 from kvnode.views.rates import Traffic
 
 #: The metric label for input that is not a supported command.
-OTHER: Final = "other"
+UNKNOWN_COMMAND_LABEL: Final = "other"
 #: Errors that HTTP reports with status 429 or 5xx, and that therefore count as errors of the node.
 _SERVER_ERRORS: Final = frozenset(
     {

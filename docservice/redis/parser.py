@@ -79,7 +79,7 @@ class Parser:
         self._bytes_to_discard = 0
 
     @property
-    def held_bytes(self) -> int:
+    def memory_bytes(self) -> int:
         """The memory used by buffered input and by a partly parsed command."""
         held = len(self._data) + len(self._buffered_input)
         if self._missing_argument_count:
@@ -116,7 +116,7 @@ class Parser:
         elif data[position] != _ASTERISK:
             return self._parse_inline(data, position)
         else:
-            self._await_header(data, position, "invalid multibulk length")
+            self._buffer_partial_header(data, position, "invalid multibulk length")
             return None
         size_max = self.bytes_max if self._argument_count <= ARGUMENTS_MAX else -1
         while (
@@ -151,7 +151,7 @@ class Parser:
             if header is None:
                 is_bulk = data[position : position + 1] == b"$"
                 problem = "invalid bulk length" if is_bulk else "expected '$'"
-                self._await_header(data, position, problem)
+                self._buffer_partial_header(data, position, problem)
                 return
             length = int(header[1])
             if self._argument_bytes + length <= size_max:
@@ -192,7 +192,7 @@ class Parser:
             raise CommandTooLarge(len(words), len(line))
         return words
 
-    def _await_header(self, data: bytes, position: int, problem: str) -> None:
+    def _buffer_partial_header(self, data: bytes, position: int, problem: str) -> None:
         if not _MATCH_PARTIAL_HEADER(data, position) or (
             self._missing_argument_count and data[position : position + 1] == b"*"
         ):

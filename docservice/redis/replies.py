@@ -14,9 +14,9 @@ from kvnode.errors import KeyDeleted, KeyReused, StoreError
 
 OK: Final = b"+OK\r\n"
 #: The reply for a missing value, by protocol version.
-NULLS: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
-NEEDS_TLS: Final = b"-ERR this port requires TLS; use a URL that starts with rediss://\r\n"
-INTERNAL: Final = "internal"
+NULL_REPLY_BY_PROTOCOL: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
+TLS_REQUIRED_REPLY: Final = b"-ERR this port requires TLS; use a URL that starts with rediss://\r\n"
+INTERNAL_ERROR_CODE: Final = "internal"
 _QUOTED_BYTES_MAX: Final = 40
 
 
@@ -33,21 +33,21 @@ class CommandError(Exception):
         self.code = code
 
 
-def invalid(problem: str) -> CommandError:
+def invalid_command_error(problem: str) -> CommandError:
     """Build the error for a malformed command."""
     return CommandError("invalid-command", f"ERR {problem}")
 
 
-def unsupported(problem: str) -> CommandError:
+def unsupported_feature_error(problem: str) -> CommandError:
     """Build the error for a Redis feature that Stele does not support."""
     return CommandError("unsupported", f"ERR {problem}")
 
 
-def wrong_arity(name: str) -> CommandError:
-    return invalid(f"wrong number of arguments for '{name}' command")
+def wrong_arity_error(name: str) -> CommandError:
+    return invalid_command_error(f"wrong number of arguments for '{name}' command")
 
 
-def short_of_memory() -> CommandError:
+def low_memory_error() -> CommandError:
     return CommandError(
         "short-of-memory",
         "OOM clients have used up the memory for requests (http.memory_bytes_max); nothing was "
@@ -55,7 +55,7 @@ def short_of_memory() -> CommandError:
     )
 
 
-def quoted(argument: bytes) -> str:
+def quote_argument(argument: bytes) -> str:
     """Quote a command or option name for an error message, escaped and truncated."""
     ellipsis = "..." if len(argument) > _QUOTED_BYTES_MAX else ""
     return repr(argument[:_QUOTED_BYTES_MAX])[1:] + ellipsis
@@ -85,9 +85,9 @@ def text(lines: bytes, protocol: int) -> bytes:
     return b"=%d\r\ntxt:%b\r\n" % (len(lines) + 4, lines) if protocol == 3 else bulk(lines)
 
 
-def code_of(error: Exception) -> str:
-    """Return the code that labels an error in metrics. It is INTERNAL for an unexpected error."""
-    return error.code if isinstance(error, CommandError | StoreError) else INTERNAL
+def error_code(error: Exception) -> str:
+    """Return an error's label in metrics, which is INTERNAL_ERROR_CODE for unexpected errors."""
+    return error.code if isinstance(error, CommandError | StoreError) else INTERNAL_ERROR_CODE
 
 
 def error_reply(error: Exception) -> bytes:

@@ -7,7 +7,7 @@ from itertools import count
 from docservice.redis.connection import Connection
 from docservice.redis.dispatch import Dispatcher
 from docservice.redis.metrics import RedisMetrics
-from docservice.redis.replies import NEEDS_TLS
+from docservice.redis.replies import TLS_REQUIRED_REPLY
 from docservice.service import Service
 from kvnode.capacity.listener import ClientListener
 from kvnode.log import Log
@@ -35,4 +35,4 @@ async def serve_redis(
     def new_connection() -> Connection:
         return Connection(loop, listener, dispatcher, next(client_ids))
 
-    return await listener.listen(new_connection, host, port, tls, NEEDS_TLS)
+    return await listener.listen(new_connection, host, port, tls, TLS_REQUIRED_REPLY)

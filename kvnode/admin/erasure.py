@@ -21,7 +21,7 @@ from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
-from kvnode.security.identity import is_name
+from kvnode.security.identity import is_valid_name
 from kvnode.services.removal.receipts import EraseProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import (
@@ -81,7 +81,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
 def _document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not node.settings.secure:
         raise Malformed("only secure clusters have tenants: omit the tenant")
-    if request.tenant and not is_name(request.tenant):
+    if request.tenant and not is_valid_name(request.tenant):
         raise Malformed(f"{request.tenant!r} is not a valid tenant name")
     if (request.id is None) == (request.key is None):
         raise Malformed("the request must have exactly one of the fields id and key")

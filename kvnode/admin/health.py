@@ -170,7 +170,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
             for resource, text in node.capacity.shortage_warnings.items()
         ],
         "certificate": (
-            list(certificate_findings(own, certificates.ending(now_s))) if certificates else []
+            list(certificate_findings(own, certificates.warnings(now_s))) if certificates else []
         ),
         "purge": list(_purge_findings(node)),
         "damage": finding_if(damage, corrupt, count=corrupt, replaced=healed),
@@ -231,7 +231,7 @@ def failed_handshakes(node: Node) -> dict[str, Refusal]:
     keeps trying to connect to them, but their host names may no longer exist or may have been
     reused.
     """
-    refused = node.transport.refused
+    refused = node.transport.handshake_failures
     if not (refused and node.layouts.is_member):
         return {}
     expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged.add)}

@@ -46,7 +46,7 @@ from kvnode.security.listener import NEEDS_TLS, SecureServer
 from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
 from kvnode.topology.ids import CLUSTER_HEADER
-from kvnode.topology.settings import is_address
+from kvnode.topology.settings import is_ip_address
 from kvnode.views.backup import REQUEST_BYTES_MAX
 from kvnode.views.nodes import DEGRADED_HEADER
 
@@ -294,7 +294,7 @@ class AdminListener:
         if hosts is None:
             return "Host name not allowed. Use localhost or a loopback address."
         name = _PORT_SUFFIX.sub("", request.host)
-        if name in hosts or is_address(name.strip("[]")):
+        if name in hosts or is_ip_address(name.strip("[]")):
             return ""
         return "Host name not allowed. Use an IP address, or a host name from the cluster file."
 

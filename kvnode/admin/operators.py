@@ -9,7 +9,7 @@ Rules
 3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
    SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the token ends the session too.
 4. An operator file holds an operator's client certificate. It is revoked like a token, under the
-   name that ``name_of_operator`` returns.
+   name that ``operator_revocation_name`` returns.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). The limit does not
    apply to certificates.
@@ -24,7 +24,12 @@ from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import Unavailable
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
-from kvnode.security.identity import is_name, name_of_operator, peer_issued_at_s, subject_of
+from kvnode.security.identity import (
+    is_valid_name,
+    operator_revocation_name,
+    peer_issued_at_s,
+    subject_of,
+)
 from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unverifiable, Verifier
 from kvnode.topology.settings import ClusterSettings
 
@@ -77,7 +82,7 @@ class Operators:
         self._cluster_id = settings.cluster_id
         self._signer = Signer(secret, settings.cluster_id)
         self._token_cache = TokenCache(verifier, clock)
-        verifier.changed.append(self._token_cache.clear)
+        verifier.key_change_callbacks.append(self._token_cache.clear)
         self._revocations = revocations
         self._clock = clock
         self._public_paths = (
@@ -114,7 +119,7 @@ class Operators:
             return self.check(token.strip(), address, path)
         subject = subject_of(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
-            name = name_of_operator(subject.name)
+            name = operator_revocation_name(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
                 raise AuthError(f"The file of operator {subject.name} was revoked.", 403)
             if subject.kind == "operator" or path in _NODE_CERTIFICATE_PATHS:
@@ -173,7 +178,7 @@ class Operators:
         This is no privilege escalation, because operators can already issue any token. Raises
         ValueError if the tenant name is invalid.
         """
-        if tenant and not is_name(tenant):
+        if tenant and not is_valid_name(tenant):
             raise ValueError(f"{tenant!r} is not a valid tenant name")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
         return self._sign_short_lived(grant, _REQUEST_TOKEN_LIFETIME_S)[0]

@@ -95,7 +95,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         ),
         capacity=node.capacity.view(),
         certificates=(
-            node.certificates.ending(node.clock.wall_ms() / 1000) if node.certificates else []
+            node.certificates.warnings(node.clock.wall_ms() / 1000) if node.certificates else []
         ),
         storage=nodes.StorageState(
             disk_free_bytes=node.disk.free_bytes,

@@ -173,7 +173,7 @@ class ClientListener:
                 tls,
                 plaintext_response=needs_tls,
                 on_refused=self.note_refused,
-                shutdown_s=self.http.body_timeout_s,
+                shutdown_timeout_s=self.http.body_timeout_s,
             )
             await server.start(host, port)
         self._servers.append(server)

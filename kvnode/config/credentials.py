@@ -12,7 +12,7 @@ from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.identity import ANY_IPV4, Credentials
 from kvnode.security.listener import ALL_INTERFACES
-from kvnode.topology.settings import ClusterSettings, is_address
+from kvnode.topology.settings import ClusterSettings, is_ip_address
 
 # Imported on demand: every command reads these files, and cryptography and structlog are slow to
 # import.
@@ -54,7 +54,9 @@ def read_credentials(
         )
     own = bundle.credentials_for(name)
     advertised = next((node.host for node in settings.node if node.id == own.name), "")
-    listen = ALL_INTERFACES if own.listen == ANY_IPV4 and not is_address(advertised) else own.listen
+    listen = (
+        ALL_INTERFACES if own.listen == ANY_IPV4 and not is_ip_address(advertised) else own.listen
+    )
     return ProcessCredentials(
         settings, secret, _load_certificates(path, bundle, own, settings, log), listen
     )

@@ -17,8 +17,8 @@ from kvnode.topology.settings import (
     REGIONS_MAX,
     AuthSettings,
     ClusterSettings,
+    is_ip_network,
     is_loopback,
-    is_network,
 )
 
 
@@ -36,7 +36,7 @@ def find_problems(settings: ClusterSettings) -> Iterator[str]:
     yield from _security_problems(settings)
     yield from _provider_problems(settings.auth)
     for proxy in settings.http.trusted_proxies:
-        if not is_network(proxy):
+        if not is_ip_network(proxy):
             yield (
                 f"http.trusted_proxies has {json.dumps(proxy)}; write an address or a network, "
                 'such as "10.0.0.9" or "10.0.9.0/24".'

@@ -38,7 +38,7 @@ from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import Verdict
 from kvnode.errors import CorruptRecord, KeyReused, StoreError, Unavailable, UnsupportedFormat
 from kvnode.record import Record
-from kvnode.rpc.connection import Lost, OnOutcome, Outcome, settle
+from kvnode.rpc.connection import Lost, OnOutcome, Outcome, future_callback
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import attempt_deadline_s, request_in_span
 from kvnode.topology.ids import NodeId, partition_of
@@ -154,7 +154,9 @@ async def _request_first_vote(
     winner_due_s = None
     while remaining and now_s() < until_s:
         outcome: asyncio.Future[Outcome] = context.loop.create_future()
-        _request_vote(context, remaining[0], document_id, fingerprint, deadline_s, settle(outcome))
+        _request_vote(
+            context, remaining[0], document_id, fingerprint, deadline_s, future_callback(outcome)
+        )
         await asyncio.wait([outcome], timeout=context.straggler_deadline_s(deadline_s) - now_s())
         vote = _parse_vote(outcome.result(), document_id) if outcome.done() else None
         if vote is None:

@@ -66,7 +66,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op, fetched_from_wire
 from kvnode.rpc.requests import attempt_deadline_s, request_in_turn
 from kvnode.store import Fetched, ReadDocument, ReadOptions, Result, Stored, single_result_or_raise
-from kvnode.topology.ids import NodeId, minted_ms, partition_of
+from kvnode.topology.ids import NodeId, creation_time_ms, partition_of
 from kvnode.topology.rings import Rings
 
 #: The error codes that mean that a read from a region timed out.
@@ -120,7 +120,7 @@ def _connected_nodes_in(
 ) -> Iterator[NodeId]:
     """Return the connected nodes of a region, starting with the document's replicas."""
     rings = context.rings
-    nodes = rings.owners_first(region, partition_of(document_id, rings.partitions))
+    nodes = rings.nodes_with_readers_first(region, partition_of(document_id, rings.partitions))
     return filter(context.peers.connected, nodes)
 
 
@@ -152,7 +152,7 @@ class OtherRegions:
 
     def regions_that_may_have_created(self, document_id: bytes) -> list[str]:
         """Return the regions whose replication lag could explain why a document is missing here."""
-        at_ms = minted_ms(document_id)
+        at_ms = creation_time_ms(document_id)
         if not at_ms:
             return []
         until_ms = at_ms + self._id_age_margin_ms

@@ -41,7 +41,7 @@ from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TOKEN_BYTES
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.operations import Op, Reserved
+from kvnode.rpc.operations import Op, ReserveResult
 from kvnode.rpc.requests import attempt_deadline_s, request_in_span
 from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
@@ -230,9 +230,9 @@ class _TakeAttempt:
                 self._possible_reservation_holders.remove(node)
         else:
             state, encoded = outcome
-            self._is_reserved_by_other_take |= state == Reserved.BUSY
+            self._is_reserved_by_other_take |= state == ReserveResult.BUSY
             is_readable = encoded is None or self._merge_replica_record(encoded)
-            if state != Reserved.GRANTED:
+            if state != ReserveResult.GRANTED:
                 self._possible_reservation_holders.remove(node)
             elif is_readable:
                 self._reserved_nodes.append(node)

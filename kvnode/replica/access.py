@@ -33,7 +33,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from kvnode.errors import CorruptBlock, Refused, Unavailable
-from kvnode.security.identity import Place
+from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ACCESS_PREFIX, scan_prefix
@@ -135,7 +135,7 @@ class AccessRegistry:
     def rpc_addresses(self) -> dict[NodeId, tuple[str, int]]:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
-    def address_if_moved(self, node: str, place: Place) -> Address | None:
+    def address_if_moved(self, node: str, place: HostIdentity) -> Address | None:
         """Return a node's new address if it has moved since a certificate was issued to it.
 
         ``place`` holds the certificate's hosts and issue time. Returns None if the registered
@@ -143,10 +143,10 @@ class AccessRegistry:
         certificate is ignored, because the node may have moved again since.
         """
         at = self.addresses.get(node)
-        if at is None or place.is_at(at.host):
+        if at is None or place.has_host(at.host):
             return None
         ((_, value),) = self.address_entries(node)
-        return at if _ADDRESS_ROW.unpack_from(value)[0] > place.since_s else None
+        return at if _ADDRESS_ROW.unpack_from(value)[0] > place.issued_at_s else None
 
     def address_entries(self, node: str) -> list[Entry]:
         key = _ADDRESS_KIND + node.encode()

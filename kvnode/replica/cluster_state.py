@@ -340,7 +340,7 @@ def restore_layouts(engine: Engine, rings: Rings) -> None:
     """
     for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:
-            if layout := rings.newer(encoded):
+            if layout := rings.decode_if_newer(encoded):
                 rings.adopt(layout)
         except ValueError as error:
             raise CorruptBlock(f"a stored layout is corrupt: {error}") from error

@@ -64,7 +64,7 @@ from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
 from kvnode.replica.residue import Residue
 from kvnode.replica.votes import Votes
-from kvnode.rpc.batches import BUCKETS, check_bucket, check_time
+from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_bucket, check_time
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -322,7 +322,7 @@ class Replica:
             return range(len(pairs))
         # A sender that vouches for a tombstone needs the merged record back, so use a bucket number
         # that excludes all tombstones from the fast path.
-        first_bucket = BUCKETS if vouched else self.lifecycle.max_agreed_purge_bucket
+        first_bucket = BUCKET_NUMBER_LIMIT if vouched else self.lifecycle.max_agreed_purge_bucket
         return self.records.merge_fast_path(
             pairs,
             self._accepts_writes,

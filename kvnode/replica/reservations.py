@@ -30,7 +30,7 @@ from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_id
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import FetchResult, Fields, Op, Reserved
+from kvnode.rpc.operations import FetchResult, Fields, Op, ReserveResult
 from kvnode.topology.ids import partition_of
 
 #: The time limit of a take, and therefore of a reservation.
@@ -61,7 +61,7 @@ class Reservations:
 
     def reserve(
         self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, duration_s: float
-    ) -> tuple[Reserved, bytes | None]:
+    ) -> tuple[ReserveResult, bytes | None]:
         """Try to reserve a document for a take (read-once request).
 
         Returns the outcome and the stored record. The record is omitted if its header equals
@@ -72,7 +72,7 @@ class Reservations:
         """
         replica, partition = self._replica, self._partition_of(document_id)
         if epoch < self._epoch():
-            return Reserved.BUSY, None
+            return ReserveResult.BUSY, None
         if not replica.owns(partition):
             raise NotOwner("this node is not a replica of the partition")
         result, encoded = replica.fetch(document_id, header)
@@ -83,16 +83,16 @@ class Reservations:
             )
         found = header if result is FetchResult.SAME else encoded
         if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
-            return Reserved.REFUSED, encoded
+            return ReserveResult.REFUSED, encoded
         if self._reservation_token(document_id) not in (None, token):
-            return Reserved.BUSY, None
+            return ReserveResult.BUSY, None
         # A replica that could not store the tombstone must fail now, before anything is lost.
         replica.require_space()
         replica.require_write_capacity()
         self._add(
             document_id, _Reservation(token, self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S))
         )
-        return Reserved.GRANTED, encoded
+        return ReserveResult.GRANTED, encoded
 
     def consume(
         self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]

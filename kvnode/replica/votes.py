@@ -27,7 +27,7 @@ from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import LEAVES, VOTE_PREFIX, prefix_end_key, vote_key, vote_time_key
 from kvnode.storage.rows import Row
-from kvnode.topology.ids import minted_ms
+from kvnode.topology.ids import creation_time_ms
 
 _VOTE_TIME_ROW: Final = Row(">Q")
 _DELETES_PER_BATCH_MAX: Final = 500
@@ -84,7 +84,7 @@ class Votes:
         A vote that an election used after ``until_ms`` is kept, because it belongs to the next
         document with the same key.
         """
-        if minted_ms(document_id):
+        if creation_time_ms(document_id):
             # The id is not derived from a key, so it has no vote.
             return False
         try:

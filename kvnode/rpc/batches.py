@@ -20,31 +20,31 @@ RECORDS_MAX: Final = 1024
 #: The limit on a batch's decompressed size.
 UNPACKED_BYTES_MAX: Final = 1024 * 1024
 #: Bucket numbers take six bytes in the database (``kvnode.storage.keys``), and times take eight.
-BUCKETS: Final = 1 << 48
+BUCKET_NUMBER_LIMIT: Final = 1 << 48
 _TIMESTAMP_LIMIT: Final = 1 << 64
 #: Compression is worthwhile only if a batch shrinks to at most this fraction of its size.
 _COMPRESSED_RATIO_MAX: Final = 0.8
 #: The number of batches that are sent uncompressed after one that did not shrink enough.
-_SKIPPED_BATCHES: Final = 64
+_COMPRESSION_PAUSE_BATCHES: Final = 64
 #: zlib's fastest level. Higher levels cost more than the bytes that they save.
 _ZLIB_LEVEL: Final = 1
 
 
-class Packer:
+class BatchPacker:
     """Packs batches of records for another region. Pauses compression when it saves little."""
 
     def __init__(self) -> None:
-        self._batches_to_skip = 0
+        self._uncompressed_batches_left = 0
 
     def pack(self, pairs: Iterable[tuple[bytes, bytes]]) -> tuple[int, bytes]:
         """Return (codec, batch) for pairs of document id and encoded record."""
         plain: bytes = msgpack.packb([part for pair in pairs for part in pair])
-        if self._batches_to_skip:
-            self._batches_to_skip -= 1
+        if self._uncompressed_batches_left:
+            self._uncompressed_batches_left -= 1
             return PLAIN, plain
         packed = zlib.compress(plain, _ZLIB_LEVEL)
         if len(packed) > _COMPRESSED_RATIO_MAX * len(plain):
-            self._batches_to_skip = _SKIPPED_BATCHES
+            self._uncompressed_batches_left = _COMPRESSION_PAUSE_BATCHES
             return PLAIN, plain
         return ZLIB, packed
 
@@ -55,19 +55,19 @@ def unpack(codec: object, batch: object) -> list[object]:
     Raises ValueError.
     """
     if not isinstance(batch, bytes) or codec not in (PLAIN, ZLIB):
-        raise ValueError("the batch is not bytes, or has an unknown codec")
+        raise ValueError("a batch of records must be bytes, either uncompressed or zlib-compressed")
     if codec == ZLIB:
         decompressor = zlib.decompressobj()
         try:
             batch = decompressor.decompress(batch, UNPACKED_BYTES_MAX)
         except zlib.error as error:
-            raise ValueError(f"malformed batch: {error}") from error
+            raise ValueError(f"the batch of records is malformed: {error}") from error
         if not decompressor.eof:
-            raise ValueError("the batch is truncated or too large")
+            raise ValueError("the compressed batch is truncated, or is too large when unpacked")
     try:
         flat = msgpack.unpackb(batch, max_map_len=0, max_ext_len=0)
     except (ValueError, msgpack.UnpackException) as error:
-        raise ValueError(f"malformed batch: {error}") from error
+        raise ValueError(f"the batch of records is malformed: {error}") from error
     if not isinstance(flat, list):
         raise ValueError("the batch is not a list")  # noqa: TRY004 (bad input, not a caller's bug)
     return flat
@@ -98,8 +98,10 @@ def check_partition(partition: object, partitions: int) -> None:
 
 
 def check_bucket(number: object) -> None:
-    if not (isinstance(number, int) and 0 <= number < BUCKETS):
-        raise ValueError(f"the time bucket number must be an integer from 0 to {BUCKETS - 1}")
+    if not (isinstance(number, int) and 0 <= number < BUCKET_NUMBER_LIMIT):
+        raise ValueError(
+            f"the time bucket number must be an integer from 0 to {BUCKET_NUMBER_LIMIT - 1}"
+        )
 
 
 def check_time(unix_ms: object) -> None:

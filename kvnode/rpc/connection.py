@@ -76,7 +76,7 @@ Outcome = Fields | Lost
 OnOutcome = Callable[[Outcome], None]
 
 
-def settle(outcome: "asyncio.Future[Outcome]") -> OnOutcome:
+def future_callback(outcome: "asyncio.Future[Outcome]") -> OnOutcome:
     """Return a callback that sets a future's result, unless the future was cancelled."""
 
     def on_outcome(result: Outcome) -> None:
@@ -109,7 +109,7 @@ class _PendingRequest(msgspec.Struct):
     op: Op
     #: The operation whose response is expected. For TRACED this is the wrapped operation.
     response_op: Op
-    began_s: float
+    sent_at_s: float
     deadline_s: float
     on_outcome: OnOutcome
 
@@ -179,12 +179,12 @@ class Connection(asyncio.Protocol):
         #: Why either end rejected the other; None if neither did.
         self.refusal: Refusal | None = None
         #: The times of the last receive, the last send, and the start of the incoming frame.
-        self.last_received_s = self.last_sent_s = self.began_s = clock.monotonic_s()
+        self.last_received_s = self.last_sent_s = self.frame_started_s = clock.monotonic_s()
         self._handshake_timer: asyncio.TimerHandle | None = None
         self._liveness: LivenessMonitor | None = None
         #: Statistics by operation. The transport may substitute a table that outlives the
         #: connection.
-        self.answered: dict[Op, ResponseStats] = {}
+        self.response_stats: dict[Op, ResponseStats] = {}
 
     @property
     def in_flight_count(self) -> int:
@@ -213,15 +213,15 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Decode all complete frames, and handle their messages."""
         self.last_received_s = self._clock.monotonic_s()
-        if not self._decoder.in_frame:
-            self.began_s = self.last_received_s
+        if not self._decoder.has_partial_frame:
+            self.frame_started_s = self.last_received_s
         elif self._liveness is not None:
             self._liveness.on_partial_frame()
         try:
             self._decoder.feed(data)
             while (messages := self._decoder.next_frame()) is not None:
                 # Any remaining bytes start the next frame.
-                self.began_s = self.last_received_s
+                self.frame_started_s = self.last_received_s
                 for message in messages:
                     if self._close_reason:
                         # An earlier message closed the connection.
@@ -309,7 +309,7 @@ class Connection(asyncio.Protocol):
         self._outgoing_bytes += size_bytes
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._loop.call_soon(self._flush_tick)
+            self._loop.call_soon(self._run_scheduled_flush)
 
     def close(self, reason: str) -> None:
         """Send the queued messages, and close. The listener is notified if the socket was open."""
@@ -343,7 +343,7 @@ class Connection(asyncio.Protocol):
 
     # Internals
 
-    def _flush_tick(self) -> None:
+    def _run_scheduled_flush(self) -> None:
         self._flush_scheduled = False
         self._flush()
 
@@ -398,11 +398,11 @@ class Connection(asyncio.Protocol):
             # The request has timed out, and its caller has been notified.
             return
         request = cast("_PendingRequest", entry)
-        answered = self.answered.get(request.op)
-        if answered is None:
-            answered = self.answered[request.op] = ResponseStats()
-        answered.count += 1
-        answered.total_s += self._clock.monotonic_s() - request.began_s
+        stats = self.response_stats.get(request.op)
+        if stats is None:
+            stats = self.response_stats[request.op] = ResponseStats()
+        stats.count += 1
+        stats.total_s += self._clock.monotonic_s() - request.sent_at_s
         on_outcome = request.on_outcome
         if failed:
             _, _, code, detail, *extra = message
@@ -447,7 +447,7 @@ class Connection(asyncio.Protocol):
         elif op == Op.REFUSED:
             self._receive_rejection(message)
         else:
-            raise ProtocolError(f"operation {op} before the handshake")
+            raise ProtocolError(f"the peer sent operation {op} before the handshake was complete")
 
     def _receive_rejection(self, message: Message) -> None:
         text = message[1] if len(message) > 1 and isinstance(message[1], str) else "no reason given"
@@ -488,21 +488,21 @@ class Connection(asyncio.Protocol):
         if self._liveness is not None:
             self._liveness.watch(watched)
 
-    def doubt(self) -> None:
+    def suspect(self) -> None:
         """Probe the peer, and close the connection unless it responds soon."""
         if self._liveness is not None:
-            self._liveness.doubt()
+            self._liveness.suspect()
 
     def _on_requests_late(self, timed_out: bool) -> None:
         """Probe the peer if a request has timed out, or if the peer has sent nothing recently."""
         is_silent = self._clock.monotonic_s() - self.last_received_s >= HEARTBEAT_INTERVAL_S
         if self._liveness is not None and (timed_out or is_silent):
-            self._liveness.doubt(report=True)
+            self._liveness.suspect(report=True)
 
     @property
-    def in_frame(self) -> bool:
+    def has_partial_frame(self) -> bool:
         """Whether a frame has been partly received."""
-        return self._decoder.in_frame
+        return self._decoder.has_partial_frame
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat, which is an empty frame."""

@@ -106,7 +106,7 @@ class Dispatch:
             message = [*message[:3], peer, *message[3:]]
         handler = self._handlers.get(message[0])
         if handler is None or len(message) < 3:
-            raise ProtocolError(f"unknown operation {message[0]} from {peer}")
+            raise ProtocolError(f"{peer} sent an unknown or incomplete operation {message[0]}")
         request_id, timeout_ms = message[1], message[2]
         if not (isinstance(request_id, int) and isinstance(timeout_ms, int)):
             raise ProtocolError(f"the request id or timeout from {peer} is not an integer")
@@ -114,7 +114,7 @@ class Dispatch:
             handler(connection, request_id, timeout_ms / 1000, message[3:])
         except (ValueError, TypeError) as error:
             raise ProtocolError(
-                f"bad fields of operation {message[0]} from {peer}: {error}"
+                f"{peer} sent operation {message[0]} with invalid fields: {error}"
             ) from error
         except StoreError as error:
             _fail(connection, request_id, error)
@@ -173,7 +173,7 @@ async def _run_and_respond(
     except StoreError as error:
         _fail(connection, request_id, error)
     except (ValueError, TypeError) as error:
-        connection.abort(f"protocol error: bad fields: {error}")
+        connection.abort(f"protocol error: the request has invalid fields: {error}")
     else:
         connection.reply(request_id, fields, size_bytes)
 

@@ -42,7 +42,7 @@ class FrameTooLarge(Exception):
 
 
 def _reject_extension(code: int, _: bytes) -> None:
-    raise ProtocolError(f"msgpack extension type {code}")
+    raise ProtocolError(f"the frame contains msgpack extension type {code}, which is not allowed")
 
 
 def encode_frame(messages: list[Any]) -> bytes:
@@ -69,7 +69,7 @@ class FrameDecoder:
         self._missing_bytes = 0
 
     @property
-    def in_frame(self) -> bool:
+    def has_partial_frame(self) -> bool:
         """Whether a frame has been partly received."""
         return self._offset < len(self._buffer)
 
@@ -97,7 +97,7 @@ class FrameDecoder:
         size, crc = _HEADER.unpack_from(self._buffer, self._offset)
         if size > self.payload_bytes_max:
             raise ProtocolError(
-                f"frame of {size} bytes exceeds the limit of {self.payload_bytes_max}"
+                f"a frame of {size} bytes exceeds the limit of {self.payload_bytes_max}"
             )
         stop = start + size
         if len(self._buffer) < stop:
@@ -113,7 +113,7 @@ class FrameDecoder:
 
 def _decode_payload(payload: bytes, crc: int) -> list[Message]:
     if crc32c.crc32c(payload) != crc:
-        raise ProtocolError("frame's CRC does not match its bytes")
+        raise ProtocolError("the frame is corrupt: its CRC does not match its payload")
     try:
         messages = msgpack.unpackb(
             payload,
@@ -122,10 +122,12 @@ def _decode_payload(payload: bytes, crc: int) -> list[Message]:
             max_map_len=0,
         )
     except (ValueError, msgpack.UnpackException) as error:
-        raise ProtocolError(f"frame is not msgpack: {type(error).__name__}") from error
+        raise ProtocolError(f"the frame is not valid msgpack: {type(error).__name__}") from error
     if not isinstance(messages, list):
-        raise ProtocolError("frame is not an array of messages")
+        raise ProtocolError("the frame's payload is not an array of messages")
     for message in messages:
         if not (isinstance(message, list) and message and isinstance(message[0], int)):
-            raise ProtocolError("message is not an array that starts with an operation")
+            raise ProtocolError(
+                "each message must be an array that starts with an operation number"
+            )
     return messages

@@ -119,7 +119,7 @@ class Handshake:
             self._own_fields += [release, list(features), *([process] if process else [])]
         self._peer_fields: list[Any] | None = None
         #: The name in the peer's HELLO, which may not be authenticated yet.
-        self.claimed = ""
+        self.claimed_name = ""
         #: The versions of the peer's layouts.
         self.peer_layouts: list[Version] = []
         #: The optional protocol features that the peer supports.
@@ -146,8 +146,8 @@ class Handshake:
         """
         fields = message[1:]
         if self._peer_fields is not None or not fields:
-            raise ProtocolError("not a hello")
-        self.claimed = _printable_field(fields, _NAME_INDEX, _NAME_BYTES_MAX)
+            raise ProtocolError("the HELLO message is empty or was sent twice")
+        self.claimed_name = _printable_field(fields, _NAME_INDEX, _NAME_BYTES_MAX)
         if (
             isinstance(fields[_VERSION_INDEX], int)
             and fields[_VERSION_INDEX] != self._own_fields[_VERSION_INDEX]
@@ -160,11 +160,11 @@ class Handshake:
         try:
             hello = msgspec.convert(fields, _Hello)
         except msgspec.ValidationError as error:
-            raise ProtocolError("not a hello") from error
+            raise ProtocolError("the HELLO message has missing or invalid fields") from error
         if hello.cluster_id != self._cluster_id:
             raise HandshakeError(Rejection.CLUSTER_ID, "cluster id differs")
         if not 0 < len(hello.name.encode()) <= _NAME_BYTES_MAX:
-            raise ProtocolError("name is not a short string")
+            raise ProtocolError(f"the name in HELLO must have 1 to {_NAME_BYTES_MAX} bytes")
         for region, epoch, digest in hello.layouts:
             known = self._epochs.get(region)
             if known is not None and epoch == known[0] and digest != known[1]:
@@ -197,7 +197,7 @@ class Handshake:
             ProtocolError: PROOF arrived before HELLO, or the peer does not know the secret.
         """
         if self._peer_fields is None or len(message) != 2 or not isinstance(message[1], bytes):
-            raise ProtocolError("not a proof")
+            raise ProtocolError("the PROOF message is malformed or arrived before HELLO")
         expected = self._proof(self._peer_fields, self._own_fields, dialer=not self.dialer)
         if not hmac.compare_digest(expected, message[1]):
             raise HandshakeError(Rejection.SECRET, "cluster secret differs")

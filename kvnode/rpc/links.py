@@ -69,7 +69,7 @@ class LinkOwner(Protocol):
     entropy: Entropy
     links: dict[NodeId, Connection]
     peers: dict[NodeId, Connection]
-    dialling: "Dialer"
+    dialer: "Dialer"
     idle_peers: "IdlePeers"
     may_communicate: Callable[[NodeId], bool]
     may_go_idle: Callable[[NodeId], bool]
@@ -91,18 +91,18 @@ class Dialer:
         #: Whether dialling is enabled, which it is from start-up until shutdown.
         self.is_enabled = False
 
-    def dials(self, node: NodeId) -> bool:
+    def is_dialer_for(self, node: NodeId) -> bool:
         """Return whether this process is responsible for dialling ``node`` (rule 1)."""
         return self._transport.name.startswith(CLIENT_PREFIX) or self._transport.name < node
 
-    def rotated(self, nodes: Iterable[NodeId]) -> list[NodeId]:
+    def in_dial_order(self, nodes: Iterable[NodeId]) -> list[NodeId]:
         """Sort nodes by id, starting after this process's own id and wrapping around.
 
         Each process thus dials in a different order, and no node is dialled by all of them at once.
         """
         return sorted(nodes, key=lambda node: (node < self._transport.name, node))
 
-    def begin(self, node: NodeId) -> None:
+    def schedule_dial(self, node: NodeId) -> None:
         """Start dialling a peer. The dial is delayed if the peer may turn out to need no link."""
         if self._transport.may_go_idle(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
@@ -116,8 +116,8 @@ class Dialer:
         Args:
             at_once: Skip the current backoff delay.
         """
-        is_needed = self._transport.idle_peers.is_needed(node)
-        if not self.is_enabled or node in self._links or not is_needed:
+        needs_link = self._transport.idle_peers.needs_link(node)
+        if not self.is_enabled or node in self._links or not needs_link:
             return
         task = self._tasks.get(node)
         if task is not None and not task.done():
@@ -125,7 +125,9 @@ class Dialer:
                 return
             task.cancel()
         attempts = (
-            self._dial_with_backoff(node) if self.dials(node) else self._await_dial(node, at_once)
+            self._dial_with_backoff(node)
+            if self.is_dialer_for(node)
+            else self._await_dial_back(node, at_once)
         )
         self._tasks[node] = self._loop.create_task(attempts, name=f"dial {node}")
 
@@ -141,7 +143,7 @@ class Dialer:
         backoff_s = DIAL_BACKOFF_MIN_S
         may_go_idle = self._transport.may_go_idle(node)
         backoff_max_s = DEFERRED_BACKOFF_MAX_S if may_go_idle else DIAL_BACKOFF_MAX_S
-        while self._transport.idle_peers.is_needed(node):
+        while self._transport.idle_peers.needs_link(node):
             dialled_s = self._transport.clock.monotonic_s()
             connected = await self._transport.connect(node)
             if connected and self._transport.clock.monotonic_s() - dialled_s > DIAL_BACKOFF_MAX_S:
@@ -150,11 +152,11 @@ class Dialer:
             await self._back_off(node, self._transport.entropy.uniform(backoff_s / 2, backoff_s))
             backoff_s = min(backoff_max_s, backoff_s * 2)
 
-    async def _await_dial(self, node: NodeId, at_once: bool) -> None:
+    async def _await_dial_back(self, node: NodeId, at_once: bool) -> None:
         """Wait for ``node`` to dial this process, and periodically ask it to do so."""
         CURRENT.set(None)
         pause_s = DIAL_BACK_WAIT_S
-        while self._transport.idle_peers.is_needed(node):
+        while self._transport.idle_peers.needs_link(node):
             if not at_once:
                 random_s = self._transport.entropy.uniform(pause_s / 2, pause_s)
                 await self._back_off(node, random_s + pause_s / 2)
@@ -210,7 +212,7 @@ class IdlePeers:
     def __iter__(self) -> Iterator[NodeId]:
         return iter(self._peers)
 
-    def serves(self, link: Connection) -> bool:
+    def is_closing(self, link: Connection) -> bool:
         """Return whether this node has proposed to close a link.
 
         Requests that arrive on such a link are still served.
@@ -232,18 +234,18 @@ class IdlePeers:
         if self._reported_up and self._timer is None:
             self._timer = self._loop.call_later(IDLE_CHECK_S, self._close_idle_links)
 
-    def keep(self, nodes: Iterable[NodeId]) -> None:
+    def set_persistent_peers(self, nodes: Iterable[NodeId]) -> None:
         """Replace the set of peers whose links must stay open."""
         self._persistent_peers = frozenset(nodes)
         for node in sorted(self._persistent_peers.intersection(self._peers)):
-            self.need(node)
+            self.reconnect(node)
 
     def reconnect_all(self) -> None:
         """Reconnect to all idle peers, one at a time, so that each can be sent a message."""
-        for index, node in enumerate(self._transport.dialling.rotated(self._peers)):
-            self._loop.call_later(index * _DIAL_SPACING_S, self.need, node)
+        for index, node in enumerate(self._transport.dialer.in_dial_order(self._peers)):
+            self._loop.call_later(index * _DIAL_SPACING_S, self.reconnect, node)
 
-    def review(self) -> None:
+    def apply_communication_policy(self) -> None:
         """Mark idle peers as disconnected if ``may_communicate`` now excludes them."""
         for node in list(self._peers):
             # On a new link, the two nodes may still exchange the state that permits communication.
@@ -251,28 +253,28 @@ class IdlePeers:
                 self._disconnect(node, "an operator changed a region's state")
 
     def _disconnect(self, node: NodeId, reason: str) -> None:
-        self.end(node, None)
+        self.stop_idling(node, None)
         self._transport.on_peer_change(node, False, reason)
-        self._transport.dialling.begin(node)
+        self._transport.dialer.schedule_dial(node)
 
     # Requests
 
-    def is_needed(self, peer: NodeId) -> bool:
+    def needs_link(self, peer: NodeId) -> bool:
         """Return whether a peer needs a link: it is not idle, or requests are queued for it."""
         return peer not in self._peers or peer in self._reconnecting
 
-    def need(self, peer: NodeId) -> None:
+    def reconnect(self, peer: NodeId) -> None:
         """Start reconnecting to an idle peer."""
         if peer in self._peers and peer not in self._reconnecting:
             self._reconnecting[peer] = (
                 DeadlineSweep(self._loop, self._transport.clock, _SWEEP_TICK_S),
                 self._loop.call_later(RECONNECT_TIMEOUT_S, self._on_reconnect_timeout, peer),
             )
-            self._transport.dialling.dial(peer, at_once=True)
+            self._transport.dialer.dial(peer, at_once=True)
 
     def enqueue(self, peer: NodeId, request: QueuedRequest) -> None:
         """Queue a request for an idle peer, and reconnect to it."""
-        self.need(peer)
+        self.reconnect(peer)
         waiting, _ = self._reconnecting[peer]
         if len(waiting) >= QUEUED_REQUESTS_MAX or self._queued_bytes[peer] > UNSENT_BYTES_MAX:
             lost = Lost("overloaded", "too many requests are queued for a connection", sent=False)
@@ -281,7 +283,7 @@ class IdlePeers:
             waiting.add(request)
             self._queued_bytes[peer] += request.size_bytes
 
-    def end(self, peer: NodeId, link: Connection | None) -> None:
+    def stop_idling(self, peer: NodeId, link: Connection | None) -> None:
         """Stop treating a peer as idle, and send or fail its queued requests.
 
         Args:
@@ -301,15 +303,15 @@ class IdlePeers:
                 link.request(*msgspec.structs.astuple(entry))
 
     def _on_reconnect_timeout(self, peer: NodeId) -> None:
-        self.end(peer, None)
+        self.stop_idling(peer, None)
         self._transport.on_peer_change(peer, False, "reconnecting to the idle peer timed out")
-        self._transport.dialling.dial(peer)
+        self._transport.dialer.dial(peer)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         for node in list(self._peers):
-            self.end(node, None)
+            self.stop_idling(node, None)
 
     # Closing idle links (rule 7)
 
@@ -326,11 +328,15 @@ class IdlePeers:
         now_s = self._transport.clock.monotonic_s()
         for node, link in list(self._transport.peers.items()):
             is_unused = now_s - max(link.last_received_s, link.last_sent_s) >= IDLE_CLOSE_AFTER_S
-            if is_unused and self._transport.dialling.dials(node) and self._may_close(node, link):
+            if (
+                is_unused
+                and self._transport.dialer.is_dialer_for(node)
+                and self._may_close(node, link)
+            ):
                 self._mark_idle(node)
                 self._closing_links[link] = None
-                agreed = partial(self._on_idle_close_response, node, link)
-                link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, [], 0, agreed)
+                on_response = partial(self._on_idle_close_response, node, link)
+                link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, [], 0, on_response)
 
     def _mark_idle(self, node: NodeId) -> None:
         del self._transport.peers[node], self._links[node]
@@ -341,7 +347,7 @@ class IdlePeers:
         self._closing_links.pop(link, None)
         if outcome == [False] and node in self._peers and node not in self._links:
             self._links[node] = self._transport.peers[node] = link
-            self.end(node, link)
+            self.stop_idling(node, link)
         else:
             link.close("the link is idle")
 

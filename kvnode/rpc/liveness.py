@@ -47,10 +47,10 @@ class MonitoredConnection(Protocol):
     #: The times of the last receive, the last send, and the start of the incoming frame.
     last_received_s: float
     last_sent_s: float
-    began_s: float
+    frame_started_s: float
 
     @property
-    def in_frame(self) -> bool:
+    def has_partial_frame(self) -> bool:
         """Whether a frame has been partly received."""
 
     def send_heartbeat(self) -> None:
@@ -95,7 +95,7 @@ class LivenessMonitor:
     def watch(self, watched: bool) -> None:
         """Enable or disable continuous monitoring of the peer."""
 
-    def doubt(self, *, report: bool = False) -> None:
+    def suspect(self, *, report: bool = False) -> None:
         """Suspect the peer: probe it, and close the connection unless it responds soon.
 
         Args:
@@ -114,14 +114,17 @@ class LivenessMonitor:
 
     def _coalesce(self, due_s: float) -> float:
         """Round a due time down, so that all links of a process wake up together."""
-        return due_s if self._coalescing is None else self._coalescing.before(due_s)
+        return due_s if self._coalescing is None else self._coalescing.round_down(due_s)
 
     def _abort_if_stalled(self, now_s: float) -> bool:
         """Abort the connection if a frame is still incomplete after FRAME_TIMEOUT_S.
 
         Returns whether it was aborted.
         """
-        if self._connection.in_frame and now_s - self._connection.began_s > FRAME_TIMEOUT_S:
+        if (
+            self._connection.has_partial_frame
+            and now_s - self._connection.frame_started_s > FRAME_TIMEOUT_S
+        ):
             self._connection.abort(f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s")
             return True
         return False
@@ -175,7 +178,7 @@ class ProbeMonitor(LivenessMonitor):
         self._is_watched = watched
         self._schedule()
 
-    def doubt(self, *, report: bool = False) -> None:
+    def suspect(self, *, report: bool = False) -> None:
         """Suspect and probe the peer, unless an earlier probe is still outstanding."""
         if (
             self._suspected_since_s is None
@@ -211,9 +214,9 @@ class ProbeMonitor(LivenessMonitor):
                 connection.abort(f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
                 return
         elif self._is_watched and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
-            if self._last_probe_s >= self._silent_from_s():
+            if self._last_probe_s >= self._silence_start_s():
                 connection.on_unresponsive()
-                self.doubt()
+                self.suspect()
             else:
                 self._last_probe_s = now_s
                 connection.send_probe()
@@ -224,7 +227,7 @@ class ProbeMonitor(LivenessMonitor):
         assert self._suspected_since_s is not None
         probed_s = (
             self._last_probe_s
-            if self._last_probe_s >= self._silent_from_s()
+            if self._last_probe_s >= self._silence_start_s()
             else self._suspected_since_s
         )
         return probed_s + PROBE_TIMEOUT_S
@@ -240,12 +243,12 @@ class ProbeMonitor(LivenessMonitor):
             self._suspected_since_s, self._connection.last_received_s + PROBE_TIMEOUT_S
         )
 
-    def _silent_from_s(self) -> float:
+    def _silence_start_s(self) -> float:
         return max(self._connection.last_received_s, self._monitoring_since_s)
 
     def _probe_due_s(self) -> float:
         """Return when the next probe is due, or when an outstanding probe times out."""
-        from_s = self._silent_from_s()
+        from_s = self._silence_start_s()
         if self._last_probe_s >= from_s:
             return self._last_probe_s + PROBE_TIMEOUT_S
         return self._coalesce(from_s + self._probe_after_s)
@@ -261,8 +264,8 @@ class ProbeMonitor(LivenessMonitor):
             due_times_s.append(self._report_due_s() if is_first else self._disconnect_due_s())
         elif self._is_watched:
             due_times_s.append(self._probe_due_s())
-        if self._connection.in_frame:
-            due_times_s.append(self._connection.began_s + FRAME_TIMEOUT_S)
+        if self._connection.has_partial_frame:
+            due_times_s.append(self._connection.frame_started_s + FRAME_TIMEOUT_S)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -19,7 +19,7 @@ from math import inf
 from typing import Final, Protocol
 
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.operations import BAD_ANSWER, MERGE_RECORDS_MAX, Fields, Op, traced
+from kvnode.rpc.operations import BAD_ANSWER, MERGE_RECORDS_MAX, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -212,7 +212,9 @@ class MergeBatcher:
         node, hint_for, sender_purged, op = key
         fields = [hint_for, batch.deferrable, sender_purged, batch.fields]
         if batch.spans:
-            op, fields = traced(b"".join(span.context for span in batch.spans), op, fields)
+            op, fields = wrap_in_traced_request(
+                b"".join(span.context for span in batch.spans), op, fields
+            )
         self._transport.request(
             node, op, batch.deadline_s, fields, batch.size_bytes, batch.on_outcome
         )

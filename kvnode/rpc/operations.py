@@ -127,7 +127,7 @@ class FetchResult(IntEnum):
 
 
 @unique
-class Reserved(IntEnum):
+class ReserveResult(IntEnum):
     """The status in a replica's response to RESERVE, the first step of a read-and-erase."""
 
     GRANTED = 0
@@ -207,7 +207,7 @@ def validate_response(op: Op, fields: Fields) -> str:
     return ""
 
 
-def traced(contexts: bytes, op: Op, fields: Fields) -> tuple[Op, Fields]:
+def wrap_in_traced_request(contexts: bytes, op: Op, fields: Fields) -> tuple[Op, Fields]:
     return Op.TRACED, [contexts, op, *fields]
 
 

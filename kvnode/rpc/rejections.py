@@ -25,12 +25,12 @@ class Refusal(NamedTuple):
     code: Rejection
 
     @property
-    def is_about_name(self) -> bool:
+    def is_node_name_rejection(self) -> bool:
         """Whether a node was rejected because its name is unknown or belongs to another host."""
         return self.code in (Rejection.UNKNOWN_NODE, Rejection.NAME_IN_USE, Rejection.HOST_REPLACED)
 
 
-def outdated_release(peer: str, supported: int, required: int) -> Refusal:
+def outdated_release_refusal(peer: str, supported: int, required: int) -> Refusal:
     """Build the rejection of a peer whose release does not support the cluster format."""
     reason = (
         f"cluster format is {required} since `stele upgrade finalize`, and the release of {peer} "
@@ -41,10 +41,10 @@ def outdated_release(peer: str, supported: int, required: int) -> Refusal:
 
 class _Entry(NamedTuple):
     refusal: Refusal
-    recorded_s: float = -inf
+    recorded_at_s: float = -inf
     #: The reason that was last logged, and when.
-    logged: str = ""
-    logged_s: float = -inf
+    last_logged_reason: str = ""
+    last_logged_at_s: float = -inf
 
 
 class RecentRejections:
@@ -62,10 +62,15 @@ class RecentRejections:
                 known.
         """
         before, reason = self._peers.pop(peer, _Entry(refusal)), refusal.reason
-        is_new = reason != before.logged or now_s - before.logged_s >= REPEAT_LOG_INTERVAL_S
+        is_new = (
+            reason != before.last_logged_reason
+            or now_s - before.last_logged_at_s >= REPEAT_LOG_INTERVAL_S
+        )
         is_logged = is_new and self._log_sampler.admit(now_s) is not None
-        logged, logged_s = (reason, now_s) if is_logged else (before.logged, before.logged_s)
-        self._peers[peer] = _Entry(refusal, now_s, logged, logged_s)
+        logged, last_logged_at_s = (
+            (reason, now_s) if is_logged else (before.last_logged_reason, before.last_logged_at_s)
+        )
+        self._peers[peer] = _Entry(refusal, now_s, logged, last_logged_at_s)
         if len(self._peers) > _PEERS_MAX:
             del self._peers[next(iter(self._peers))]
         return is_logged
@@ -73,7 +78,7 @@ class RecentRejections:
     def forget(self, peer: str) -> None:
         """Mark a peer's rejection as obsolete, because its handshake has succeeded."""
         if peer in self._peers:
-            self._peers[peer] = self._peers[peer]._replace(recorded_s=-inf)
+            self._peers[peer] = self._peers[peer]._replace(recorded_at_s=-inf)
 
     def current(self, now_s: float) -> dict[str, Refusal]:
         """Return the rejections that are still current, by peer."""
@@ -81,5 +86,5 @@ class RecentRejections:
         return {
             peer: entry.refusal
             for peer, entry in known
-            if now_s - entry.recorded_s < REJECTION_TTL_S
+            if now_s - entry.recorded_at_s < REJECTION_TTL_S
         }

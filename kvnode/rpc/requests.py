@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from kvnode.errors import NotMember
 from kvnode.ports import Clock
-from kvnode.rpc.connection import Lost, OnOutcome, Outcome, settle
-from kvnode.rpc.operations import BAD_ANSWER, Fields, Op, traced
+from kvnode.rpc.connection import Lost, OnOutcome, Outcome, future_callback
+from kvnode.rpc.operations import BAD_ANSWER, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT, OpenSpan
@@ -33,7 +33,7 @@ class Requester:
     ) -> "asyncio.Future[Outcome]":
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic_s() + self._timeout_s
-        self._transport.request(node, op, deadline_s, fields, size_bytes, settle(outcome))
+        self._transport.request(node, op, deadline_s, fields, size_bytes, future_callback(outcome))
         return outcome
 
     async def send_all(
@@ -65,7 +65,7 @@ def request_in_span(
     """Call ``Transport.request``, and record the request as a child of ``span`` if that is set."""
     if span is not None:
         child = span.child(f"rpc.{op.name.lower()}", "client", peer=node)
-        op, fields = traced(child.context, op, fields)
+        op, fields = wrap_in_traced_request(child.context, op, fields)
         on_outcome = partial(_end_span, child, on_outcome)
     transport.request(node, op, deadline_s, fields, size_bytes, on_outcome)
 
@@ -112,7 +112,7 @@ async def request_in_turn(
             break
         until_s = attempt_deadline_s(now_s, deadline_s)
         outcome: asyncio.Future[Outcome] = loop.create_future()
-        done = settle(outcome)
+        done = future_callback(outcome)
         request_in_span(CURRENT.get(), transport, node, op, until_s, fields, size_bytes, done)
         result = await outcome
         if not isinstance(result, Lost) or result.code not in _FAILOVER_CODES:

@@ -32,18 +32,18 @@ class Coalescing:
     def __init__(self, phase_s: float) -> None:
         self._grid_offset_s = phase_s
 
-    def before(self, due_s: float) -> float:
+    def round_down(self, due_s: float) -> float:
         """Round ``due_s`` down to a time at which coalesced timers fire."""
         return due_s - (due_s - self._grid_offset_s) % COALESCING_S
 
-    def pause_s(self, now_s: float, pause_s: float) -> float:
+    def align_delay_s(self, now_s: float, pause_s: float) -> float:
         """Adjust a delay from ``now_s`` to end at the nearest time at which coalesced timers fire.
 
         A delay below 1.5 * COALESCING_S is returned unchanged, because rounding could make it zero.
         """
         if pause_s < 1.5 * COALESCING_S:
             return pause_s
-        return self.before(now_s + pause_s + COALESCING_S / 2) - now_s
+        return self.round_down(now_s + pause_s + COALESCING_S / 2) - now_s
 
 
 class Expiring(Protocol):

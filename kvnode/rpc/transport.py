@@ -18,8 +18,9 @@ Rules
    wrong node. That node would otherwise adopt the new connection, and close its working link to the
    dialer.
 7. A node's former host may come back after the node was replaced on another host. The former host
-   is rejected, and the link to the new host is kept (``outdated``). If two processes have the same
-   name and the node was not replaced, the first one is kept for as long as it responds.
+   is rejected, and the link to the new host is kept (``check_replaced_host``). If two processes
+   have the same name and the node was not replaced, the first one is kept for as long as it
+   responds.
 8. A node or document service that does not support the cluster format is rejected.
 """
 
@@ -43,11 +44,11 @@ from kvnode.rpc.handshake import (
 )
 from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release
+from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release_refusal
 from kvnode.rpc.timers import Coalescing
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.listener import (
-    NOT_ACCEPTED,
+    OWN_CERTIFICATE_REJECTED,
     TLS_MISMATCH_REASON,
     SecureServer,
     permanent_failure_reason,
@@ -90,7 +91,7 @@ class Transport:
         may_communicate: Returns whether a linked peer may be connected (rule 4).
         on_refused: Called with (peer, reason) after a failed handshake, at a limited rate. The name
             may be empty or unauthenticated.
-        on_silent: Called when a watched peer becomes unresponsive.
+        on_peer_unresponsive: Called when a watched peer becomes unresponsive.
         tls: The TLS contexts. None disables TLS.
         release: The release to send in HELLO; empty without TLS (``kvnode.rpc.handshake``).
         coalescing: Aligns the timers of heartbeats and probes. None disables coalescing.
@@ -114,7 +115,7 @@ class Transport:
         on_linked: Callable[[NodeId, list[Version]], None] = lambda *_: None,
         may_communicate: Callable[[NodeId], bool] = lambda _: True,
         on_refused: Callable[[str, str], None] = lambda *_: None,
-        on_silent: Callable[[NodeId], None] = lambda _: None,
+        on_peer_unresponsive: Callable[[NodeId], None] = lambda _: None,
         tls: NodeContexts | None = None,
         release: str = "",
         coalescing: Coalescing | None = None,
@@ -137,10 +138,10 @@ class Transport:
         self.may_communicate = may_communicate
         self.may_go_idle = may_go_idle
         self._on_refused = on_refused
-        self._on_silent = on_silent
+        self._on_peer_unresponsive = on_peer_unresponsive
         #: Returns a rejection message if a connection comes from a node's former host, else an
         #: empty string (rule 7). It may also send that host the node's new address.
-        self.outdated: Callable[[NodeId, Connection], str] = lambda *_: ""
+        self.check_replaced_host: Callable[[NodeId, Connection], str] = lambda *_: ""
         self._process_id = process
         self._required_format = OLDEST_FORMAT
         self._tls = tls
@@ -159,11 +160,11 @@ class Transport:
         self._connections: dict[Connection, asyncio.Event] = {}
         #: Accepted connections that have not completed the handshake.
         self._unauthenticated: dict[Connection, None] = {}
-        self.dialling: Dialer = Dialer(self)
+        self.dialer: Dialer = Dialer(self)
         self.idle_peers: IdlePeers = IdlePeers(self)
         self._server: asyncio.Server | SecureServer | None = None
         #: Response statistics by peer and operation, accumulated across reconnects.
-        self.answered: dict[NodeId, dict[Op, ResponseStats]] = {
+        self.response_stats: dict[NodeId, dict[Op, ResponseStats]] = {
             node: {} for node in self._addresses
         }
         #: The number of connections that were closed because of a protocol violation.
@@ -195,7 +196,7 @@ class Transport:
             return
         self._server = SecureServer(
             self._accept,
-            self._tls.accept_nodes,
+            self._tls.rpc_server_context,
             plaintext_response=encode_frame(
                 [[Op.REFUSED, TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH]]
             ),
@@ -208,9 +209,9 @@ class Transport:
 
     def dial_all(self) -> None:
         """Start dialling all peers (rule 1)."""
-        self.dialling.is_enabled = True
+        self.dialer.is_enabled = True
         for node in self._addresses:
-            self.dialling.begin(node)
+            self.dialer.schedule_dial(node)
 
     def add_addresses(
         self, addresses: Mapping[NodeId, tuple[str, int]], *, corrected: bool = False
@@ -228,11 +229,11 @@ class Transport:
                 self._addresses[node] = address
             if node != self.name and node not in self._addresses:
                 self._addresses[node] = address
-                self.answered[node] = {}
-                self.dialling.begin(node)
+                self.response_stats[node] = {}
+                self.dialer.schedule_dial(node)
 
     @property
-    def refused(self) -> dict[str, Refusal]:
+    def handshake_failures(self) -> dict[str, Refusal]:
         """The current handshake failures, by node name."""
         # An unauthenticated peer may claim the name of a linked node. And rejecting another host
         # for using a peer's name implies nothing about the peer itself.
@@ -240,13 +241,13 @@ class Transport:
             name: refusal
             for name, refusal in self._rejections.current(self.clock.monotonic_s()).items()
             if name in self._addresses and name not in self.links
-            if not (refusal.is_about_name and refusal.reason.startswith(f"{name} "))
+            if not (refusal.is_node_name_rejection and refusal.reason.startswith(f"{name} "))
         }
 
     def reject_replaced_hosts(self) -> None:
         """Close each link that leads to the former host of a replaced node."""
         for node, link in list(self.links.items()):
-            if reason := self.outdated(node, link):
+            if reason := self.check_replaced_host(node, link):
                 link.refuse(Refusal(reason, Rejection.HOST_REPLACED))
 
     def require_format(self, number: int) -> None:
@@ -255,7 +256,7 @@ class Transport:
         for connection, peer in list(self._peer_names.items()):
             self._reject_if_too_old(connection, peer)
 
-    def format_of(self, node: NodeId) -> int | None:
+    def newest_peer_format(self, node: NodeId) -> int | None:
         """Return the newest cluster format that a peer supports, or None without a connection."""
         link = self.links.get(node)
         return None if link is None else link.handshake.peer_format
@@ -265,7 +266,7 @@ class Transport:
         link = self.peers.get(node)
         return link is not None and feature in link.handshake.peer_features
 
-    def formats(self) -> dict[str, int]:
+    def peer_formats(self) -> dict[str, int]:
         """Return the newest cluster format that each peer supports, including document services."""
         return {peer: link.handshake.peer_format for link, peer in self._peer_names.items()}
 
@@ -308,11 +309,11 @@ class Transport:
             if node in self.links:
                 self.links[node].watch(node in self._watched_peers)
 
-    def doubt(self, nodes: Iterable[NodeId]) -> None:
+    def suspect(self, nodes: Iterable[NodeId]) -> None:
         """Probe these peers, and disconnect those that do not respond soon."""
         for node in nodes:
             if node in self.links:
-                self.links[node].doubt()
+                self.links[node].suspect()
 
     def request(
         self,
@@ -361,7 +362,7 @@ class Transport:
         for link in recipients:
             link.request(op, deadline_s, fields, size_bytes, partial(_close_on_failure, link))
 
-    def review(self) -> None:
+    def apply_communication_policy(self) -> None:
         """Connect or disconnect each peer according to the current ``may_communicate``."""
         for node, link in list(self.links.items()):
             connected = self.peers.get(node) is link
@@ -373,19 +374,19 @@ class Transport:
                 link.close("communication with the peer is suspended")
                 self.on_peer_change(node, False, "an operator changed a region's state")
             else:
-                self._connect(node, link)
-        self.idle_peers.review()
+                self._mark_connected(node, link)
+        self.idle_peers.apply_communication_policy()
 
     def set_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
-        if self.dialling.is_enabled:
+        if self.dialer.is_enabled:
             self.idle_peers.set_reported_up([node for node in nodes if node in self._addresses])
 
     async def close(self) -> None:
         self.idle_peers.close()
         if self._server is not None:
             self._server.close()
-        await self.dialling.close()
+        await self.dialer.close()
         waiting = list(self._connections.items())
         for connection, _ in waiting:
             connection.close("this process is stopping")
@@ -417,22 +418,22 @@ class Transport:
         if self._reject_if_duplicate(node, connection):
             return
         self._rejections.forget(peer)
-        if connection.uses_probes and self.dialling.dials(node) != (
+        if connection.uses_probes and self.dialer.is_dialer_for(node) != (
             connection in self._dialled_peers
         ):
             self._handle_dial_back_request(node, connection)
             return
-        connection.answered = self.answered[node]
+        connection.response_stats = self.response_stats[node]
         older = self.links.get(node)
         self.links[node] = connection
         connection.watch(node in self._watched_peers)
         if connection.socket is not None:
-            _keep_alive(connection.socket)
+            _enable_tcp_keepalive(connection.socket)
         if older is not None:
             older.close("replaced by a newer connection")
         self._on_linked(node, connection.handshake.peer_layouts)
         if self.may_communicate(node):
-            self._connect(node, connection)
+            self._mark_connected(node, connection)
         elif self.peers.pop(node, None) is not None:
             self.on_peer_change(node, False, "replaced by a newer connection")
 
@@ -443,7 +444,7 @@ class Transport:
         """
         supported = connection.handshake.peer_format
         if supported < self._required_format:
-            connection.refuse(outdated_release(peer, supported, self._required_format))
+            connection.refuse(outdated_release_refusal(peer, supported, self._required_format))
         return supported < self._required_format
 
     def _reject_if_duplicate(self, node: NodeId, connection: Connection) -> bool:
@@ -451,14 +452,14 @@ class Transport:
 
         Returns whether it was rejected.
         """
-        reason, link = self.outdated(node, connection), self.links.get(node)
+        reason, link = self.check_replaced_host(node, connection), self.links.get(node)
         code = Rejection.HOST_REPLACED
         if not reason and link is not None:
             processes = {link.handshake.peer_process, connection.handshake.peer_process}
             # Older releases send no process id.
             if len(processes - {b""}) > 1:
                 reason, code = f"{node} {TAKEN}", Rejection.NAME_IN_USE
-                link.doubt()
+                link.suspect()
         if reason:
             connection.refuse(Refusal(reason, code))
         return bool(reason)
@@ -469,7 +470,7 @@ class Transport:
         is_allowed = (
             peer.startswith(CLIENT_PREFIX)
             or self.peers.get(NodeId(peer)) is connection
-            or self.idle_peers.serves(connection)
+            or self.idle_peers.is_closing(connection)
         )
         if message[0] == Op.REST and len(message) == _HEADER_FIELDS:
             self.idle_peers.handle_idle_close(NodeId(peer), connection, message[1])
@@ -485,7 +486,7 @@ class Transport:
         """Report that a monitored peer has become unresponsive."""
         node = NodeId(self._peer_names[connection])
         if self.peers.get(node) is connection:
-            self._on_silent(node)
+            self._on_peer_unresponsive(node)
 
     def closed(self, connection: Connection, reason: str) -> None:
         """Clean up after a closed connection, and report any disconnect or rejection."""
@@ -498,14 +499,19 @@ class Transport:
         dialled = self._dialled_peers.pop(connection, None)
         peer = self._peer_names.pop(connection, None)
         was_cut_off = reason.startswith(("closed by peer", "connection lost"))
-        if dialled and self._tls is not None and was_cut_off and not connection.handshake.claimed:
+        if (
+            dialled
+            and self._tls is not None
+            and was_cut_off
+            and not connection.handshake.claimed_name
+        ):
             # In TLS 1.3, a client learns late, if at all, that its certificate was rejected.
             connection.refusal = connection.refusal or Refusal(
-                NOT_ACCEPTED, Rejection.OWN_CERTIFICATE_NOT_ACCEPTED
+                OWN_CERTIFICATE_REJECTED, Rejection.OWN_CERTIFICATE_NOT_ACCEPTED
             )
         if connection.refusal:
             self._record_rejection(
-                dialled or peer or connection.handshake.claimed, connection.refusal
+                dialled or peer or connection.handshake.claimed_name, connection.refusal
             )
         if peer is not None and self.links.get(NodeId(peer)) is connection:
             self._unlink(NodeId(peer))
@@ -518,8 +524,8 @@ class Transport:
     def _unlink(self, node: NodeId) -> None:
         """Remove a link. If the peer is responsible for redialling, start waiting for it."""
         del self.links[node]
-        if not self.dialling.dials(node):
-            self.dialling.dial(node)
+        if not self.dialer.is_dialer_for(node):
+            self.dialer.dial(node)
 
     def _record_rejection(self, name: str, refusal: Refusal) -> None:
         if self._rejections.note(name, refusal, self.clock.monotonic_s()):
@@ -540,11 +546,11 @@ class Transport:
             else ""
         )
 
-    def _connect(self, node: NodeId, link: Connection) -> None:
+    def _mark_connected(self, node: NodeId, link: Connection) -> None:
         self.peers[node] = link
         if node in self.idle_peers:
             self.on_peer_change(node, True, "")
-            self.idle_peers.end(node, link)
+            self.idle_peers.stop_idling(node, link)
         else:
             self.on_peer_change(node, True, "connected")
 
@@ -561,21 +567,21 @@ class Transport:
         self._unauthenticated[connection] = None
         return connection
 
-    def _handle_dial_back_request(self, node: NodeId, knock: Connection) -> None:
+    def _handle_dial_back_request(self, node: NodeId, connection: Connection) -> None:
         """Handle a connection whose only purpose is to ask one end to dial the other.
 
         Both ends call this method. The connection carries no requests, and is closed.
         """
-        if self.dialling.dials(node):
-            self.doubt([node])
-            self.idle_peers.need(node)
-            self.dialling.dial(node, at_once=self.may_go_idle(node))
-        elif knock.certificate is not None:
+        if self.dialer.is_dialer_for(node):
+            self.suspect([node])
+            self.idle_peers.reconnect(node)
+            self.dialer.dial(node, at_once=self.may_go_idle(node))
+        elif connection.certificate is not None:
             # The peer closes the connection, and may first need to report that this node was
             # replaced.
-            knock.doubt()
+            connection.suspect()
             return
-        knock.close("the connection only requested a call back")
+        connection.close("the connection only requested a call back")
 
     def _new_connection(self, *, dialer: bool) -> Connection:
         handshake = Handshake(
@@ -586,7 +592,7 @@ class Transport:
             dialer=dialer,
             nonce=self.entropy.random_bytes(NONCE_BYTES),
             release=self._release,
-            features=features_of(self.name),
+            features=advertised_features(self.name),
             process=self._process_id,
         )
         connection = Connection(
@@ -601,7 +607,7 @@ class Transport:
         connection = self._new_connection(dialer=True)
         self._dialled_peers[connection] = node
         closed_event = self._connections[connection]
-        tls = self._tls.dial_nodes if self._tls is not None else None
+        tls = self._tls.rpc_client_context if self._tls is not None else None
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await self._loop.create_connection(lambda: connection, host, port, ssl=tls)
@@ -619,7 +625,7 @@ class Transport:
         return True
 
 
-def features_of(name: str) -> Sequence[str]:
+def advertised_features(name: str) -> Sequence[str]:
     """Return the protocol features that the process ``name`` advertises in its handshakes.
 
     A document service does not advertise NODE_FEATURES.
@@ -628,7 +634,7 @@ def features_of(name: str) -> Sequence[str]:
     return [feature for feature in FEATURES if not (is_client and feature in NODE_FEATURES)]
 
 
-def _keep_alive(link_socket: TransportSocket) -> None:
+def _enable_tcp_keepalive(link_socket: TransportSocket) -> None:
     """Enable TCP keepalives, which the kernel sends at no cost to this process."""
     link_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     link_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S)

@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvnode.security.identity import (
-    ANY_NODE,
     BACKDATE_S,
+    SHARED_NODE_DNS_NAME,
     Credentials,
     Kind,
     Redacted,
@@ -67,12 +67,14 @@ class Authority(Redacted, msgspec.Struct, frozen=True):
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if kind != "operator":
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-            names += map(_general_name, dict.fromkeys((*hosts, *_LOCAL_HOSTS, ANY_NODE)))
+            names += map(
+                _general_name, dict.fromkeys((*hosts, *_LOCAL_HOSTS, SHARED_NODE_DNS_NAME))
+            )
         signer = serialization.load_pem_private_key(self.key.encode(), None)
         public = issuer.public_key()
         assert isinstance(public, ec.EllipticCurvePublicKey)
         certificate = (
-            _builder(f"{kind} {name}", issuer.subject, key, now_s, days)
+            _certificate_builder(f"{kind} {name}", issuer.subject, key, now_s, days)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
@@ -87,7 +89,7 @@ class Authority(Redacted, msgspec.Struct, frozen=True):
 def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
     """Create the CA of a new cluster. ``name`` goes into its common name."""
     key = ec.generate_private_key(ec.SECP256R1())
-    own = _name(f"{name} {cluster_id[:8]}")
+    own = _x509_name(f"{name} {cluster_id[:8]}")
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=True,
@@ -100,7 +102,7 @@ def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
         decipher_only=False,
     )
     certificate = (
-        _builder(f"{name} {cluster_id[:8]}", own, key, now_s, AUTHORITY_DAYS)
+        _certificate_builder(f"{name} {cluster_id[:8]}", own, key, now_s, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -109,7 +111,7 @@ def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
     return Authority(_pem(certificate), _pem_of_key(key))
 
 
-def subject_in(certificate: str) -> Subject | None:
+def certificate_subject(certificate: str) -> Subject | None:
     """Return the identity in a PEM certificate, or None if it has no Stele URI."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     try:
@@ -120,13 +122,13 @@ def subject_in(certificate: str) -> Subject | None:
     return next(filter(None, map(parse_subject, uris)), None)
 
 
-def hosts_in(certificate: str) -> set[str]:
+def certificate_hosts(certificate: str) -> set[str]:
     """Return a node certificate's host names and addresses, except those that all nodes have."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     hosts = set(names.get_values_for_type(x509.DNSName))
     hosts |= {str(address) for address in names.get_values_for_type(x509.IPAddress)}
-    return hosts - {*_LOCAL_HOSTS, ANY_NODE}
+    return hosts - {*_LOCAL_HOSTS, SHARED_NODE_DNS_NAME}
 
 
 def issued_at_s(certificate: str) -> float:
@@ -135,18 +137,18 @@ def issued_at_s(certificate: str) -> float:
     return parsed.not_valid_before_utc.timestamp() + BACKDATE_S
 
 
-def expires_s(certificate: str) -> float:
+def expires_at_s(certificate: str) -> float:
     """Return a certificate's expiry as Unix time. Raises ValueError if it cannot be parsed."""
     return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc.timestamp()
 
 
-def _builder(
+def _certificate_builder(
     name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now_s: float, days: float
 ) -> x509.CertificateBuilder:
     now = datetime.fromtimestamp(now_s, UTC)
     return (
         x509.CertificateBuilder()
-        .subject_name(_name(name))
+        .subject_name(_x509_name(name))
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
@@ -155,7 +157,7 @@ def _builder(
     )
 
 
-def _name(text: str) -> x509.Name:
+def _x509_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:_COMMON_NAME_MAX])])
 
 

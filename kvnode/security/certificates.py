@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from kvnode.log import Log
-from kvnode.security.authority import expires_s, issued_at_s, subject_in
+from kvnode.security.authority import certificate_subject, expires_at_s, issued_at_s
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.identity import Credentials, Subject
 from kvnode.views.expiry import CertificateWarning, expiry_warning
@@ -84,8 +84,8 @@ class Certificates:
     @property
     def fingerprint(self) -> bytes:
         """The SHA-256 fingerprint of the HTTP API's certificate. The web console verifies it."""
-        seen = self._presented.certificate or self._presented.own.certificate
-        return x509.load_pem_x509_certificate(seen.encode()).fingerprint(SHA256())
+        pem = self._presented.certificate or self._presented.own.certificate
+        return x509.load_pem_x509_certificate(pem.encode()).fingerprint(SHA256())
 
     @property
     def expiry_times_s(self) -> dict[str, float]:
@@ -93,7 +93,7 @@ class Certificates:
         presented = {"node": self._presented.own.certificate, "authority": self._authority}
         if self._presented.certificate:
             presented["clients"] = self._presented.certificate
-        return {kind: expires_s(certificate) for kind, certificate in presented.items()}
+        return {kind: expires_at_s(certificate) for kind, certificate in presented.items()}
 
     @property
     def issued_at_s(self) -> float:
@@ -102,9 +102,9 @@ class Certificates:
 
     def reload_if_changed(self) -> None:
         """Reload the files if they have changed."""
-        seen = self._file_versions()
-        if seen != self._loaded_file_versions:
-            self._loaded_file_versions = seen
+        versions = self._file_versions()
+        if versions != self._loaded_file_versions:
+            self._loaded_file_versions = versions
             self.reload()
 
     def reload(self) -> None:
@@ -142,7 +142,7 @@ class Certificates:
         self._loaded_file_versions, self._reload_error = self._file_versions(), ""
         self._log.info("certificate.renewed", detail="new connections use it")
 
-    def ending(self, now_s: float) -> list[CertificateWarning]:
+    def warnings(self, now_s: float) -> list[CertificateWarning]:
         """Return warnings about certificates that expire soon, and about a failed reload."""
         result = []
         for kind, end_s in self.expiry_times_s.items():
@@ -153,9 +153,9 @@ class Certificates:
             result.append(CertificateWarning("refused", what + self._reload_error, False))
         return [warning for warning in result if warning is not None]
 
-    def trouble(self, now_s: float) -> str:
+    def warning_text(self, now_s: float) -> str:
         """Return the certificate warnings as one text, which is empty if there are none."""
-        return ", ".join(warning.what for warning in self.ending(now_s))
+        return ", ".join(warning.what for warning in self.warnings(now_s))
 
     def _install(self, presented: PresentedCertificates) -> None:
         self._validate_certificate(presented.own)
@@ -170,7 +170,7 @@ class Certificates:
             )
         except (ValueError, InvalidSignature) as error:
             raise ValueError("the certificate was not issued by this cluster's CA") from error
-        subject = subject_in(own.certificate)
+        subject = certificate_subject(own.certificate)
         if subject is None or subject != self._subject:
             whose = f"{subject.kind} {subject.name}" if subject else "no member of a cluster"
             raise ValueError(

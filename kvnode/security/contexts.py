@@ -39,17 +39,17 @@ class NodeContexts:
     ) -> None:
         self._authority = authority
         #: The listeners' contexts for new connections, and the context for dialling other nodes.
-        #: Read ``dial_nodes`` for each connection, because a renewal replaces it.
-        *self._newest_contexts, self.dial_nodes = self._build(own, certificate, key)
+        #: Read ``rpc_client_context`` for each connection, because a renewal replaces it.
+        *self._newest_contexts, self.rpc_client_context = self._build(own, certificate, key)
         #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
         #: may present one or send a token, and clients of the HTTP API send tokens.
-        self.accept_nodes, self.operations, self.clients = self._newest_contexts
+        self.rpc_server_context, self.operations, self.clients = self._newest_contexts
         for index, context in enumerate(self._newest_contexts):
             context.sni_callback = partial(self._use_newest, index)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. If they are invalid, raise and keep the old ones."""
-        *self._newest_contexts, self.dial_nodes = self._build(own, certificate, key)
+        *self._newest_contexts, self.rpc_client_context = self._build(own, certificate, key)
 
     def _use_newest(
         self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext

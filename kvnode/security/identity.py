@@ -11,14 +11,14 @@ import msgspec
 #: The kinds of certificate subjects. A service is a standalone document service without a disk.
 Kind = Literal["node", "service", "operator"]
 #: A DNS name in every node's certificate, for load balancers that cannot verify the URI.
-ANY_NODE: Final = "node.stele.internal"
+SHARED_NODE_DNS_NAME: Final = "node.stele.internal"
 #: The listen address of a node that has a host name. The name may also resolve to IPv6, so this
 #: then means all addresses of both families.
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes authenticate every peer)
 #: Certificates are backdated by this much, to tolerate clock skew.
 BACKDATE_S: Final = 86_400
 _SCHEME: Final = "stele"
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
+_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 
 
 class Redacted:
@@ -53,12 +53,12 @@ def uri_of(subject: Subject) -> str:
     return f"{_SCHEME}://{subject.cluster_id}/{subject.kind}/{subject.name}"
 
 
-def is_name(text: str) -> bool:
+def is_valid_name(text: str) -> bool:
     """Return whether a text is a valid name for a token, a tenant or an operator."""
-    return _NAME.fullmatch(text) is not None
+    return _NAME_PATTERN.fullmatch(text) is not None
 
 
-def name_of_operator(name: str) -> str:
+def operator_revocation_name(name: str) -> str:
     """Return an operator's name in the revocation list. It cannot collide with a token's name."""
     return f"operator:{name}"
 
@@ -84,7 +84,7 @@ def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
     )
 
 
-class Place(NamedTuple):
+class HostIdentity(NamedTuple):
     """The host names and the issue time in a node's certificate.
 
     A node that is replaced on another host gets a new certificate. If the former host comes back,
@@ -95,9 +95,9 @@ class Place(NamedTuple):
     #: The host names and addresses. The host from the cluster file comes first.
     hosts: tuple[str, ...]
     #: When the certificate was issued, as Unix time.
-    since_s: float
+    issued_at_s: float
 
-    def is_at(self, host: str) -> bool:
+    def has_host(self, host: str) -> bool:
         return normalize_host(host) in map(normalize_host, self.hosts)
 
 
@@ -108,7 +108,7 @@ def normalize_host(host: str) -> str:
         return host.lower()
 
 
-def place_of(peer: Mapping[str, Any] | None) -> Place | None:
+def peer_host_identity(peer: Mapping[str, Any] | None) -> HostIdentity | None:
     """Return a peer's addresses and issue time, given its certificate from ``getpeercert``.
 
     Returns None if there is no certificate, or if it names no host.
@@ -117,7 +117,7 @@ def place_of(peer: Mapping[str, Any] | None) -> Place | None:
         return None
     names: Iterable[tuple[str, str]] = peer.get("subjectAltName", ())
     hosts = tuple(normalize_host(text) for kind, text in names if kind in ("DNS", "IP Address"))
-    return Place(hosts, peer_issued_at_s(peer)) if hosts else None
+    return HostIdentity(hosts, peer_issued_at_s(peer)) if hosts else None
 
 
 def peer_issued_at_s(peer: Mapping[str, Any]) -> int:

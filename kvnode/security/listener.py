@@ -28,11 +28,11 @@ TLS_FIRST_BYTE: Final = b"\x16"
 
 #: Reasons for a failed connection, which follow the peer's name. Released nodes and commands parse
 #: these texts (``kvnode.views.rejections``), so do not reword them.
-EXPIRED: Final = "its certificate has expired"
+CERTIFICATE_EXPIRED: Final = "its certificate has expired"
 CERTIFICATE_NOT_YET_VALID: Final = "its certificate is not valid yet"
 FOREIGN_CERTIFICATE: Final = "its certificate is not of this cluster"
 NO_CERTIFICATE: Final = "it shows no certificate"
-NOT_ACCEPTED: Final = "it does not accept this side's certificate"
+OWN_CERTIFICATE_REJECTED: Final = "it does not accept this side's certificate"
 TLS_MISMATCH_REASON: Final = "one side speaks TLS, the other plain text"
 HANDSHAKE_TIMED_OUT: Final = "no TLS handshake in time"
 TOO_MANY_HANDSHAKES: Final = "too many TLS handshakes at the same time"
@@ -40,9 +40,10 @@ HANDSHAKE_ABORTED: Final = "it broke off the TLS handshake"
 UNKNOWN_HOST: Final = "the name of its host is not known"
 
 #: The reason for each of OpenSSL's certificate verification errors (X509_V_ERR_...).
-_CERTIFICATE_ERRORS: Final = {9: CERTIFICATE_NOT_YET_VALID, 10: EXPIRED} | dict.fromkeys(
-    (2, 7, 18, 19, 20, 21), FOREIGN_CERTIFICATE
-)
+_CERTIFICATE_ERRORS: Final = {
+    9: CERTIFICATE_NOT_YET_VALID,
+    10: CERTIFICATE_EXPIRED,
+} | dict.fromkeys((2, 7, 18, 19, 20, 21), FOREIGN_CERTIFICATE)
 #: The reason for each of OpenSSL's protocol errors.
 _PROTOCOL_ERRORS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE,
@@ -85,12 +86,12 @@ class SecureServer(msgspec.Struct, eq=False):
     handshakes_max: int = HANDSHAKES_MAX
     #: After this end closes a connection, how long the peer may take to read the remaining data and
     #: close its own end.
-    shutdown_s: float = TLS_SHUTDOWN_TIMEOUT_S
+    shutdown_timeout_s: float = TLS_SHUTDOWN_TIMEOUT_S
     sockets: list[socket.socket] = []
     _loop: asyncio.AbstractEventLoop = msgspec.field(default_factory=asyncio.get_running_loop)
     #: The handshakes in progress, oldest first, with their start times.
     _handshakes: dict[asyncio.Task[None], float] = {}
-    _accepting: list[asyncio.Task[None]] = []
+    _accept_tasks: list[asyncio.Task[None]] = []
 
     async def start(self, host: str, port: int) -> None:
         """Bind and listen. Raises OSError if an address is not available."""
@@ -115,12 +116,12 @@ class SecureServer(msgspec.Struct, eq=False):
         except OSError:
             self.close()
             raise
-        self._accepting = [
+        self._accept_tasks = [
             self._loop.create_task(self._accept(listener)) for listener in self.sockets
         ]
 
     def close(self) -> None:
-        for task in (*self._accepting, *self._handshakes):
+        for task in (*self._accept_tasks, *self._handshakes):
             task.cancel()
         for listener in self.sockets:
             # The task would do this later, when the descriptor may already be reused.
@@ -129,7 +130,7 @@ class SecureServer(msgspec.Struct, eq=False):
         self.sockets = []
 
     async def wait_closed(self) -> None:
-        await asyncio.gather(*self._accepting, *self._handshakes, return_exceptions=True)
+        await asyncio.gather(*self._accept_tasks, *self._handshakes, return_exceptions=True)
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
@@ -161,7 +162,7 @@ class SecureServer(msgspec.Struct, eq=False):
         except asyncio.CancelledError:
             reason = TOO_MANY_HANDSHAKES if self.sockets else ""
         except (OSError, TimeoutError) as error:
-            reason = reason_of(error)
+            reason = handshake_failure_reason(error)
         else:
             if reason is None:
                 return
@@ -182,7 +183,7 @@ class SecureServer(msgspec.Struct, eq=False):
                     stream,
                     ssl=self.context,
                     ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_S,
-                    ssl_shutdown_timeout=self.shutdown_s,
+                    ssl_shutdown_timeout=self.shutdown_timeout_s,
                 )
                 return None
             if first:
@@ -234,10 +235,10 @@ def permanent_failure_reason(error: BaseException) -> str:
     # A name such as ``a..b`` raises UnicodeError before any lookup.
     if isinstance(error, socket.gaierror | UnicodeError):
         return UNKNOWN_HOST
-    return reason_of(error) if isinstance(error, ssl.SSLError) else ""
+    return handshake_failure_reason(error) if isinstance(error, ssl.SSLError) else ""
 
 
-def reason_of(error: BaseException) -> str:
+def handshake_failure_reason(error: BaseException) -> str:
     """Translate the exception of a failed TLS handshake into a reason for operators."""
     if isinstance(error, ssl.SSLCertVerificationError):
         fallback = f"its certificate is not valid: {error.verify_message}"
@@ -245,7 +246,7 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, ssl.SSLError):
         name = error.reason or "no reason"
         if "ALERT" in name and ("CERTIFICATE" in name or "UNKNOWN_CA" in name):
-            return NOT_ACCEPTED
+            return OWN_CERTIFICATE_REJECTED
         return _PROTOCOL_ERRORS.get(
             name, f"the TLS handshake failed: {name.replace('_', ' ').lower()}"
         )

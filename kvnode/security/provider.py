@@ -22,7 +22,7 @@ import jwt
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unverifiable, granted
+from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unverifiable, verify_with_key
 from kvnode.topology.settings import AuthSettings
 
 #: The exceptions that PyJWT raises, besides its own, for keys with missing or invalid fields.
@@ -50,13 +50,13 @@ class IdentityProvider:
         self._settings = settings
         self._published_key_set = b""
         #: Why the last fetch of the provider's keys failed; empty if it succeeded.
-        self.trouble = "they have not been fetched yet"
+        self.fetch_error = "they have not been fetched yet"
         self._keys: tuple[_Key, ...] = ()
-        self.changed: list[Callable[[], None]] = []
+        self.key_change_callbacks: list[Callable[[], None]] = []
         #: Called when a token names an unknown key, which may have been rotated in recently.
         self.on_unknown_key: Callable[[], None] = lambda: None
 
-    def use(self, published: bytes) -> int:
+    def load_key_set(self, published: bytes) -> int:
         """Replace the keys with a published JSON Web Key Set, and return their number.
 
         Raises:
@@ -65,9 +65,9 @@ class IdentityProvider:
         if published != self._published_key_set:
             self._keys = _parse_key_set(published)
             self._published_key_set = published
-            for changed in self.changed:
-                changed()
-        self.trouble = ""
+            for callback in self.key_change_callbacks:
+                callback()
+        self.fetch_error = ""
         return len(self._keys)
 
     @property
@@ -77,10 +77,10 @@ class IdentityProvider:
     @property
     def warning(self) -> str:
         """A warning that the provider's keys cannot be fetched; empty if they can."""
-        if not self.trouble:
+        if not self.fetch_error:
             return ""
         effect = "using the cached keys" if self._keys else "its tokens cannot be verified"
-        return f"cannot fetch the identity provider's keys ({effect}): {self.trouble}"
+        return f"cannot fetch the identity provider's keys ({effect}): {self.fetch_error}"
 
     def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
         algorithm, name = header.get("alg"), header.get("kid")
@@ -91,14 +91,14 @@ class IdentityProvider:
         for key in self._keys:
             if key.algorithm == algorithm and (name is None or key.name in {None, name}):
                 try:
-                    return granted(token, key.key, algorithm, self._settings, now_s)
+                    return verify_with_key(token, key.key, algorithm, self._settings, now_s)
                 except Rejected as error:
                     if error.reason is not Reason.SIGNATURE:
                         raise
                     rejection = error
         if rejection is None:
             self.on_unknown_key()
-            if self.trouble:
+            if self.fetch_error:
                 raise Unverifiable(
                     "the token cannot be verified, because the identity provider's keys are "
                     "unavailable"

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from jwt.types import Options
 
-from kvnode.security.identity import is_name
+from kvnode.security.identity import is_valid_name
 from kvnode.topology.settings import AuthSettings
 from kvnode.views.formatting import format_time
 
@@ -121,7 +121,7 @@ class ExternalIssuer(Protocol):
     """Verifies tokens that the cluster did not sign (``kvnode.security.provider``)."""
 
     #: Callbacks for when the issuer's keys change.
-    changed: list[Callable[[], None]]
+    key_change_callbacks: list[Callable[[], None]]
 
     def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
         """Verify a token, and return the permissions it grants. Raises Rejected or Unverifiable."""
@@ -138,12 +138,12 @@ class Signer:
         """Issue the token for a grant.
 
         Raises:
-            ValueError: A name is invalid (``is_name``), the grant has no scope, or its lifetime
-                exceeds TOKEN_LIFETIME_MAX_S.
+            ValueError: A name is invalid (``is_valid_name``), the grant has no scope, or its
+                lifetime exceeds TOKEN_LIFETIME_MAX_S.
         """
-        if not is_name(grant.name):
+        if not is_valid_name(grant.name):
             raise ValueError(f"{grant.name!r} is not a valid token name; {_NAME_RULE}")
-        if grant.tenant and not is_name(grant.tenant):
+        if grant.tenant and not is_valid_name(grant.tenant):
             raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {_NAME_RULE}")
         if not grant.scopes:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
@@ -177,7 +177,9 @@ class Verifier:
         self._expected_claims = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
         self._external_issuer = other
         #: Callbacks for when earlier verification results may have become invalid.
-        self.changed: list[Callable[[], None]] = other.changed if other is not None else []
+        self.key_change_callbacks: list[Callable[[], None]] = (
+            other.key_change_callbacks if other is not None else []
+        )
 
     def verify(self, token: str, now_s: float) -> Grant:
         """Verify a token at the Unix time ``now_s``, and return its grant.
@@ -193,7 +195,7 @@ class Verifier:
         try:
             header = jwt.get_unverified_header(token)
         except (jwt.InvalidTokenError, UnicodeError) as error:
-            raise malformed() from error
+            raise malformed_token_error() from error
         signer = str(header.get("kid", ""))
         if self._external_issuer is not None and not signer.startswith(_ISSUER_PREFIX):
             return self._external_issuer.verify(token, header, now_s)
@@ -204,10 +206,10 @@ class Verifier:
             )
         if signer.startswith(_ISSUER_PREFIX) and signer != self._issuer:
             raise Rejected(Reason.OTHER_CLUSTER, "The token was issued by another cluster.")
-        return granted(token, self._key, ALGORITHM, self._expected_claims, now_s)
+        return verify_with_key(token, self._key, ALGORITHM, self._expected_claims, now_s)
 
 
-def granted(
+def verify_with_key(
     token: str, key: PublicKey, algorithm: str, expected: AuthSettings, now_s: float
 ) -> Grant:
     """Verify a token with a given key, and return its grant.
@@ -220,13 +222,15 @@ def granted(
     """
     claims, standard = _decode(token, key, algorithm, expected)
     if not _can_be_revoked(standard.sub):
-        raise malformed(f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes")
+        raise malformed_token_error(
+            f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes"
+        )
     tenant = claims.get(expected.tenant_claim, "")
-    if not isinstance(tenant, str) or (tenant and not is_name(tenant)):
-        raise malformed("its tenant claim is not a valid tenant name")
+    if not isinstance(tenant, str) or (tenant and not is_valid_name(tenant)):
+        raise malformed_token_error("its tenant claim is not a valid tenant name")
     named = expected.scope_claim
     names = (named,) if isinstance(named, str) else named
-    scopes = frozenset[Scope]().union(*(_scopes(claims.get(name)) for name in names))
+    scopes = frozenset[Scope]().union(*(_parse_scopes(claims.get(name)) for name in names))
     expires_s = int(min(standard.exp, standard.iat + TOKEN_LIFETIME_MAX_S))
     not_before_s = int(max(standard.iat, standard.nbf))
     if now_s >= expires_s:
@@ -254,11 +258,11 @@ def _decode(
             Reason.OTHER_AUDIENCE, "The token has the wrong issuer or audience."
         ) from error
     except msgspec.ValidationError as error:
-        raise malformed(str(error)) from error
+        raise malformed_token_error(str(error)) from error
     except jwt.MissingRequiredClaimError as error:
-        raise malformed(f"it has no {error.claim} claim") from error
+        raise malformed_token_error(f"it has no {error.claim} claim") from error
     except jwt.InvalidTokenError as error:
-        raise malformed() from error
+        raise malformed_token_error() from error
 
 
 def _can_be_revoked(name: str) -> bool:
@@ -268,13 +272,13 @@ def _can_be_revoked(name: str) -> bool:
         return False
 
 
-def _scopes(claim: object) -> frozenset[Scope]:
+def _parse_scopes(claim: object) -> frozenset[Scope]:
     """Parse a space-separated string or a list of scopes. Unknown scopes are ignored."""
     named = claim.split() if isinstance(claim, str) else claim if isinstance(claim, list) else []
     return frozenset(scope for scope in Scope if scope in named or _SCOPE_PREFIX + scope in named)
 
 
-def malformed(fault: str = "") -> Rejected:
+def malformed_token_error(fault: str = "") -> Rejected:
     """Build the error for a text that is not a JWT, or for a token with an invalid claim."""
     text = f"The token is malformed: {fault}." if fault else "The token is not a valid JWT."
     return Rejected(Reason.MALFORMED, text)

@@ -26,7 +26,7 @@ from kvnode.replica.access import ENTRIES_PER_PAGE, AccessRegistry, Entry
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
-from kvnode.security.identity import place_of
+from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
@@ -52,7 +52,7 @@ class AccessSync(Component):
         self._synced_event = asyncio.Event()
         #: For each replaced node, its former host and the time when that host was last rejected.
         self._rejected_former_hosts: dict[NodeId, tuple[str, float]] = {}
-        context.transport.outdated = self.reject_replaced_host
+        context.transport.check_replaced_host = self.reject_replaced_host
         registry.change_callbacks.append(context.transport.reject_replaced_hosts)
 
     @property
@@ -111,7 +111,7 @@ class AccessSync(Component):
         If so, send that host the node's new address (rule 4), and return the reason for rejecting
         the connection. Otherwise return "".
         """
-        if (place := place_of(connection.certificate)) is None:
+        if (place := peer_host_identity(connection.certificate)) is None:
             return ""
         if (successor := self._registry.address_if_moved(peer, place)) is None:
             return ""

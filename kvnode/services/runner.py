@@ -114,7 +114,7 @@ class Runner:
                 pause_s = self._entropy.uniform(min_s, max_s)
             now_s = self._clock.monotonic_s()
             if work is Work.IDLE and self._coalescing is not None:
-                pause_s = self._coalescing.pause_s(now_s, pause_s)
+                pause_s = self._coalescing.align_delay_s(now_s, pause_s)
             due_s = now_s + pause_s
             await self._pause(pause_s)
             if self.is_stopping:

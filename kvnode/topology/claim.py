@@ -95,13 +95,16 @@ def claim(
     if previous is None:
         found = _initial_assignment(shape, partitions, copies)
     else:
-        places = {node: place for place, node in enumerate(names)}
+        node_numbers = {node: number for number, node in enumerate(names)}
         found = _assign_partitions(
             shape,
             copies,
-            tuple(tuple(places[own] for own in owners if own in places) for owners in previous),
+            tuple(
+                tuple(node_numbers[owner] for owner in owners if owner in node_numbers)
+                for owners in previous
+            ),
         )
-    return tuple(tuple(names[place] for place in owners) for owners in found)
+    return tuple(tuple(names[number] for number in owners) for owners in found)
 
 
 class _Location(NamedTuple):
@@ -141,9 +144,9 @@ def _assign_partitions(
     limits = _spread_limits(shape, min(copies, len(shape)))
     low, high = _quotas(shape, len(before), limits)
     in_zone, on_host = defaultdict[int, int](int), defaultdict[int, int](int)
-    for number, place in enumerate(shape):
-        in_zone[place.zone] |= 1 << number
-        on_host[place.host] |= 1 << number
+    for number, location in enumerate(shape):
+        in_zone[location.zone] |= 1 << number
+        on_host[location.host] |= 1 << number
 
     def allowed_nodes(_: int, others: Sequence[int]) -> int:
         zones = [shape[other].zone for other in others]
@@ -162,12 +165,12 @@ def _assign_partitions(
     owners.fill(high)
     owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
 
-    def is_owner(partition: int, others: Sequence[int]) -> int:
+    def allowed_first_owners(partition: int, others: Sequence[int]) -> int:
         return owning[partition] & ~sum(1 << other for other in others)
 
     low = [load // limits.owners for load in owners.loads]
     high = [-(-load // limits.owners) for load in owners.loads]
-    firsts = _Assignment(tuple(kept[:1] for kept in before), 1, low, is_owner)
+    firsts = _Assignment(tuple(kept[:1] for kept in before), 1, low, allowed_first_owners)
     firsts.fill(low)
     firsts.fill(high)
     return tuple(
@@ -188,15 +191,15 @@ def _spread_limits(shape: _NodeLocations, owners: int) -> _SpreadLimits:
     """
     nodes_by_host = Counter((place.zone, place.host) for place in shape)
 
-    def places(zone_max: int, host_max: int) -> int:
+    def replica_capacity(zone_max: int, host_max: int) -> int:
         by_zone = Counter[int]()
         for (zone, _), count in nodes_by_host.items():
             by_zone[zone] += min(host_max, count)
         return sum(min(zone_max, count) for count in by_zone.values())
 
     bounds = range(1, owners + 1)
-    host_max = next(bound for bound in bounds if places(owners, bound) >= owners)
-    zone_max = next(bound for bound in bounds if places(bound, host_max) >= owners)
+    host_max = next(bound for bound in bounds if replica_capacity(owners, bound) >= owners)
+    zone_max = next(bound for bound in bounds if replica_capacity(bound, host_max) >= owners)
     return _SpreadLimits(owners, zone_max, host_max)
 
 
@@ -234,7 +237,7 @@ def _quotas(
             left[group] -= 1
         heapreplace(bids, (load_per_weight(node, quotas[node] + 1), node))
 
-    def full(node: int) -> tuple[str, int]:
+    def smallest_full_group(node: int) -> tuple[str, int]:
         """Return a node's smallest group (host, zone or region) that has no room left."""
         return next(group for group in groups[node] if not left[group])
 
@@ -242,7 +245,7 @@ def _quotas(
         (group, load_per_weight(node, quotas[node])) for node in numbers for group in groups[node]
     }
     lost = {
-        node: (full(node), load_per_weight(node, quota + 1))
+        node: (smallest_full_group(node), load_per_weight(node, quota + 1))
         for node, quota in enumerate(quotas)
         if quota < partitions
     }
@@ -264,19 +267,19 @@ class _Assignment:
     def __init__(
         self,
         before: HoldersByPartition,
-        places: int,
+        slots_per_partition: int,
         quotas: Sequence[int],
-        joining: Callable[[int, Sequence[int]], _NodeMask],
+        allowed_nodes: Callable[[int, Sequence[int]], _NodeMask],
     ) -> None:
         """Start from the previous assignment, keeping as much of it as the limits allow.
 
         Args:
             before: The previous holders of each partition.
             quotas: The maximum number of partitions that each node keeps.
-            joining: Returns the nodes that may hold a partition alongside the given ones.
+            allowed_nodes: Returns the nodes that may hold a partition alongside the given ones.
         """
-        self._slots_per_partition = places
-        self._allowed_nodes = joining
+        self._slots_per_partition = slots_per_partition
+        self._allowed_nodes = allowed_nodes
         self._previous_holders = [sum(1 << node for node in nodes) for nodes in before]
         self._had_holders = any(before)
         self.loads = [0] * len(quotas)
@@ -284,7 +287,10 @@ class _Assignment:
         for partition, nodes in enumerate(before):
             holders = self.holders[partition]
             for node in nodes:
-                fits = len(holders) < places and joining(partition, holders) >> node & 1
+                fits = (
+                    len(holders) < slots_per_partition
+                    and allowed_nodes(partition, holders) >> node & 1
+                )
                 if fits and self.loads[node] < quotas[node]:
                     holders.append(node)
                     self.loads[node] += 1
@@ -297,14 +303,14 @@ class _Assignment:
         self._unfilled_partitions = {
             partition: self._candidates_by_cost(partition, _EMPTY_SLOT)
             for partition, holders in enumerate(self.holders)
-            if len(holders) < places
+            if len(holders) < slots_per_partition
         }
-        #: The cache of ``_one_step_away`` for the current cost: the nodes that can join a
+        #: The cache of ``_direct_candidates`` for the current cost: the nodes that can join a
         #: partition, keyed by the first such partition, and the nodes that can join none.
         self._cost = 0
         self._candidates_by_first_partition: dict[int, _NodeMask] = {}
-        self._directly_assignable: _NodeMask = 0
-        self._not_directly_assignable: _NodeMask = 0
+        self._nodes_with_direct_move: _NodeMask = 0
+        self._nodes_without_direct_move: _NodeMask = 0
 
     def fill(self, quotas: Sequence[int]) -> None:
         """Fill empty slots until none is left, or every node has reached its quota.
@@ -320,9 +326,9 @@ class _Assignment:
                 return
             # Costs never fall from one path to the next, so a single step at the last cost is a
             # cheapest path. Most paths are found in this way.
-            if found := self._one_step_away(sinks, cost):
+            if found := self._direct_candidates(sinks, cost):
                 end = _draw_weighted_node(
-                    missing if found == sinks else _missing_counts_in(found, missing)
+                    missing if found == sinks else _filter_missing_counts(found, missing)
                 )
                 first = next(
                     candidate
@@ -334,7 +340,7 @@ class _Assignment:
                 labels, last_steps = self._cheapest_paths(sinks)
                 best = min(labels[node] for node in _nodes_in_mask(sinks) if node in labels)
                 found = sum(1 << node for node in _nodes_in_mask(sinks) if labels.get(node) == best)
-                end, cost = _draw_weighted_node(_missing_counts_in(found, missing)), best[0]
+                end, cost = _draw_weighted_node(_filter_missing_counts(found, missing)), best[0]
             self._apply_path(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
@@ -353,7 +359,7 @@ class _Assignment:
             known[source] = (0, home, away) if was_there else (home, away, 0)
         return known[source]
 
-    def _one_step_away(self, sinks: _NodeMask, cost: int) -> _NodeMask:
+    def _direct_candidates(self, sinks: _NodeMask, cost: int) -> _NodeMask:
         """Return the nodes in ``sinks`` that can fill an empty slot in one move of this ``cost``.
 
         ``sinks`` is the set of nodes that are below their quota.
@@ -364,33 +370,33 @@ class _Assignment:
             (
                 self._cost,
                 self._candidates_by_first_partition,
-                self._directly_assignable,
-                self._not_directly_assignable,
+                self._nodes_with_direct_move,
+                self._nodes_without_direct_move,
             ) = cost, {}, 0, 0
-        unknown = sinks & ~(self._directly_assignable | self._not_directly_assignable)
+        unknown = sinks & ~(self._nodes_with_direct_move | self._nodes_without_direct_move)
         for partition, takers in self._unfilled_partitions.items() if unknown else ():
             if found := takers[cost + 1] & unknown:
                 self._candidates_by_first_partition[partition] = (
                     self._candidates_by_first_partition.get(partition, 0) | found
                 )
-                self._directly_assignable |= found
+                self._nodes_with_direct_move |= found
                 unknown ^= found
                 if not unknown:
                     break
-        self._not_directly_assignable |= unknown
-        return sinks & self._directly_assignable
+        self._nodes_without_direct_move |= unknown
+        return sinks & self._nodes_with_direct_move
 
     def _invalidate_partition(self, partition: int) -> None:
         """Invalidate the cached results for a partition whose holders have changed."""
         del self._partitions[partition]
         self._partitions[partition] = {}
-        self._directly_assignable ^= self._candidates_by_first_partition.pop(partition, 0)
+        self._nodes_with_direct_move ^= self._candidates_by_first_partition.pop(partition, 0)
         self._unfilled_partitions.pop(partition, None)
         if len(self.holders[partition]) < self._slots_per_partition:
             takers = self._unfilled_partitions[partition] = self._candidates_by_cost(
                 partition, _EMPTY_SLOT
             )
-            self._not_directly_assignable &= ~takers[self._cost + 1]
+            self._nodes_without_direct_move &= ~takers[self._cost + 1]
 
     def _cheapest_paths(
         self, sinks: _NodeMask
@@ -469,7 +475,7 @@ def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
         nodes ^= lowest
 
 
-def _missing_counts_in(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
+def _filter_missing_counts(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
     """Return a copy of the per-node counts ``missing``, with 0 for nodes outside ``nodes``."""
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 

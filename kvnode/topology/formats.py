@@ -43,5 +43,5 @@ class UpgradeView(msgspec.Struct, frozen=True):
     finalized: bool
     nodes: list[Participant]
 
-    def named(self, state: Readiness) -> list[str]:
+    def ids_in_state(self, state: Readiness) -> list[str]:
         return [node.id for node in self.nodes if node.state == state]

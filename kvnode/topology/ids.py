@@ -72,7 +72,7 @@ def uuid7(
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
 
 
-def minted_ms(document_id: bytes) -> int:
+def creation_time_ms(document_id: bytes) -> int:
     """Return the creation time of a UUIDv7, or 0 for an id that was derived from a key."""
     is_time_ordered = document_id[6] >> 4 == 7
     return int.from_bytes(document_id[:6], "big") if is_time_ordered else 0
@@ -111,7 +111,7 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
     return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _MASKABLE_BITS
 
 
-def masked(document_id: bytes, mask: int) -> DocumentId:
+def apply_tenant_mask(document_id: bytes, mask: int) -> DocumentId:
     """XOR an id with a tenant's mask, which converts a client's id to the stored id or back."""
     number = int.from_bytes(document_id, "big") ^ mask
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))

@@ -93,15 +93,17 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     def __post_init__(self) -> None:
         ids = frozenset(self.ids)
         if len(ids) != len(self.members):
-            raise ValueError(f"a member of region {self.region} is named twice")
+            raise ValueError(f"the layout of region {self.region} lists a member twice")
         if not len(self.old) == len(self.new) == len(self.target):
-            raise ValueError("the owner lists have different numbers of partitions")
+            raise ValueError("old, new and target owners cover different numbers of partitions")
         for owners in (self.old, self.new, self.target):
             for partition, replicas in enumerate(owners):
                 if not ids.issuperset(replicas):
-                    raise ValueError(f"an owner of partition {partition} is not a member")
+                    raise ValueError(
+                        f"partition {partition} is assigned to a node that is not a member"
+                    )
         if self.phase is Phase.STABLE and self.old != self.new:
-            raise ValueError("a stable layout must have one set of owners, but old and new differ")
+            raise ValueError("the layout is marked as stable, but its old and new owners differ")
 
     @property
     def is_last_step(self) -> bool:
@@ -159,11 +161,11 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         plain |= {name: as_indices(getattr(self, name)) for name in _OWNER_FIELD_NAMES}
         return msgspec.msgpack.encode(plain)
 
-    def gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _partitions_only_in(self.new, self.old, node)
+    def partitions_gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
+        return _partition_difference(self.new, self.old, node)
 
-    def lost_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _partitions_only_in(self.old, self.new, node)
+    def partitions_lost_by(self, node: NodeId) -> tuple[PartitionId, ...]:
+        return _partition_difference(self.old, self.new, node)
 
     def moves_left(self) -> int:
         """Return the number of replicas still to be moved, including those of this step."""
@@ -189,7 +191,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
 
 
-def _partitions_only_in(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
+def _partition_difference(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
     return tuple(
         PartitionId(partition)
         for partition, (replicas, others) in enumerate(zip(here, there, strict=True))
@@ -235,7 +237,7 @@ def first_layout(
     return Layout(region, 1, Phase.STABLE, copies, tuple(members), owners, owners, owners)
 
 
-def changed(
+def start_layout_change(
     layout: Layout,
     *,
     add: Sequence[NodeSettings] = (),
@@ -286,7 +288,7 @@ def changed(
     return first
 
 
-def advanced(layout: Layout, done: Container[NodeId]) -> Layout | None:
+def next_phase_layout(layout: Layout, done: Container[NodeId]) -> Layout | None:
     """Return the layout of the next rebalancing phase once all members are in ``done``.
 
     Returns None if a member is missing, or if no rebalancing is in progress.

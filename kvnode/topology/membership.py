@@ -73,7 +73,9 @@ class Status(IntEnum):
     DEAD = 2
 
 
-class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class LivenessQuery(
+    msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
+):
     """A gossip query for a newer heartbeat of an unresponsive member."""
 
     node: _Name
@@ -83,17 +85,17 @@ class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unkno
     heartbeat: _Count
 
     @property
-    def beat(self) -> tuple[int, int]:
+    def heartbeat_version(self) -> tuple[int, int]:
         return self.incarnation, self.heartbeat
 
 
-class Version(Doubt, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class Version(LivenessQuery, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """One row of a gossip digest: how recent the sender's information about a member is."""
 
     status: Status
 
     def order(self) -> tuple[int, int, int]:
-        return *self.beat, self.status
+        return *self.heartbeat_version, self.status
 
 
 class Member(Version, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
@@ -105,8 +107,8 @@ class Member(Version, frozen=True, gc=False, array_like=True, forbid_unknown_fie
 
 #: The types to which ``msgspec.convert`` validates incoming gossip messages.
 Digest = Annotated[tuple[Version, ...], Meta(max_length=MEMBERS_MAX)]
-News = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_MAX)]
-Doubts = Annotated[tuple[Doubt, ...], Meta(max_length=MEMBERS_MAX)]
+MemberUpdates = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_MAX)]
+LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class MemberChanged(msgspec.Struct, frozen=True, gc=False):
@@ -173,7 +175,7 @@ class Membership:
         """Return the seconds since a member last showed activity; 0 if it is connected."""
         return max(0.0, now_s - self._silent_since_s.get(node, now_s))
 
-    def review(self, nodes: Sequence[NodeId], now_s: float) -> None:
+    def set_members(self, nodes: Sequence[NodeId], now_s: float) -> None:
         """Replace the set of members. New ones count as alive until they time out."""
         before = self._members
         self._members = {
@@ -196,7 +198,7 @@ class Membership:
         if node in self._members:
             self._silent_since_s[node] = now_s
 
-    def beat(self, ring_epoch: int) -> None:
+    def increment_heartbeat(self, ring_epoch: int) -> None:
         own = self.own()
         self._set_own(
             msgspec.structs.replace(own, heartbeat=own.heartbeat + 1, ring_epoch=ring_epoch)
@@ -231,14 +233,16 @@ class Membership:
             if known.node not in theirs or known.order() > theirs[known.node]
         )
 
-    def newer_than(self, doubts: Iterable[Doubt]) -> tuple[Member, ...]:
+    def answer_liveness_queries(self, queries: Iterable[LivenessQuery]) -> tuple[Member, ...]:
         """Answer liveness queries: return the queried members that have a newer heartbeat here."""
-        known = [(doubt, self._members.get(doubt.node)) for doubt in doubts]
+        known = [(query, self._members.get(query.node)) for query in queries]
         return tuple(
-            member for doubt, member in known if member is not None and member.beat > doubt.beat
+            member
+            for query, member in known
+            if member is not None and member.heartbeat_version > query.heartbeat_version
         )
 
-    def greeting(self, peer: NodeId) -> tuple[Member, ...]:
+    def updates_for_new_peer(self, peer: NodeId) -> tuple[Member, ...]:
         """Return the states of this node and of ``peer``, to send when ``peer`` connects."""
         return tuple(
             member for member in map(self._members.get, (self.node, peer)) if member is not None
@@ -271,46 +275,48 @@ class Membership:
         ``known`` is the member's current state. Returns whether the heartbeat answers a pending
         liveness query.
         """
-        is_doubted = row.node in self._queried_heartbeats
-        is_beat = row.beat > known.beat
+        is_queried = row.node in self._queried_heartbeats
+        has_newer_heartbeat = row.heartbeat_version > known.heartbeat_version
         since_s = now_s
-        if is_beat and is_doubted:
+        if has_newer_heartbeat and is_queried:
             del self._queried_heartbeats[row.node]
             since_s += QUERY_COOLDOWN_INTERVALS * self._interval_s
         if row.node in self._silent_since_s:
             before_s = self._silent_since_s[row.node]
-            self._silent_since_s[row.node] = since_s if is_beat else min(before_s, now_s)
-        return is_beat and is_doubted
+            self._silent_since_s[row.node] = (
+                since_s if has_newer_heartbeat else min(before_s, now_s)
+            )
+        return has_newer_heartbeat and is_queried
 
     def refute(self, incarnation: int, heartbeat: int) -> None:
         """Announce that this node is alive, with a heartbeat newer than the one given."""
         own = self.own()
-        if (incarnation, heartbeat) >= own.beat:
+        if (incarnation, heartbeat) >= own.heartbeat_version:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
             self._set_own(own)
         self._urgent_updates[self.node] = own
 
-    def urgent(self) -> tuple[Member, ...]:
+    def pop_urgent_updates(self) -> tuple[Member, ...]:
         """Return and clear the updates that must be forwarded immediately."""
         rows, self._urgent_updates = tuple(self._urgent_updates.values()), {}
         return rows
 
-    def doubt(self, doubt: Doubt, now_s: float) -> bool:
+    def record_liveness_query(self, query: LivenessQuery, now_s: float) -> bool:
         """Record a query about whether another node, in any region, is still alive.
 
         Returns whether the query is new, and so must be forwarded.
         """
-        known = self._members.get(doubt.node)
-        if known is not None and doubt.beat < known.beat:
+        known = self._members.get(query.node)
+        if known is not None and query.heartbeat_version < known.heartbeat_version:
             return False
-        if doubt.beat <= self._queried_heartbeats.get(doubt.node, ()):
+        if query.heartbeat_version <= self._queried_heartbeats.get(query.node, ()):
             return False
-        self._queried_heartbeats[doubt.node] = doubt.beat
-        if doubt.node in self._silent_since_s:
-            self._silent_since_s[doubt.node] = min(self._silent_since_s[doubt.node], now_s)
+        self._queried_heartbeats[query.node] = query.heartbeat_version
+        if query.node in self._silent_since_s:
+            self._silent_since_s[query.node] = min(self._silent_since_s[query.node], now_s)
         return True
 
-    def due_liveness_queries(self, now_s: float) -> tuple[Doubt, ...]:
+    def due_liveness_queries(self, now_s: float) -> tuple[LivenessQuery, ...]:
         """Return a liveness query for each member that has been unresponsive for too long.
 
         Members that are already queried, suspect or dead are skipped.
@@ -324,9 +330,11 @@ class Membership:
             and self._members[node].status is Status.ALIVE
         )
 
-    def liveness_queries_for(self, nodes: Iterable[NodeId]) -> tuple[Doubt, ...]:
+    def liveness_queries_for(self, nodes: Iterable[NodeId]) -> tuple[LivenessQuery, ...]:
         known = [self._members[node] for node in nodes if node in self._members]
-        return tuple(Doubt(member.node, member.incarnation, member.heartbeat) for member in known)
+        return tuple(
+            LivenessQuery(member.node, member.incarnation, member.heartbeat) for member in known
+        )
 
     def check_timeouts(self, now_s: float) -> list[MemberChanged]:
         """Mark unresponsive peers suspect or dead. Call once per interval, after ``receive``."""
@@ -388,7 +396,7 @@ def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
     return tuple(chosen)
 
 
-def to_wire(rows: Sequence[Doubt]) -> tuple[tuple[str | int, ...], ...]:
+def to_wire(rows: Sequence[LivenessQuery]) -> tuple[tuple[str | int, ...], ...]:
     """Convert gossip rows to plain tuples: (node, incarnation, heartbeat[, ...])."""
     plain: tuple[tuple[str | int, ...], ...] = msgspec.to_builtins(tuple(rows))
     return plain

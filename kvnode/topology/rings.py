@@ -44,7 +44,7 @@ class Rings:
         self.by_region[layout.region] = layout.ring()
         self.region_of.update(dict.fromkeys(layout.ids, layout.region))
 
-    def newer(self, encoded: bytes) -> Layout | None:
+    def decode_if_newer(self, encoded: bytes) -> Layout | None:
         """Decode a layout, and return it if it is newer than its region's current layout.
 
         Returns None otherwise, or if the region is unknown.
@@ -80,7 +80,7 @@ class Rings:
     def owners_in(self, region: str, partition: int) -> tuple[NodeId, ...]:
         return self.by_region[region].primaries(PartitionId(partition))
 
-    def owners_first(self, region: str, partition: int) -> list[NodeId]:
+    def nodes_with_readers_first(self, region: str, partition: int) -> list[NodeId]:
         """Return all nodes of a region, starting with those that serve reads of a partition."""
         readers = self.by_region[region].readers(PartitionId(partition))
         return list(dict.fromkeys([*readers, *self.nodes_of(region)]))

@@ -292,13 +292,13 @@ def host_and_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def is_address(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     with suppress(ValueError):
         return bool(ipaddress.ip_address(host))
     return False
 
 
-def is_network(text: str) -> bool:
+def is_ip_network(text: str) -> bool:
     with suppress(ValueError):
         return bool(ipaddress.ip_network(text, strict=False))
     return False

@@ -34,7 +34,7 @@ REGION_MONITOR_COUNT: Final = 3
 NEIGHBOUR_CIRCLE_COUNT: Final = 2
 
 
-def is_large(nodes: int) -> bool:
+def is_large_cluster(nodes: int) -> bool:
     return nodes > SMALL_CLUSTER_NODES_MAX
 
 
@@ -60,7 +60,7 @@ def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
     return tuple(found)
 
 
-def counterparts(
+def remote_monitoring_order(
     node: NodeId, region: Sequence[NodeId], other: Sequence[NodeId]
 ) -> Sequence[NodeId]:
     """Return another region's nodes, in the order in which ``node`` prefers to monitor them."""
@@ -71,7 +71,7 @@ def counterparts(
     return ordered[position:] + ordered[:position]
 
 
-def lookouts(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
+def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
     """Choose which of ``nodes`` monitor the remote ``region``. Each region gets its own choice."""
     return nsmallest(
         REGION_MONITOR_COUNT, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0)

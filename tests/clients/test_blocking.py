@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.client import blocking
-from docservice.client.responses import HEAD_BYTES_MAX, MalformedResponse, read_response
+from docservice.client.responses import HEADER_BYTES_MAX, MalformedResponse, read_response
 from tests.clients import proxy as faults
 from tests.clients.drivers import PATIENCE_S
 from tests.clients.proxy import Hangup, Proxy
@@ -71,7 +71,7 @@ def test_malformed_and_oversized_responses_are_rejected():
     lengths = (b"5", b"-1", b"+4", b"4, 4", b"9" * 17, b"9" * 5000)
     chunks = (b"x\r\n", b"-1\r\n", b"1\r\nab\r\n0\r\n\r\n", b"f" * 16 + b"\r\n", b"0\r\n")
     for data in (
-        *(b"", b"SSH-2.0\r\n\r\n", OK + b"a" * (HEAD_BYTES_MAX + 1)),
+        *(b"", b"SSH-2.0\r\n\r\n", OK + b"a" * (HEADER_BYTES_MAX + 1)),
         OK + b"Transfer-Encoding: gzip\r\n\r\n",
         *(OK + b"Content-Length: %s\r\n\r\nbody" % length for length in lengths),
         *(CHUNKED + chunk for chunk in chunks),

@@ -224,7 +224,7 @@ async def test_signature_verification_is_cached(secure, book, monkeypatch):
     book.revoke("another", NOW_S, 5)
     await ask()
     assert len(checked) == 1
-    for changed in secure.authenticator._token_cache._verifier.changed:
+    for changed in secure.authenticator._token_cache._verifier.key_change_callbacks:
         changed()
     await ask()
     assert len(checked) == 2

@@ -44,18 +44,20 @@ FOREIGN = credentials("a1", cluster_id=OTHER_CLUSTER)
 #: What a1 has and what a2 has, and what a1 and a2 say about the other one.
 REFUSED = {
     "the one that calls has expired": (
-        showing(EXPIRED), contexts("a2"), listener.NOT_ACCEPTED, listener.EXPIRED
+        showing(EXPIRED), contexts("a2"),
+        listener.OWN_CERTIFICATE_REJECTED, listener.CERTIFICATE_EXPIRED,
     ),
     "the one that is called has expired": (
         contexts("a1"), showing(credentials("a2", age_days=2)),
-        listener.EXPIRED, listener.HANDSHAKE_ABORTED,
+        listener.CERTIFICATE_EXPIRED, listener.HANDSHAKE_ABORTED,
     ),
     "another cluster": (
         contexts("a1", cluster_id=OTHER_CLUSTER), contexts("a2"),
         listener.FOREIGN_CERTIFICATE, listener.HANDSHAKE_ABORTED,
     ),
     "another cluster's certificate": (
-        showing(FOREIGN), contexts("a2"), listener.NOT_ACCEPTED, listener.FOREIGN_CERTIFICATE
+        showing(FOREIGN), contexts("a2"),
+        listener.OWN_CERTIFICATE_REJECTED, listener.FOREIGN_CERTIFICATE,
     ),
     "another node's certificate": (
         contexts("a3"), contexts("a2"),
@@ -84,7 +86,7 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
 
     assert dialler.refusals[0] == ("a2", said_by_first)
     assert acceptor.refusals[0][1].removesuffix(f" ({HOST})") == said_by_second
-    assert dialler.transport.refused == {"a2": (said_by_first, classify(said_by_first))}
+    assert dialler.transport.handshake_failures == {"a2": (said_by_first, classify(said_by_first))}
     assert not acceptor.changes
     assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 

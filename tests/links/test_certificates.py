@@ -67,7 +67,7 @@ def renewed(name="a1", days=300):
 async def seen(certificates):
     """What a new connection is shown: whose it is for nodes, and the end of what clients see."""
     found = []
-    for context in (certificates.contexts.accept_nodes, certificates.contexts.clients):
+    for context in (certificates.contexts.rpc_server_context, certificates.contexts.clients):
         server = SecureServer(asyncio.Protocol, context)
         await server.start(HOST, 0)
         port = server.sockets[0].getsockname()[1]
@@ -125,11 +125,11 @@ async def test_custom_certificate_is_served_to_clients_but_not_to_nodes(files):
     certificates.reload_if_changed()
     assert files.events() == ["certificate.refused"]
     assert await seen(certificates) == first
-    assert "the new files cannot be loaded" in certificates.trouble(time.time())
+    assert "the new files cannot be loaded" in certificates.warning_text(time.time())
     files.publish(newer)
     certificates.reload_if_changed()
     assert files.events() == ["certificate.renewed"]
-    assert "refused" not in [one.of for one in certificates.ending(time.time())]
+    assert "refused" not in [one.of for one in certificates.warnings(time.time())]
     assert (await seen(certificates))[0] == first[0]
     assert (await seen(certificates))[1] != first[1]
 
@@ -196,12 +196,14 @@ def test_certificate_expiry_is_reported_a_month_ahead(files):
     files.change(renewed(days=40))
     certificates = files.read().certificates
     now_s = time.time()
-    assert certificates.trouble(now_s) == ""
-    assert certificates.trouble(now_s + 20 * DAY_S) == "has a certificate that expires in 20 days"
-    (ended,) = certificates.ending(now_s + 41 * DAY_S)
+    assert certificates.warning_text(now_s) == ""
+    assert (
+        certificates.warning_text(now_s + 20 * DAY_S) == "has a certificate that expires in 20 days"
+    )
+    (ended,) = certificates.warnings(now_s + 41 * DAY_S)
     assert (ended.of, ended.has_ended) == ("node", True)
     years_later_s = certificates.expiry_times_s["authority"] - 20 * DAY_S
-    assert {one.of for one in certificates.ending(years_later_s)} == {"node", "authority"}
+    assert {one.of for one in certificates.warnings(years_later_s)} == {"node", "authority"}
 
 
 def test_node_file_without_credentials_is_rejected_with_advice(files):

@@ -23,7 +23,7 @@ class Greeter(asyncio.Protocol):
 
 @pytest.fixture
 async def server():
-    made = SecureServer(Greeter, contexts("a1").accept_nodes, handshakes_max=4)
+    made = SecureServer(Greeter, contexts("a1").rpc_server_context, handshakes_max=4)
     await made.start(HOST, 0)
     yield made
     made.close()
@@ -32,7 +32,9 @@ async def server():
 
 async def greeting(server):
     port = server.sockets[0].getsockname()[1]
-    reader, writer = await asyncio.open_connection(HOST, port, ssl=contexts("a2").dial_nodes)
+    reader, writer = await asyncio.open_connection(
+        HOST, port, ssl=contexts("a2").rpc_client_context
+    )
     heard = await reader.read()
     writer.close()
     return heard
@@ -55,7 +57,7 @@ async def test_listens_on_all_available_address_families(monkeypatch, missing):
         return create(address, family=family, backlog=backlog)
 
     monkeypatch.setattr(socket, "create_server", create_server)
-    server = SecureServer(Greeter, contexts("a1").accept_nodes)
+    server = SecureServer(Greeter, contexts("a1").rpc_server_context)
     await server.start(ALL_INTERFACES, 0)
     try:
         families = {one.family for one in server.sockets}

@@ -21,8 +21,8 @@ from kvnode.admin.traces import TraceViews
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
-from kvnode.security.identity import name_of_operator
-from kvnode.security.listener import EXPIRED, FOREIGN_CERTIFICATE
+from kvnode.security.identity import operator_revocation_name
+from kvnode.security.listener import CERTIFICATE_EXPIRED, FOREIGN_CERTIFICATE
 from kvnode.security.tokens import Grant, Scope, Signer, Verifier
 from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
@@ -208,7 +208,7 @@ async def test_foreign_or_expired_certificate_fails_the_handshake(listening):
     # A browser only says that the connection was reset.
     assert list(dict.fromkeys(listening.refused)) == [
         ("127.0.0.1", FOREIGN_CERTIFICATE),
-        ("127.0.0.1", EXPIRED),
+        ("127.0.0.1", CERTIFICATE_EXPIRED),
     ]
 
 
@@ -276,7 +276,7 @@ async def test_operator_certificate_can_be_revoked(listening):
     """A laptop was stolen. A token of the same name is another thing."""
     listening.book.revoke("anna", NOW_S, 5)
     assert (await listening.ask(as_="operator"))[0] == 200
-    listening.book.revoke(name_of_operator("anna"), int(time.time()), 5)
+    listening.book.revoke(operator_revocation_name("anna"), int(time.time()), 5)
     status, text = await listening.ask(as_="operator")
     assert (status, text) == (403, "The file of operator anna was revoked.\n")
 

@@ -7,7 +7,7 @@ import pytest
 from kvnode.codec import HEADER_BYTES, encode
 from kvnode.native import core
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
-from kvnode.rpc.batches import BUCKETS
+from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 
@@ -79,14 +79,14 @@ def test_core_does_not_merge_an_expired_or_possibly_purged_create():
     assert is_merged(created(expires_at_ms=9000), first_retained_bucket=-1)
     assert not is_merged(created(expires_at_ms=9000), first_retained_bucket=9001)
     assert not is_merged(created(expires_at_ms=9000), created_after_ms=CREATED_MS)
-    assert not is_merged(created(expires_at_ms=BUCKETS))
+    assert not is_merged(created(expires_at_ms=BUCKET_NUMBER_LIMIT))
 
 
 def test_core_merges_a_delete_only_if_its_purge_time_is_in_the_allowed_range():
     assert is_merged(deleted(5000), created(), first_bucket=5000)
     assert not is_merged(deleted(4999), created(), first_bucket=5000)
-    assert is_merged(deleted(BUCKETS - 1), created())
-    assert not is_merged(deleted(BUCKETS), created())
+    assert is_merged(deleted(BUCKET_NUMBER_LIMIT - 1), created())
+    assert not is_merged(deleted(BUCKET_NUMBER_LIMIT), created())
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from docservice import objects
 from docservice.client.arguments import is_key
 from docservice.redis import keyspace
-from docservice.redis.arguments import HASHED_KEY_PREFIX, stele_key
+from docservice.redis.arguments import HASHED_KEY_PREFIX, to_idempotency_key
 from kvnode.errors import KeyReused, Unavailable, WriteTimeout
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.settings import HttpSettings, RedisSettings
@@ -96,9 +96,9 @@ async def test_line_breaks_in_a_command_cannot_inject_a_reply(wire):
 
 @given(st.binary(max_size=300) | st.text().map(str.encode))
 def test_redis_keys_map_to_valid_and_distinct_stele_keys(key):
-    mapped = stele_key(key)
+    mapped = to_idempotency_key(key)
     assert is_key(mapped)
-    assert mapped.encode() == key or stele_key(mapped.encode()) != mapped
+    assert mapped.encode() == key or to_idempotency_key(mapped.encode()) != mapped
 
 
 @pytest.mark.parametrize("key", [b"a/b:c", b"k" * 255, b"k" * 256, b"\xff", b""])

@@ -14,7 +14,7 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from docservice.redis.arguments import stele_key
+from docservice.redis.arguments import to_idempotency_key
 from scripts.stage.cluster import wait_until
 from tests.redis.support import RedisWire, serving
 
@@ -22,7 +22,7 @@ SERVER = shutil.which("valkey-server") or shutil.which("redis-server")
 pytestmark = pytest.mark.skipif(SERVER is None, reason="needs valkey-server or redis-server")
 
 KEYS = st.sampled_from(
-    [b"a", b"b", b"c", b"", b"\xff\r\n", "é".encode(), b"k" * 256, stele_key(b"").encode()]
+    [b"a", b"b", b"c", b"", b"\xff\r\n", "é".encode(), b"k" * 256, to_idempotency_key(b"").encode()]
 )
 VALUES = st.sampled_from([b"", b"v", b"\r\n$1\r\n", b"\xff" * 2048]) | st.binary(max_size=20)
 #: Valid TTLs are far apart, so that the time that a test takes does not matter.

@@ -37,7 +37,7 @@ def parsed(chunks, bytes_max=LIMIT, is_eager=lambda: True):
             except ProtocolError:
                 return [*results, "malformed"]
             if arguments is None:
-                assert parser.held_bytes <= 2 * bytes_max + INLINE_BYTES_MAX + 64 * ARGUMENTS_MAX
+                assert parser.memory_bytes <= 2 * bytes_max + INLINE_BYTES_MAX + 64 * ARGUMENTS_MAX
                 break
             results.append(arguments)
     return results
@@ -154,7 +154,7 @@ def test_an_oversized_command_is_not_buffered(start):
     for chunk in [start, *[bytes(65536)] * 20]:
         parser.feed(chunk)
         assert parser.next() is None
-        assert 0 < parser.held_bytes < 200
+        assert 0 < parser.memory_bytes < 200
 
 
 def test_a_large_value_is_not_copied_for_each_chunk():
@@ -168,4 +168,4 @@ def test_a_large_value_is_not_copied_for_each_chunk():
         assert len(parser._data) == len(kept)
     parser.feed(data[100_000:])
     assert parser.next() == [b"v" * 100_000]
-    assert parser.held_bytes == 0
+    assert parser.memory_bytes == 0

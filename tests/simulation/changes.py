@@ -10,7 +10,7 @@ import asyncio
 from functools import partial
 
 from kvnode.errors import Refused
-from kvnode.topology.layout import changed
+from kvnode.topology.layout import start_layout_change
 from tests.simulation.plan import Trouble
 
 _QUIET_S = (0.1, 6.0)
@@ -70,7 +70,7 @@ class Changes(Trouble):
         layouts = first.serving.layouts
         joining = [node for node in cluster.settings.node if node.id in add]
         try:
-            layout = changed(layouts.own, add=joining, remove=remove, weights=weights)
+            layout = start_layout_change(layouts.own, add=joining, remove=remove, weights=weights)
             layouts.begin(layout)
         except (Refused, ValueError):
             return False

@@ -346,7 +346,7 @@ class DiskWatch:
         partition = partition_of(document_id, self._rings.partitions)
         disk = self._disks[owner]
         encoded = disk.values.get(purge_key(partition))
-        if not any(partition in layout.gained_by(owner) for _, layout in self.layouts):
+        if not any(partition in layout.partitions_gained_by(owner) for _, layout in self.layouts):
             return False
         if owner in self._rings.by_region[self._rings.region_of[owner]].filling(partition):
             return True

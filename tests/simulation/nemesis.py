@@ -372,5 +372,7 @@ class PhaseNemesis(Nemesis):
 
     def _any(self):
         begun = [layout for _, layout in self._cluster.watch.layouts[-1:]]
-        losing = [node for layout in begun for node in layout.ids if layout.lost_by(node)]
+        losing = [
+            node for layout in begun for node in layout.ids if layout.partitions_lost_by(node)
+        ]
         return self._chance.choice(losing or list(self._cluster.nodes))

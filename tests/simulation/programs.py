@@ -25,7 +25,7 @@ from docservice.documents import Created, DocumentDeleted, DocumentNotFound, Fou
 from kvnode.errors import KeyDeleted, KeyReused, Unavailable, WriteTimeout
 from kvnode.record import NEVER_MS, Create, Record
 from kvnode.store import Fetched, ReadOptions, Stored, WriteOptions
-from kvnode.topology.ids import DocumentId, format_document_id, minted_ms
+from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind, Operation
 from tests.simulation.clients import id_of_key
@@ -236,7 +236,7 @@ def _answer(operation, result):
         stored = Stored(Record(create), required, required, 3, hints)
         return Created(DocumentId(UUID(result.id).bytes), create, stored, result.replayed)
     # The client does not show that no tombstone is stored for an id from the far future.
-    is_made_up = minted_ms(operation.document_id) > START_MS + _FAR_FUTURE_MS
+    is_made_up = creation_time_ms(operation.document_id) > START_MS + _FAR_FUTURE_MS
     return Stored(Record(), 0 if is_made_up else required, required, 3, 0 if is_made_up else hints)
 
 

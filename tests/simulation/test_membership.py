@@ -127,7 +127,7 @@ async def test_half_open_connection_is_reestablished(cluster):
     await asyncio.sleep(SETTLED_S)
     dials, waits = strangers(cluster)
     cluster.loop.network.partition([dials], [waits])
-    cluster.nodes[waits].serving.transport.doubt([NodeId(dials)])
+    cluster.nodes[waits].serving.transport.suspect([NodeId(dials)])
     await asyncio.sleep(SUSPECT_TIMEOUT_S + PROBE_TIMEOUT_S + 0.1)
     assert connected(cluster, dials, waits)
     assert not connected(cluster, waits, dials)

@@ -51,7 +51,7 @@ class Moved(NamedTuple):
 def moved(cluster, layout, newcomer):
     """The largest group of partitions that one node loses while the same others stay."""
     alike = {}
-    for partition in layout.gained_by(NodeId(newcomer)):
+    for partition in layout.partitions_gained_by(NodeId(newcomer)):
         old, new = layout.old[partition], layout.new[partition]
         loses = next(one for one in old if one not in new)
         outside = cluster.nodes["a1"].serving.placement._fallbacks_of(partition)

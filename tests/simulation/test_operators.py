@@ -79,7 +79,7 @@ async def test_status_reports_event_loop_lag_and_identity_provider_errors_separa
     node = cluster.nodes["a1"].serving
     assert (status(node).late, status(node).provider) == ("", "")
     why = "it does not answer"
-    node.certificates = SimpleNamespace(provider_warning=lambda: why, ending=lambda _: [])
+    node.certificates = SimpleNamespace(provider_warning=lambda: why, warnings=lambda _: [])
     node.background.budget.lag_s = 9.0
     shown = status(node)
     assert "9" in shown.late
@@ -266,10 +266,10 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
     others = [member(f"a{number}", number=number) for number in range(1, 1001)]
     own = node.rings.layouts["a"]
     node.rings.adopt(replace(own, epoch=2, members=tuple(others)))
-    node.gossip.membership.review(node.rings.nodes_of("a"), node.clock.monotonic_s())
+    node.gossip.membership.set_members(node.rings.nodes_of("a"), node.clock.monotonic_s())
     for number, peer in enumerate(node.peers):
         node.replica.clock_guard.skews.observe(peer, 0, 1, number)
-        node.transport.answered[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
+        node.transport.response_stats[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
     registry.register(MetricCollector(partial(node_metrics, node)))
     assert len(generate_latest(registry)) < 20_000

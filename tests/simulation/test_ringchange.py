@@ -15,7 +15,7 @@ from docservice.documents import DocumentDeleted, DocumentNotFound, Found
 from kvnode.errors import StoreError
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.layout import Phase
-from kvnode.topology.layout import changed as first_step_of
+from kvnode.topology.layout import start_layout_change as first_step_of
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
@@ -239,7 +239,7 @@ async def test_delete_is_visible_across_a_network_partition_during_rebalancing(c
     """This holds while only some nodes know of a phase, and when all do."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
-    moved = _of(documents, layout.gained_by(NodeId("a4")))
+    moved = _of(documents, layout.partitions_gained_by(NodeId("a4")))
     halves = cluster.loop.stream("halves")
     for phase in (Phase.FILL, Phase.LEVEL, Phase.SWITCH, Phase.RETIRE):
         await begun(cluster, phase)
@@ -271,14 +271,16 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
     """It was acknowledged at W = 1 after the new owner had been filled. A read asks all owners."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
-    moved = _of(documents, layout.gained_by(NodeId("a4")))
+    moved = _of(documents, layout.partitions_gained_by(NodeId("a4")))
     await cluster.until(lambda: not any(_fenced(cluster)), 60, lambda: phases(cluster))
     assert cluster.rings.layouts[REGION].phase is Phase.FILL
     # The repair that ends a probation would bring the writes too, if it came late enough.
     probation = cluster.nodes["a4"].serving.replica.probation
     for partition in list(probation.started_at_s):
         probation.end(partition)
-    old = next(node for node in layout.old[layout.gained_by(NodeId("a4"))[0]] if node == "a1")
+    old = next(
+        node for node in layout.old[layout.partitions_gained_by(NodeId("a4"))[0]] if node == "a1"
+    )
     for name in _ALL:
         if name != old:
             cluster.loop.network.cut(old, name)
@@ -298,7 +300,7 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
 async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
     """One quorum asks the owners before, the other those after. What one shows, the other has."""
     layout = begin(cluster, add=("a4",))
-    partitions = layout.gained_by(NodeId("a4"))
+    partitions = layout.partitions_gained_by(NodeId("a4"))
     keys = [key for n in range(40) if _of([id_of_key(key := f"key {n}")], partitions)]
     await begun(cluster, Phase.LEVEL)
     latency_s = cluster.loop.network.latency_s
@@ -353,7 +355,10 @@ def _fenced(cluster):
     newcomer = cluster.nodes["a4"].serving
     if newcomer.layouts.own.phase is Phase.STABLE:
         return [True]
-    return [newcomer.replica.fenced[one] for one in newcomer.layouts.own.gained_by(NodeId("a4"))]
+    return [
+        newcomer.replica.fenced[one]
+        for one in newcomer.layouts.own.partitions_gained_by(NodeId("a4"))
+    ]
 
 
 async def begun(cluster, phase):

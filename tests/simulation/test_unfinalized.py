@@ -61,5 +61,5 @@ async def test_requests_needing_the_new_format_are_rejected_before_finalizing(cl
 async def test_document_service_sends_no_new_format_requests_to_old_nodes(cluster):
     """They would close the connection, or report a corrupt record."""
     transport = cluster.docs._client._transport
-    transport.format_of = lambda _: OLDEST_FORMAT
+    transport.newest_peer_format = lambda _: OLDEST_FORMAT
     await check_rejected(cluster, DOCS)

@@ -28,11 +28,11 @@ async def restart_at_format_4(cluster):
 
 def run_previous_release(monkeypatch, name):
     """Have a node claim no support for format 5 on its next connections."""
-    features_of = transport.features_of
+    advertised_features = transport.advertised_features
     monkeypatch.setattr(
         transport,
-        "features_of",
-        lambda own: [one for one in features_of(own) if (own, one) != (name, "format5")],
+        "advertised_features",
+        lambda own: [one for one in advertised_features(own) if (own, one) != (name, "format5")],
     )
 
 
@@ -53,7 +53,11 @@ async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
         await cluster.restart("b2")
         await cluster.lose("b3")
         view = await upgrade.finalize()
-    assert (view.finalized, view.named("outdated"), view.named("down")) == (False, ["b2"], ["b3"])
+    assert (view.finalized, view.ids_in_state("outdated"), view.ids_in_state("down")) == (
+        False,
+        ["b2"],
+        ["b3"],
+    )
     await until_all_store(cluster, 4)
 
     await cluster.lose("b2")
@@ -90,7 +94,7 @@ async def test_node_on_the_previous_release_is_rejected_after_finalizing(cluster
         run_previous_release(monkeypatch, "a3")
         await cluster.lose("a3")
         cluster.nodes["a3"].start()
-        await cluster.until(lambda: "a3" in first.refused, 10.0, "a3 was not refused")
-        assert first.refused["a3"].reason.endswith("supports only 4: upgrade a3")
+        await cluster.until(lambda: "a3" in first.handshake_failures, 10.0, "a3 was not refused")
+        assert first.handshake_failures["a3"].reason.endswith("supports only 4: upgrade a3")
         assert not first.connected("a3")
     await cluster.ready()

@@ -170,7 +170,7 @@ class Wire:
     @classmethod
     async def open(cls, port):
         """Connect, with TLS if ENCRYPTED says so."""
-        tls = contexts("a1").dial_nodes if ENCRYPTED else None
+        tls = contexts("a1").rpc_client_context if ENCRYPTED else None
         return cls(*await asyncio.open_connection("127.0.0.1", port, ssl=tls))
 
     async def __aenter__(self):

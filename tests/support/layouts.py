@@ -3,7 +3,7 @@
 from functools import partial
 from random import Random
 
-from kvnode.topology.layout import advanced, changed, first_layout
+from kvnode.topology.layout import first_layout, next_phase_layout, start_layout_change
 from tests.support.rings import member
 
 PARTITIONS = 8
@@ -24,7 +24,7 @@ def _change(random):
     remove = random.sample(before.ids, random.randint(0, min(count, count - copies + len(add))))
     heavier = random.sample(before.ids, random.choice([0, 0, 1]))
     weights = {one: random.choice([0.5, 2.0]) for one in heavier}
-    return [before, *steps(changed(before, add=add, remove=remove, weights=weights))]
+    return [before, *steps(start_layout_change(before, add=add, remove=remove, weights=weights))]
 
 
 def _node(random, name, number):
@@ -35,6 +35,6 @@ def _node(random, name, number):
 def steps(layout):
     """The layouts that follow, and this one before them."""
     yield layout
-    while (following := advanced(layout, layout.ids)) is not None:
+    while (following := next_phase_layout(layout, layout.ids)) is not None:
         yield following
         layout = following

@@ -16,7 +16,7 @@ from kvnode.replica import access
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Op
-from kvnode.security.identity import Place
+from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
 from kvnode.services.access import AccessSync
@@ -438,11 +438,11 @@ async def test_starting_node_waits_for_missed_registry_entries(count, linked, is
 
 
 def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
-    monkeypatch.setattr(access_news, "place_of", lambda certificate: certificate)
+    monkeypatch.setattr(access_news, "peer_host_identity", lambda certificate: certificate)
     news, sent = Nodes().news[NODES[0]], []
     connection = SimpleNamespace(certificate=None, request=lambda *asked: sent.append(asked))
     assert news.reject_replaced_host(NODES[1], connection) == ""
-    connection.certificate = Place(("10.0.0.2", "a2.example"), 0)
+    connection.certificate = HostIdentity(("10.0.0.2", "a2.example"), 0)
     assert news.reject_replaced_host(NODES[1], connection) == ""
     news._clock.now_s = 100.0
     news.set_address(NODES[1], Address("10.0.0.7", 1, 2, 3))
@@ -464,7 +464,9 @@ def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_ch
     """The node may have been replaced once more."""
     book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
-    assert book.address_if_moved("a1", Place((host,), since_s)) == (now if was_replaced else None)
+    assert book.address_if_moved("a1", HostIdentity((host,), since_s)) == (
+        now if was_replaced else None
+    )
 
 
 def test_document_service_cannot_revoke_tokens():

@@ -28,7 +28,7 @@ from kvnode.rpc.operations import Op
 from kvnode.store import ReadOptions
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import changed
+from kvnode.topology.layout import start_layout_change
 from kvnode.topology.settings import LifecycleSettings
 from kvnode.views.nodes import Address
 from kvnode.views.rejections import Rejection, classify
@@ -217,7 +217,7 @@ async def test_latency_stats_per_peer_persist_across_reconnects(connected):
     acceptor.answer = echo
     await dialler.until(lambda: dialler.transport.connected(A2))
     await dialler.ask("a2").outcome()
-    (answered,) = dialler.transport.answered[A2].values()
+    (answered,) = dialler.transport.response_stats[A2].values()
     assert answered.count == 2
     assert 0 < answered.total_s <= 2 * (SystemClock().monotonic_s() - began_s)
 
@@ -352,7 +352,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
     acceptor.layouts = rings.versions
-    later = changed(rings.layouts["a"], add=[member("a2")])
+    later = start_layout_change(rings.layouts["a"], add=[member("a2")])
     larger = rings_with({"a": [(A1,)] * 2}).layouts["a"]
     foreign = msgspec.structs.replace(larger, epoch=9).encoded
     good = [rings.versions, [later.encoded], "a", 1, []]
@@ -381,7 +381,7 @@ async def test_document_service_dials_a_new_node_at_its_updated_address():
     rings = rings_with({"a": [(A1,)]})
     client = document_service(rings, address)
     client.access.set_address("a2", Address(address[0], 1, address[1], 1), 1)
-    client._adopt_layouts(A1, [changed(rings.layouts["a"], add=[member("a2")]).encoded])
+    client._adopt_layouts(A1, [start_layout_change(rings.layouts["a"], add=[member("a2")]).encoded])
     assert client._transport._addresses[A2] == address
     await client.close()
     await acceptor.transport.close()
@@ -511,8 +511,8 @@ async def test_both_sides_log_a_rejected_handshake_with_rate_limiting(other, rea
     await eventually(lambda: tries > 10 and dialler.refusals and acceptor.refusals)
     assert [(peer, why[: len(reason)]) for peer, why in dialler.refusals] == [("a2", reason)]
     assert [(peer, why[: len(reason)]) for peer, why in acceptor.refusals] == [("a1", reason)]
-    assert dialler.transport.refused[A2].reason.startswith(reason)
-    assert dialler.transport.refused[A2].code == classify(reason), "code and text agree"
+    assert dialler.transport.handshake_failures[A2].reason.startswith(reason)
+    assert dialler.transport.handshake_failures[A2].code == classify(reason), "code and text agree"
     await dialler.transport.close()
     await acceptor.transport.close()
 
@@ -575,8 +575,8 @@ async def test_handshake_rejection_is_classified_by_its_code_or_else_by_its_text
 ):
     friend = await listening.introduce("a1")
     friend.send([Op.REFUSED, *fields])
-    await eventually(lambda: listening.peer.transport.refused)
-    assert listening.peer.transport.refused == {"a1": (fields[0], code)}
+    await eventually(lambda: listening.peer.transport.handshake_failures)
+    assert listening.peer.transport.handshake_failures == {"a1": (fields[0], code)}
 
 
 async def test_document_service_connection_is_served_but_not_counted_as_a_peer(listening):

@@ -28,7 +28,7 @@ from kvnode.config.clusterfile import find_node
 from kvnode.replica.access import AccessRegistry
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId, format_document_id
-from kvnode.topology.layout import advanced, changed
+from kvnode.topology.layout import next_phase_layout, start_layout_change
 from kvnode.topology.rings import rings_of
 from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
@@ -353,13 +353,13 @@ def test_poller_follows_membership_and_address_changes():
     assert watch.overview.regions["a"][1].origin == "http://[fd00::9]:3"
     assert watch._poller.nodes["a1"] is before["a1"]
     joins = member("a4", zone="z1", number=9)
-    layout, asked = changed(rings.layouts["a"], add=[joins], remove=[NodeId("a2")]), []
+    layout, asked = start_layout_change(rings.layouts["a"], add=[joins], remove=[NodeId("a2")]), []
     while layout is not None:
         rings.adopt(layout)
         watch._update_overview()
         asked.append(list(watch._poller.nodes))
         assert [one.view.node.id for one in watch.overview.regions["a"]] == asked[-1]
-        layout = advanced(layout, layout.ids)
+        layout = next_phase_layout(layout, layout.ids)
     assert (asked[0], asked[-1]) == (["a1", "a2", "a3", "a4"], ["a1", "a3", "a4"])
 
 

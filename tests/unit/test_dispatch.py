@@ -123,7 +123,14 @@ def _ignore(*_, **__):
 
 TRANSPORT = SimpleNamespace(
     **dict.fromkeys(
-        ("broadcast", "review", "reject_replaced_hosts", "connected", "doubt"), _ignore
+        (
+            "broadcast",
+            "apply_communication_policy",
+            "reject_replaced_hosts",
+            "connected",
+            "suspect",
+        ),
+        _ignore,
     ),
     require_format=_ignore,
     is_secure=True,
@@ -147,7 +154,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         )
         watermarks = Watermarks(RINGS, A1)
         gossip = Gossip(context, lambda: None, lambda *_: None)
-        gossip.membership.review([A1, A2], clock.monotonic_s())
+        gossip.membership.set_members([A1, A2], clock.monotonic_s())
         region_links = RegionLinks(context, fence_all=lambda: None)
         checkin = CheckIn(context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0)
         layouts = LayoutProtocol(

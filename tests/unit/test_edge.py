@@ -25,7 +25,7 @@ from cluster.local import balancer, launch
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import new_authority
-from kvnode.security.identity import ANY_NODE
+from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 from kvnode.views.cluster import EdgeView, NodeState
 
@@ -167,7 +167,7 @@ def test_haproxy_example_matches_the_generated_config():
         assert not set("'%\\") & set(problem["title"] + problem["detail"])
     text = haproxy_configuration(planned({"a": 1}), policy.EdgeTlsFiles("ca", "crt", "key"))
     (line,) = (line for line in text.splitlines() if "verifyhost" in line)
-    assert f"sni str({ANY_NODE}) check-sni {ANY_NODE}" in line
+    assert f"sni str({SHARED_NODE_DNS_NAME}) check-sni {SHARED_NODE_DNS_NAME}" in line
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ class World:
 
 class Node:
     #: All links stay.
-    idle_peers = SimpleNamespace(keep=lambda nodes: None)
+    idle_peers = SimpleNamespace(set_persistent_peers=lambda nodes: None)
 
     def __init__(self, world, name, incarnation):
         self.world, self.name, self.ahead_ms = world, name, 0
@@ -155,10 +155,10 @@ class Node:
             return
         if not self.world.reaches(self.name, node):
             self.gossip.peer_unresponsive(node)
-            self.doubt([node])
+            self.suspect([node])
         self.world.clock.call_later(1.0, self._look, node)
 
-    def doubt(self, nodes):
+    def suspect(self, nodes):
         for node in set(nodes) - self.doubted:
             self.doubted.add(node)
             self.world.clock.call_later(SUSPECT_TIMEOUT_S, self._end_doubt, node)
@@ -210,7 +210,7 @@ async def test_idle_node_compares_one_hash_with_one_peer_per_second(size):
     assert not world.events()
     # The peer that is asked hears what it lacks; what all must know each of them passes on.
     for epoch, knowing in ((1, 2), (2, size)):
-        node.gossip.membership.beat(epoch)
+        node.gossip.membership.increment_heartbeat(epoch)
         await node.gossip.run_once() if epoch == 1 else node.gossip._spread_urgent_updates()
         world.clock.run_until(world.clock.now_s + 0.1)
         known = [one.gossip.membership.members() for one in world.nodes.values()]

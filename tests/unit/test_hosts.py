@@ -32,7 +32,7 @@ from kvnode.config.secret import read_secret
 from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import create_secret
 from kvnode.errors import ConfigError
-from kvnode.security.authority import hosts_in, subject_in
+from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
 from kvnode.views.layout import MemberShare, RegionLayout
 from kvnode.views.nodes import AccessView, Address
@@ -123,7 +123,7 @@ def test_each_host_gets_its_own_node_file(prod):
         trust = read_trust_bundle(path)
         assert (trust.secret, path.stat().st_mode & 0o777) == (SECRET, 0o600)
         (own,) = trust.credentials
-        assert subject_in(own.certificate) == ("node", ID, name)
+        assert certificate_subject(own.certificate) == ("node", ID, name)
         assert read_cluster_file(path) == prod.settings()
 
 
@@ -160,14 +160,16 @@ def test_node_certificates_include_the_cluster_hostnames(tmp_path):
     files.write_node_file(settings, a4)
     given = {"stele.example", "*.stele.svc", "fd00::9"}
     (new,) = read_trust_bundle(files.root / "a4.stele").credentials
-    assert hosts_in(new.certificate) == {"10.0.0.4", *given}
+    assert certificate_hosts(new.certificate) == {"10.0.0.4", *given}
     for names, expected in (
         (None, given),
         (["other.example"], {"other.example"}),
         (None, {"other.example"}),
     ):
         for renewed in files.renew([*settings.node, *a4.nodes], names).values():
-            assert hosts_in(renewed.certificate) - expected == {f"10.0.0.{renewed.name[1:]}"}
+            assert certificate_hosts(renewed.certificate) - expected == {
+                f"10.0.0.{renewed.name[1:]}"
+            }
             assert renewed.listen == (ANY_IPV4 if renewed.name == "a4" else "")
 
 

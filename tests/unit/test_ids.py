@@ -13,9 +13,9 @@ from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
     UUID7_RANDOM_BYTES,
     PartitionId,
+    apply_tenant_mask,
     format_document_id,
     mask_of_tenant,
-    masked,
     parse_document_id,
     partition_of,
     uuid7,
@@ -155,15 +155,17 @@ def test_tenant_mask_preserves_the_timestamp_version_and_partition_of_an_id(
 ):
     """The time, version and variant, and the place; and the same mask gives the id back."""
     mask = mask_of_tenant(secret, tenant)
-    stored = masked(document_id, mask)
+    stored = apply_tenant_mask(document_id, mask)
 
-    assert masked(stored, mask) == document_id
+    assert apply_tenant_mask(stored, mask) == document_id
     assert partition_of(stored, partitions) == partition_of(document_id, partitions)
     assert (stored[:6], stored[14:]) == (document_id[:6], document_id[14:])
     assert (stored[6] >> 4, stored[8] >> 6) == (document_id[6] >> 4, document_id[8] >> 6)
-    assert (masked(document_id, mask_of_tenant(secret, other)) == stored) == (tenant == other)
+    assert (apply_tenant_mask(document_id, mask_of_tenant(secret, other)) == stored) == (
+        tenant == other
+    )
     # Whatever was stored before there were tenants stays where it is.
-    assert masked(document_id, mask_of_tenant(secret, "")) == document_id
+    assert apply_tenant_mask(document_id, mask_of_tenant(secret, "")) == document_id
 
 
 def test_tenant_masks_cover_58_bits_and_depend_on_the_secret():
@@ -175,5 +177,5 @@ def test_tenant_masks_cover_58_bits_and_depend_on_the_secret():
 
 def test_tenant_mask_is_stable_across_releases():
     """After an upgrade, a tenant's documents must still be found."""
-    stored = masked(bytes(16), mask_of_tenant(bytes(range(32)), "shop"))
+    stored = apply_tenant_mask(bytes(16), mask_of_tenant(bytes(range(32)), "shop"))
     assert format_document_id(stored) == "00000000-0000-02eb-3ba1-dbf9207b0000"

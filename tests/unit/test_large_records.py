@@ -89,7 +89,7 @@ def test_frames_are_decoded_however_the_stream_is_split(seed):
         decoder.feed(stream[:size])
         stream = stream[size:]
         found += iter(decoder.next_frame, None)
-    assert (found, decoder.in_frame) == (frames, False)
+    assert (found, decoder.has_partial_frame) == (frames, False)
 
 
 async def test_total_size_of_requests_in_flight_is_limited():

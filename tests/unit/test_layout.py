@@ -12,7 +12,14 @@ from kvnode.coordinator.quorum import Verdict
 from kvnode.rpc.frames import FRAME_BYTES_MAX
 from kvnode.topology.claim import claim
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.layout import Layout, Phase, advanced, changed, decode_layout, first_layout
+from kvnode.topology.layout import (
+    Layout,
+    Phase,
+    decode_layout,
+    first_layout,
+    next_phase_layout,
+    start_layout_change,
+)
 from kvnode.topology.settings import NODES_MAX, PARTITIONS_MAX
 from tests.support.layouts import PARTITIONS, some_changes, steps
 from tests.support.rings import member
@@ -109,8 +116,8 @@ def test_gained_and_lost_partitions_are_reported_per_member(changes):
         for node in layout.ids:
             before = {one for one, own in enumerate(layout.old) if node in own}
             after = {one for one, own in enumerate(layout.new) if node in own}
-            assert layout.gained_by(node) == tuple(sorted(after - before))
-            assert layout.lost_by(node) == tuple(sorted(before - after))
+            assert layout.partitions_gained_by(node) == tuple(sorted(after - before))
+            assert layout.partitions_lost_by(node) == tuple(sorted(before - after))
 
 
 def test_phase_does_not_advance_until_every_member_has_finished_it(changes):
@@ -118,7 +125,9 @@ def test_phase_does_not_advance_until_every_member_has_finished_it(changes):
     for layout in chain(*changes):
         if not layout.is_stable:
             for absent in layout.ids:
-                assert advanced(layout, [one for one in layout.ids if one != absent]) is None
+                assert (
+                    next_phase_layout(layout, [one for one in layout.ids if one != absent]) is None
+                )
 
 
 def test_layout_round_trips_and_has_a_unique_digest(changes):
@@ -155,19 +164,19 @@ THREE = first_layout("a", [A1, A2, A3], PARTITIONS, 3)
 )
 def test_impossible_change_is_rejected_with_a_reason(add, remove, why):
     with pytest.raises(ValueError, match=why):
-        changed(THREE, add=add, remove=[NodeId(one) for one in remove])
+        start_layout_change(THREE, add=add, remove=[NodeId(one) for one in remove])
 
 
 def test_rejects_an_inconsistent_layout():
     """Whoever sends one has a bug, and nobody may adopt it."""
     stranger = (*THREE.new[:-1], ("b1", *THREE.new[-1][1:]))
     wrongs = [
-        ({"members": (*THREE.members, THREE.members[0])}, "named twice"),
+        ({"members": (*THREE.members, THREE.members[0])}, "lists a member twice"),
         ({"old": (), "new": ()}, "different numbers of partitions"),
         ({"target": ()}, "different numbers of partitions"),
         ({"old": ()}, "different numbers of partitions"),
         *(({name: stranger}, "is not a member") for name in ("old", "new", "target")),
-        ({"old": (THREE.old[0][:2], *THREE.old[1:])}, "one set of owners"),
+        ({"old": (THREE.old[0][:2], *THREE.old[1:])}, "old and new owners differ"),
     ]
     for wrong, why in wrongs:
         with pytest.raises(ValueError, match=why):
@@ -186,7 +195,7 @@ def test_rejects_an_inconsistent_layout():
 )
 def test_rejects_a_received_layout_whose_replicas_cannot_form_quorums(field, owners, reason):
     """An owner that is listed twice would count twice towards a quorum."""
-    layout = changed(THREE, add=[member("a4", zone="z1", number=4)])
+    layout = start_layout_change(THREE, add=[member("a4", zone="z1", number=4)])
     plain = msgspec.msgpack.decode(layout.encoded)
     plain[field][5] = owners
     with pytest.raises(ValueError, match=reason):
@@ -207,16 +216,18 @@ def test_node_without_partitions_joins_and_leaves_without_a_data_transfer(
 ):
     """And one that joins and gets nothing is a member at once."""
     monkeypatch.setattr("kvnode.topology.layout.NODES_MAX", 4)
-    (joined,) = steps(changed(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)]))
+    (joined,) = steps(
+        start_layout_change(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
+    )
     assert (joined.phase, joined.epoch, joined.ids) == (Phase.STABLE, 2, (*THREE.ids, "a4"))
-    leaves, left = steps(changed(joined, remove=[NodeId("a4")]))
+    leaves, left = steps(start_layout_change(joined, remove=[NodeId("a4")]))
     assert (leaves.phase, leaves.epoch, leaves.leaving) == (Phase.RETIRE, 3, ("a4",))
     assert (left.phase, left.epoch, left.ids) == (Phase.STABLE, 4, THREE.ids)
 
 
 def test_changing_some_node_weights_leaves_the_others_unchanged():
-    four = changed(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
-    *_, after = steps(changed(four, weights={NodeId("a1"): 0.01, NodeId("a4"): 2.0}))
+    four = start_layout_change(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
+    *_, after = steps(start_layout_change(four, weights={NodeId("a1"): 0.01, NodeId("a4"): 2.0}))
     assert [one.weight for one in after.members] == [0.01, 1.0, 1.0, 2.0]
     assert [len(after.ring().partitions_of(one)) for one in after.ids] == [0, 8, 8, 8]
 

@@ -14,7 +14,7 @@ from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Phase, advanced, changed
+from kvnode.topology.layout import Phase, next_phase_layout, start_layout_change
 from kvnode.topology.settings import WEIGHT_MAX, HttpSettings
 from kvnode.views.layout import CommitRequest, Staged
 from tests.support.context import context_of
@@ -237,18 +237,18 @@ def test_leaving_node_coordinates_writes_until_the_change_completes():
     assert layouts._request_duration_max_s > BACKGROUND_TIMEOUT_S, (
         "what a node sends on its own ends as well"
     )
-    layout = changed(layouts.own, remove=(A1, A2))
+    layout = start_layout_change(layouts.own, remove=(A1, A2))
     takes_part = []
     while layout is not None and not layout.is_stable:
         rings.adopt(layout)
         takes_part.append(layouts.may_coordinate)
-        layout = advanced(layout, layout.ids)
+        layout = next_phase_layout(layout, layout.ids)
     assert takes_part == [True] * 7 + [False], "two steps have four phases each"
 
 
 async def test_job_tracks_a_layout_change_to_completion():
     changes = Changes(2)
-    first = changed(changes.layout, remove=(A2,))
+    first = start_layout_change(changes.layout, remove=(A2,))
     changes.layout = first
     follower = Changes(2)
     job = changes.changes.leave("a2")
@@ -281,7 +281,7 @@ async def test_job_tracks_a_layout_change_to_completion():
 
 async def test_stall_time_is_measured_from_the_last_progress():
     changes = Changes()
-    first = changed(changes.layout, remove=(A2,))
+    first = start_layout_change(changes.layout, remove=(A2,))
     changes.layout, changes.waiting = first, [A1]
     for now_s, progress, still_s in ((10, 0, 0), (20, 0, 10), (30, 1, 0), (45, 1, 15)):
         changes.now_s = float(now_s)
@@ -307,14 +307,14 @@ async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory()
     changes = Changes()
     loop = asyncio.get_running_loop()
     engine = memory_engine(loop, commit_s=0.0)
-    begun = changed(changes.layout, remove=(A1,))
+    begun = start_layout_change(changes.layout, remove=(A1,))
     engine.put(layout_key(begun.region), begun.encoded)
     durable = loop.create_future()
     engine.barrier(lambda: durable.set_result(None))
     await durable
     restore_layouts(engine, changes.rings)
     assert changes.rings.layouts["a"] == begun
-    later = advanced(begun, begun.ids)
+    later = next_phase_layout(begun, begun.ids)
     changes.rings.adopt(later)
     restore_layouts(engine, changes.rings)
     assert changes.rings.layouts["a"] == later

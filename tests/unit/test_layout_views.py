@@ -16,7 +16,7 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.template import render_cluster_file, replace_node_tables
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Phase, advanced, changed, first_layout
+from kvnode.topology.layout import Phase, first_layout, next_phase_layout, start_layout_change
 from kvnode.topology.rings import rings_of
 from kvnode.views.cluster import region_pairs
 from kvnode.views.layout import (
@@ -59,7 +59,7 @@ def test_plan_predicts_the_result_of_the_change(layouts):
     for node in plan.nodes:
         assert node.now + node.gained - node.lost == node.at_end
     fills = [layout for layout in layouts if layout.phase is Phase.FILL]
-    assert plan.steps == len([one for one in fills if any(map(one.gained_by, one.ids))])
+    assert plan.steps == len([one for one in fills if any(map(one.partitions_gained_by, one.ids))])
 
 
 def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
@@ -68,7 +68,7 @@ def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
 
     def plan(**zones):
         add = [member(name, zone=zone, number=9) for name, zone in zones.items()]
-        return plan_change(before, changed(before, add=add, remove=[]))
+        return plan_change(before, start_layout_change(before, add=add, remove=[]))
 
     told = load_relief_note(plan(a4="z1"))
     assert told.startswith("a4 relieves only a1, in the same zone: there are as many zones as")
@@ -96,12 +96,14 @@ def _view(layout, total, node):
 def test_progress_counts_replicas_already_copied_in_the_current_step():
     """A step may take hours, and is one number until then."""
     members = [member(f"a{number}", zone=f"z{number}", number=number) for number in (1, 2, 3)]
-    first = changed(first_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)])
+    first = start_layout_change(
+        first_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)]
+    )
     while not (first.phase is Phase.FILL and first.joining):
-        first = advanced(first, first.ids)
+        first = next_phase_layout(first, first.ids)
     total = first.moves_left()
     half, all_of_it = _view(first, total, NodeId("a1")), _view(first, total, NodeId("a4"))
-    all_of_it.done = all_of_it.total = len(first.gained_by(NodeId("a4")))
+    all_of_it.done = all_of_it.total = len(first.partitions_gained_by(NodeId("a4")))
     half.waits_for = {"a2": "to settle", "a3": "to settle"}
 
     assert replicas_moved([half]) == 0

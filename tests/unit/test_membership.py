@@ -13,11 +13,11 @@ from msgspec.structs import astuple
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
     Digest,
-    Doubt,
+    LivenessQuery,
     Member,
     MemberChanged,
     Membership,
-    News,
+    MemberUpdates,
     Status,
     Version,
     choose_peers,
@@ -92,7 +92,7 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
     for step in steps:
         a, b = random.sample(nodes, 2)
         now_s += random.choice([0.1, 1.0, 1.0, 30.0])
-        a.beat(1)
+        a.increment_heartbeat(1)
         if step < 6:
             b.receive(a.updates_for_digest(b.digest()), now_s)  # the other leg is lost
         elif step < 9:
@@ -119,7 +119,7 @@ def test_rows_round_trip_over_the_wire(news):
     knower = member(A)
     knower.receive(news, 1.0)
     as_lists = [list(row) for row in to_wire(knower.members())]
-    assert msgspec.convert(as_lists, News) == knower.members()
+    assert msgspec.convert(as_lists, MemberUpdates) == knower.members()
     assert (
         msgspec.convert([list(row) for row in to_wire(knower.digest())], Digest) == knower.digest()
     )
@@ -140,7 +140,7 @@ almost_rows = st.lists(
 @given(anything | almost_rows)
 def test_malformed_gossip_raises_only_value_error(raw):
     """Whatever a broken peer sends, nothing else comes out than rows or that one error."""
-    for kind in (News, Digest):
+    for kind in (MemberUpdates, Digest):
         try:
             decoded = msgspec.convert(raw, kind)
         except ValueError:
@@ -165,9 +165,9 @@ def test_malformed_gossip_raises_only_value_error(raw):
     ],
 )
 def test_rejects_a_row_with_out_of_range_values(row):
-    assert msgspec.convert([["a", 1, 2, 0, 1]], News) == (Member(A, 1, 2, ALIVE, 1),)
+    assert msgspec.convert([["a", 1, 2, 0, 1]], MemberUpdates) == (Member(A, 1, 2, ALIVE, 1),)
     with pytest.raises(ValueError, match=r"\$\[0\]"):
-        msgspec.convert([row], News)
+        msgspec.convert([row], MemberUpdates)
 
 
 class Model:
@@ -180,9 +180,9 @@ class Model:
         self.judged_s = 0.0
         #: What the neighbours must hear at once.
         self.urgent = {}
-        self.review([A, B, C], 0.0)
+        self.set_members([A, B, C], 0.0)
 
-    def review(self, nodes, now_s):
+    def set_members(self, nodes, now_s):
         """Members come and go; this node stays."""
         for node in NODES[1:]:
             if node not in nodes:
@@ -219,7 +219,7 @@ class Model:
         changed = MemberChanged(row.node, known.status, row.status, silent_s)
         return [changed] if known.status != row.status else []
 
-    def doubt(self, doubt, now_s):
+    def record_liveness_query(self, doubt, now_s):
         """A doubt counts once, and only if nothing newer is known."""
         doubted, known = (doubt.incarnation, doubt.heartbeat), self.known.get(doubt.node)
         if known is not None and known.order()[:2] > doubted:
@@ -285,9 +285,11 @@ def test_membership_matches_the_reference_model(seed, interval_s):
             changes = sorted(membership.check_timeouts(now_s), key=astuple)
             assert changes == sorted(model.judge(now_s), key=astuple)
         elif deed < 0.5:
-            doubt = Doubt(*astuple(_row(random, model.known))[:3])
+            doubt = LivenessQuery(*astuple(_row(random, model.known))[:3])
             if doubt.node != A:
-                assert membership.doubt(doubt, now_s) == model.doubt(doubt, now_s)
+                assert membership.record_liveness_query(
+                    doubt, now_s
+                ) == model.record_liveness_query(doubt, now_s)
         elif deed < 0.6:
             node = random.choice([B, C, D])
             if random.random() < 0.5:
@@ -304,16 +306,16 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         elif deed < 0.95:
             own = model.known[A]
             epoch = random.choice([own.ring_epoch, random.randrange(99)])
-            membership.beat(epoch)
+            membership.increment_heartbeat(epoch)
             model.known[A] = Member(A, own.incarnation, own.heartbeat + 1, ALIVE, epoch)
             if epoch != own.ring_epoch:
                 model.urgent[A] = model.known[A]
         else:
             nodes = random.choice([[B, C], [B, C, D], [A, D, B]])
-            membership.review(nodes, now_s)
-            model.review(nodes, now_s)
+            membership.set_members(nodes, now_s)
+            model.set_members(nodes, now_s)
         if random.random() < 0.5:
-            assert {row.node: row for row in membership.urgent()} == model.urgent
+            assert {row.node: row for row in membership.pop_urgent_updates()} == model.urgent
             model.urgent.clear()
         known = tuple(model.known[node] for node in sorted(model.known))
         assert membership.members() == known
@@ -323,7 +325,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
             assert membership.silent_s(node, now_s + 1) == model.silence_s(node, now_s + 1)
         doubtful = membership.due_liveness_queries(now_s)
         assert {doubt.node for doubt in doubtful} == model.asked_about(now_s)
-        assert all(membership.newer_than([doubt]) == () for doubt in doubtful)
+        assert all(membership.answer_liveness_queries([doubt]) == () for doubt in doubtful)
         assert membership.digest() == tuple(Version(*astuple(one)[:4]) for one in known)
         summaries[membership.digest()] = membership.summary()
         theirs = [

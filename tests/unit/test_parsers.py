@@ -99,7 +99,7 @@ def handshaken(payload):
         side.receive_hello(message)
         with contextlib.suppress(ProtocolError):
             side.receive_proof(message)
-    return side.claimed
+    return side.claimed_name
 
 
 def token_of(session):

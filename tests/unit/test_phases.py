@@ -17,7 +17,13 @@ from kvnode.services.layout import phases
 from kvnode.services.layout.phases import INTERVAL_S, LayoutProtocol
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Phase, advanced, changed, decode_layout, first_layout
+from kvnode.topology.layout import (
+    Phase,
+    decode_layout,
+    first_layout,
+    next_phase_layout,
+    start_layout_change,
+)
 from kvnode.topology.rings import Rings
 from tests.support.context import context_of
 from tests.support.memory import MemoryDisk
@@ -166,7 +172,7 @@ class Node:
         there = self.net.nodes[peer].handlers[Op.LAYOUT]
         loop.call_later(0.01, partial(there, answers, 0, 1.0, sent))
 
-    def review(self):
+    def apply_communication_policy(self):
         self.reviewed += 1
         assert self.takes_part == self.layouts.may_coordinate
 
@@ -184,11 +190,11 @@ async def test_layout_change_completes_all_phases_despite_message_loss(seed, los
     await net.run(30)
     first = net.nodes[A1].layouts
     assert [node.takes_part for node in net.nodes.values()] == [True] * 3 + [False, True, True]
-    change = changed(first.own, add=[member(A4, zone="z4")], remove=[A2])
+    change = start_layout_change(first.own, add=[member(A4, zone="z4")], remove=[A2])
     first.begin(change)
     phases = 1
     last = change
-    while (following := advanced(last, last.ids)) is not None:
+    while (following := next_phase_layout(last, last.ids)) is not None:
         last, phases = following, phases + 1
     for _ in range(60):
         for node in net.nodes.values():
@@ -214,7 +220,7 @@ async def test_phase_advances_as_soon_as_all_nodes_are_done():
     first = net.nodes[A1].layouts
     assert first.waits_for() == {}
     net.nodes[A2].can_do = False
-    first.begin(changed(first.own, weights={A1: 0.1}))
+    first.begin(start_layout_change(first.own, weights={A1: 0.1}))
     assert first.waits_for() == dict.fromkeys((A1, A2, A3), "to settle")
     net.nodes[A3].cut |= {*net.nodes}
     await net.run(SETTLE_S)
@@ -241,7 +247,7 @@ async def test_unreachable_region_blocks_only_the_last_phase():
     for node in (B1, B2):
         net.nodes[node].cut |= {A1, A2, A3, A4}
     first = net.nodes[A1].layouts
-    first.begin(changed(first.own, weights={A1: 0.1}))
+    first.begin(start_layout_change(first.own, weights={A1: 0.1}))
     await net.run(60)
     assert (first.own.phase, first.outdated_nodes()) == (Phase.RETIRE, [B1, B2])
     net.nodes[B1].cut.clear()
@@ -255,7 +261,7 @@ async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_conn
     """Each must be connected, and know what is to be changed."""
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
-    change = changed(first.own, weights={A1: 0.1})
+    change = start_layout_change(first.own, weights={A1: 0.1})
     with pytest.raises(Refused, match="disconnected or have an outdated layout: a2, a3;"):
         first.begin(change)
     await net.run(1)
@@ -279,7 +285,7 @@ async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, 
     await net.run(1)
     net.nodes[A3].cut |= {*net.nodes}
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
-    net.nodes[A1].rings.adopt(changed(first.own, weights={A1: 0.5}))
+    net.nodes[A1].rings.adopt(start_layout_change(first.own, weights={A1: 0.5}))
     versions = net.nodes[A1].rings.versions
     assert third.may_communicate(A1)
     third.peer_linked(A1, versions)
@@ -307,7 +313,7 @@ async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     await net.run(1)
     assert first.outdated_nodes() == []
     net.nodes[B2].cut |= {*net.nodes}
-    first._adopt_layout(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
+    first._adopt_layout(start_layout_change(first.own, add=[member(A4, zone="z1", weight=0.01)]))
     assert first.outdated_nodes() == [B1, B2]
     await net.run(6)
     assert first.outdated_nodes() == [B2]
@@ -336,11 +342,11 @@ async def test_messages_per_node_do_not_grow_with_cluster_size():
     assert max(sent) <= 13 * 8
     assert all(len(node.asked) == len(net.nodes) - 1 for node in net.nodes.values())
     first = net.nodes[A1].layouts
-    first._adopt_layout(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
+    first._adopt_layout(start_layout_change(first.own, add=[member(A4, zone="z1", weight=0.01)]))
     await net.run(2)
     assert set(net.known().values()) == {first.own}
     assert max(node.told for node in net.nodes.values()) <= 8
-    first._adopt_layout(changed(first.own, weights={A1: 0.1}))
+    first._adopt_layout(start_layout_change(first.own, weights={A1: 0.1}))
     for _ in range(3):
         await net.run(INTERVAL_S)
         for node in map(net.nodes.get, (A1, A2, A3)):

@@ -62,7 +62,7 @@ def published(**keys):
 
 def verifier(keys):
     provider = IdentityProvider(SETTINGS)
-    provider.use(keys)
+    provider.load_key_set(keys)
     return Verifier(SECRET, CLUSTER_ID, provider), provider
 
 
@@ -135,18 +135,18 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
     checked, provider = verifier(published(old=before))
     heard = []
     provider.on_unknown_key = lambda: heard.append("missing")
-    checked.changed.append(lambda: heard.append("changed"))
+    checked.key_change_callbacks.append(lambda: heard.append("changed"))
     with pytest.raises(Rejected, match="unknown key"):
         checked.verify(token(kid="new"), NOW_S)
-    provider.use(published(new=after))
+    provider.load_key_set(published(new=after))
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
-    provider.use(published(new=after))
+    provider.load_key_set(published(new=after))
     sound = json.loads(published(new=after))["keys"][0]
     odd = [{**sound, "use": ["sig"]}, {**sound, "alg": ["ES256"]}, {"kty": "oct"}]
     described = [json.dumps({"keys": keys}).encode() for keys in (7, [], *([one] for one in odd))]
     for useless in (b"", b"{}", b"[]", b"\xff", b"[" * 100_000, *described):
         with pytest.raises(UnusableKeys):
-            provider.use(useless)
+            provider.load_key_set(useless)
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
     old = jwt.encode(CLAIMS, before, "ES256", headers={"kid": "old"})
     with pytest.raises(Rejected, match="unknown key"):
@@ -156,7 +156,7 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
 
 def test_scopes_are_read_from_several_configured_claims():
     provider = IdentityProvider(replace(SETTINGS, scope_claim=("scp", "roles", "none")))
-    provider.use(published(**KEYS))
+    provider.load_key_set(published(**KEYS))
     checked = Verifier(SECRET, CLUSTER_ID, provider)
     person, service = token(scp="read create"), token(scp=None, roles=["stele:delete"])
     assert checked.verify(person, NOW_S).scopes == {Scope.READ, Scope.CREATE}
@@ -167,7 +167,7 @@ def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_
     """Else the sender is to come again: the token may be signed with a new key."""
     keys = published(ES256=KEYS["ES256"])
     checked, provider = verifier(keys)
-    provider.trouble = "away"
+    provider.fetch_error = "away"
     assert checked.verify(token("ES256"), NOW_S).name == "auth0|ann"
     assert "using the cached keys" in provider.warning
     new = IdentityProvider(SETTINGS)
@@ -175,7 +175,7 @@ def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_
     for one, text in ((checked, token("RS256")), (Verifier(SECRET, CLUSTER_ID, new), token())):
         with pytest.raises(Unverifiable, match="keys are unavailable"):
             one.verify(text, NOW_S)
-    provider.use(keys)
+    provider.load_key_set(keys)
     assert not provider.warning
     assert reason(token(kid="another")) is Reason.SIGNATURE
 
@@ -210,7 +210,7 @@ def test_weak_and_symmetric_keys_are_ignored():
     secret = b'{"keys":[{"kty":"oct","k":"c2VjcmV0","kid":"a"}]}'
     for keys in (published(weak=weak), secret):
         with pytest.raises(UnusableKeys, match="no signing key"):
-            IdentityProvider(SETTINGS).use(keys)
+            IdentityProvider(SETTINGS).load_key_set(keys)
 
 
 OLD, NEW = published(old=KEYS["ES256"]), published(new=KEYS["EdDSA"])
@@ -247,7 +247,7 @@ async def test_unknown_signing_key_triggers_a_refetch_of_the_providers_keys(
         asyncio.timeout(60),
         identity_provider(SETTINGS, Path(), log, fetch=fetch) as provider,
     ):
-        provider.changed.append(lambda: changes.append(asked.qsize()))
+        provider.key_change_callbacks.append(lambda: changes.append(asked.qsize()))
         for _ in range(4):
             await asked.get()
             provider.on_unknown_key()
@@ -274,7 +274,7 @@ async def test_unresponsive_provider_delays_startup_only_until_the_deadline(
         assert not logged.entries
         assert not provider.has_keys
         read = asyncio.Event()
-        provider.changed.append(read.set)
+        provider.key_change_callbacks.append(read.set)
         answer.set_result(OLD)
         async with asyncio.timeout(60):
             await read.wait()
@@ -314,7 +314,7 @@ async def test_key_download_uses_the_proxy_from_the_environment(serve, monkeypat
 async def test_keys_can_be_loaded_from_a_file(tmp_path, log, logged):
     (tmp_path / "keys.json").write_bytes(OLD)
     async with identity_provider(SETTINGS, tmp_path, log) as provider:
-        assert provider.use(OLD) == 1
+        assert provider.load_key_set(OLD) == 1
     async with identity_provider(AuthSettings(), tmp_path, log) as nobody:
         assert nobody is None
     assert [line["event"] for line in logged.entries] == ["provider.keys_read"]

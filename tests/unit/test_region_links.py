@@ -30,7 +30,7 @@ class Links:
             resume_region=lambda region: self.done.append(("back", region)),
         )
         transport = SimpleNamespace(
-            review=lambda: self.done.append(("review",)),
+            apply_communication_policy=lambda: self.done.append(("review",)),
             broadcast=lambda op, fields, _, only: self.done.append((op, fields, only)),
             idle_peers=SimpleNamespace(reconnect_all=lambda: self.done.append(("link all",))),
         )

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.rpc import links
-from kvnode.rpc.connection import Lost, settle
+from kvnode.rpc.connection import Lost, future_callback
 from kvnode.rpc.links import RECONNECT_TIMEOUT_S, IdlePeers
 from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
@@ -53,7 +53,7 @@ class Peer:
 
     def ask(self, node, number=0, within_s=5.0):
         outcome = self.loop.create_future()
-        until_s, then = self.loop.time() + within_s, settle(outcome)
+        until_s, then = self.loop.time() + within_s, future_callback(outcome)
         self.do(self.transport.request, node, Op.MERGE, until_s, [number], 0, then)
         return outcome
 
@@ -61,7 +61,7 @@ class Peer:
         self.do(self.transport.set_reported_up, nodes)
 
     def keep(self, *nodes):
-        self.do(self.transport.idle_peers.keep, nodes)
+        self.do(self.transport.idle_peers.set_persistent_peers, nodes)
 
     def rests(self, node):
         return self.transport.connected(node) and not self.transport.linked(node)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from cluster.planner import plan_cluster, plan_new_node
 from kvnode.topology.claim import _initial_assignment, claim
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.layout import changed, first_layout
+from kvnode.topology.layout import first_layout, start_layout_change
 from kvnode.topology.ring import (
     FALLBACKS_MAX,
     ReplicaTarget,
@@ -94,7 +94,7 @@ def agrees_with_its_layouts(rings):
         assert rings.owners(partition) == [*near, *far]
         readers = rings.by_region["a"].readers(partition)
         others = [node for node in rings.nodes_of("a") if node not in readers]
-        assert rings.owners_first("a", partition) == [*readers, *others]
+        assert rings.nodes_with_readers_first("a", partition) == [*readers, *others]
 
 
 def test_ring_lookups_follow_each_phase_of_a_layout_change():
@@ -106,7 +106,9 @@ def test_ring_lookups_follow_each_phase_of_a_layout_change():
     agrees_with_its_layouts(rings)
     before = rings.copy()
     joins = plan_new_node(SETTINGS, "a9", region=None, zone="z9", weight=1.0)
-    for layout in steps(changed(rings.layouts["a"], add=[joins], remove=[NodeId("a1")])):
+    for layout in steps(
+        start_layout_change(rings.layouts["a"], add=[joins], remove=[NodeId("a1")])
+    ):
         rings.adopt(layout)
         agrees_with_its_layouts(rings)
     assert rings.region_of[NodeId("a1")] == "a", "it may still be connected"

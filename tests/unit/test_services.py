@@ -289,7 +289,7 @@ def test_wakeups_of_idle_services_are_aligned_to_shared_ticks():
     assert busy.pauses_s() == pytest.approx([0.27] * len(busy.pauses_s()))
     began_s = [at_s for service in running for at_s in service.began_s]
     assert len(began_s) > 40
-    assert began_s == pytest.approx([coalescing.before(at_s + 1e-6) for at_s in began_s])
+    assert began_s == pytest.approx([coalescing.round_down(at_s + 1e-6) for at_s in began_s])
 
 
 def test_throttled_service_retries_sooner_than_its_interval():

@@ -18,7 +18,7 @@ from kvnode.rpc.batches import (
     RECORDS_MAX,
     UNPACKED_BYTES_MAX,
     ZLIB,
-    Packer,
+    BatchPacker,
     parse_record_pairs,
     unpack,
 )
@@ -41,14 +41,14 @@ pairs = st.lists(st.tuples(st.binary(min_size=16, max_size=16), st.binary(max_si
 
 @given(st.lists(pairs, min_size=1, max_size=4))
 def test_batches_round_trip_through_packing(batches):
-    packer = Packer()
+    packer = BatchPacker()
     for batch in batches:
         assert parse_record_pairs(unpack(*packer.pack(batch)), 1024) == batch
 
 
 def test_only_compressible_batches_are_compressed():
     """Noise is tried once, and then passed over for a while; texts are tried again."""
-    packer, noise = Packer(), Random(1).randbytes(5000)
+    packer, noise = BatchPacker(), Random(1).randbytes(5000)
     texts = [(bytes(16), b"a text like all others " * 100)]
 
     assert packer.pack(texts)[0] == ZLIB

@@ -131,12 +131,12 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
 def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
     """A heartbeat is never late, and a service is as often early as late, but never at once."""
     coalescing = Coalescing(phase_s)
-    assert now_s - COALESCING_S <= coalescing.before(now_s) <= now_s
-    moved_s = coalescing.pause_s(now_s, pause_s)
+    assert now_s - COALESCING_S <= coalescing.round_down(now_s) <= now_s
+    moved_s = coalescing.align_delay_s(now_s, pause_s)
     assert abs(moved_s - pause_s) <= COALESCING_S / 2 + 1e-6
     assert moved_s >= pause_s * 0.6
     if pause_s >= 2 * COALESCING_S:
-        steps = (coalescing.before(one_s) - now_s - moved_s) / COALESCING_S
+        steps = (coalescing.round_down(one_s) - now_s - moved_s) / COALESCING_S
         assert steps == pytest.approx(round(steps), abs=1e-3)
 
 
@@ -316,12 +316,12 @@ def test_probe_closes_a_dead_connection_but_not_a_live_one():
     """It is a question, and one answer is enough."""
     loop, one, other = link()
     for _ in range(3):
-        one.connection.doubt()
+        one.connection.suspect()
         loop.run_until(loop.now_s + 10.0)
     assert (one.sent, other.sent, one.closed_for) == (3, 3, "")
     one.is_cut = True
-    one.connection.doubt()
-    one.connection.doubt()
+    one.connection.suspect()
+    one.connection.suspect()
     loop.run_until(40.0 + SUSPECT_TIMEOUT_S)
     assert (one.sent, one.closed_for) == (4, f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
 
@@ -332,7 +332,7 @@ def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
     one.connection.watch(True)
     for number in range(20):
         loop.run_until(10.0 * number + 0.1 * number)
-        one.connection.doubt()
+        one.connection.suspect()
         loop.run_until(loop.now_s + 0.01)
     other.hangs = True
     hangs_s = loop.now_s
@@ -343,10 +343,10 @@ def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
 def test_peer_can_be_probed_again_right_after_a_successful_probe():
     """Somebody else may doubt a peer a moment after it has answered, and only once."""
     loop, one, other = link()
-    one.connection.doubt()
+    one.connection.suspect()
     loop.run_until(1.5)
     other.hangs = True
-    one.connection.doubt()
+    one.connection.suspect()
     loop.run_until(10.0)
     assert one.closed_at_s == pytest.approx(1.5 + SUSPECT_TIMEOUT_S, abs=0.2)
 
@@ -383,7 +383,7 @@ def test_local_process_pause_does_not_cause_peers_to_be_suspected(paused_s, *, i
     loop.run_until(5.5)
     sent = one.sent
     if is_doubt:
-        one.connection.doubt()
+        one.connection.suspect()
     while one.sent == sent:
         loop.run_one()
     one.hangs = True
@@ -429,7 +429,7 @@ def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, oth
 
     other.arrive = read
     one.connection.watch(True)
-    one.connection.doubt()
+    one.connection.suspect()
     loop.run_until(21.0)
     assert 19 <= len(seen) <= 21
     assert not any(seen)

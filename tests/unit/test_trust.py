@@ -21,9 +21,9 @@ from kvnode.errors import ConfigError
 from kvnode.security.authority import (
     AUTHORITY_DAYS,
     CREDENTIALS_DAYS,
-    expires_s,
+    certificate_subject,
+    expires_at_s,
     new_authority,
-    subject_in,
 )
 from kvnode.security.contexts import NodeContexts, client_context
 from kvnode.security.identity import Subject, peer_issued_at_s, subject_of
@@ -54,13 +54,13 @@ def test_issued_certificate_has_the_right_subject_and_expiry_time():
     now_s = 1_900_000_000.0
     signs = new_authority(CLUSTER, "prod", now_s=now_s)
     node = signs.credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
-    assert subject_in(node.certificate) == Subject("node", CLUSTER, "a1")
-    assert subject_in(signs.certificate) is None
+    assert certificate_subject(node.certificate) == Subject("node", CLUSTER, "a1")
+    assert certificate_subject(signs.certificate) is None
     begins = x509.load_pem_x509_certificate(node.certificate.encode()).not_valid_before_utc
     peer = {"notBefore": f"{begins:%b %d %H:%M:%S %Y} GMT"}
     assert peer_issued_at_s(peer) == now_s, "a revocation counts for those from before"
-    assert expires_s(node.certificate) == now_s + CREDENTIALS_DAYS * DAY_S
-    assert expires_s(signs.certificate) == now_s + AUTHORITY_DAYS * DAY_S
+    assert expires_at_s(node.certificate) == now_s + CREDENTIALS_DAYS * DAY_S
+    assert expires_at_s(signs.certificate) == now_s + AUTHORITY_DAYS * DAY_S
 
 
 def test_certificate_without_a_stele_uri_has_no_subject():
@@ -76,7 +76,7 @@ def test_certificate_without_a_stele_uri_has_no_subject():
 
 def test_each_side_sees_the_subject_of_the_peer_certificate():
     """Operators may show it: a browser has a token instead."""
-    accepted, dialled = shake(contexts("a1").accept_nodes, contexts("a2").dial_nodes)
+    accepted, dialled = shake(contexts("a1").rpc_server_context, contexts("a2").rpc_client_context)
     assert subject_of(accepted.getpeercert()) == Subject("node", CLUSTER, "a2")
     assert subject_of(dialled.getpeercert()) == Subject("node", CLUSTER, "a1")
     assert accepted.version() == "TLSv1.3"
@@ -133,7 +133,7 @@ def test_client_can_verify_a_node_by_its_address_alone():
 def test_renewal_with_an_unusable_key_changes_nothing():
     """Nor is anybody asked for its password: the process would stand still until it is typed."""
     shows = NodeContexts(OURS, A1)
-    before = shows.dial_nodes
+    before = shows.rpc_client_context
     with pytest.raises(ssl.SSLError):
         shows.renew(replace(credentials("a2"), key=A1.key))
     key = serialization.load_pem_private_key(A1.key.encode(), None)
@@ -144,8 +144,8 @@ def test_renewal_with_an_unusable_key_changes_nothing():
     ).decode()
     with pytest.raises(ValueError, match="the key is password-protected"):
         shows.renew(replace(A1, key=locked))
-    assert shows.dial_nodes is before
-    shake(shows.accept_nodes, shows.dial_nodes)
+    assert shows.rpc_client_context is before
+    shake(shows.rpc_server_context, shows.rpc_client_context)
 
 
 @pytest.fixture

@@ -17,9 +17,9 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import (
     NEIGHBOUR_CIRCLE_COUNT,
     REGION_MONITOR_COUNT,
-    counterparts,
-    lookouts,
     neighbours,
+    remote_monitoring_order,
+    remote_region_monitors,
 )
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -82,7 +82,7 @@ def test_updates_reach_nearly_all_nodes_despite_undetected_failures():
 @pytest.mark.parametrize(("own", "other"), [(1, 1), (1, 5), (5, 1), (3, 9), (9, 3), (27, 27)])
 def test_remote_contact_nodes_are_spread_evenly(own, other):
     here, there = names(own), names(other, "b")
-    chosen = Counter(counterparts(node, here, there)[0] for node in here)
+    chosen = Counter(remote_monitoring_order(node, here, there)[0] for node in here)
     assert len(chosen) == min(own, other)
     assert max(chosen.values()) == -(-own // other)
 
@@ -90,19 +90,23 @@ def test_remote_contact_nodes_are_spread_evenly(own, other):
 def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     """Each node does so for few regions, and all agree who does."""
     nodes, regions = names(100), "bcdefgh"
-    chosen = {region: lookouts(region, nodes) for region in regions}
+    chosen = {region: remote_region_monitors(region, nodes) for region in regions}
     assert all(len(set(found)) == REGION_MONITOR_COUNT for found in chosen.values())
     assert max(Counter(one for found in chosen.values() for one in found).values()) <= 3
     for region, (first, *others) in chosen.items():
         left = [one for one in reversed(nodes) if one != first]
-        assert [*lookouts(region, left)][: len(others)] == others
-    assert [*lookouts("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
+        assert [*remote_region_monitors(region, left)][: len(others)] == others
+    assert [*remote_region_monitors("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
 
 
 def test_remote_contact_nodes_are_listed_in_failover_order():
     here, there = names(3), names(3, "b")
-    assert counterparts(here[1], here, there) == [there[1], there[2], there[0]]
-    assert counterparts(there[1], here, there) == counterparts(here[1], here, []) == ()
+    assert remote_monitoring_order(here[1], here, there) == [there[1], there[2], there[0]]
+    assert (
+        remote_monitoring_order(there[1], here, there)
+        == remote_monitoring_order(here[1], here, [])
+        == ()
+    )
 
 
 HERE, THERE = ([NodeId(f"{region}{number}") for number in range(1, 9)] for region in "ab")
@@ -139,10 +143,10 @@ class Node:
     def watch(self, nodes):
         self.watched = {*nodes}
 
-    def keep(self, nodes):
+    def set_persistent_peers(self, nodes):
         self.kept = {*nodes}
 
-    def doubt(self, nodes):
+    def suspect(self, nodes):
         self.doubted |= {*nodes}
 
     def set_reported_up(self, nodes):

@@ -174,7 +174,7 @@ class ClusterMonitor:
         origin = console_origin(polled.node, tls=self._tls_contexts is not None)
         url = origin + self._poller.request_path(polled, with_history=True)
         try:
-            tls = self._tls_contexts.dial_nodes if self._tls_contexts else True
+            tls = self._tls_contexts.rpc_client_context if self._tls_contexts else True
             async with client.get(url, ssl=tls) as response:
                 self._record_snapshot(
                     polled, msgspec.json.decode(await response.read(), type=Snapshot)

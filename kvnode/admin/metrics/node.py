@@ -85,7 +85,7 @@ def _request_metrics(node: Node) -> Iterator[Metric]:
     yield summary(
         "stele_replica_rpc_duration_seconds",
         "Time until a peer responded. Requests without a response are not counted.",
-        rpc_durations(node.transport.answered),
+        rpc_durations(node.transport.response_stats),
         by=("op", "peer"),
     )
 

@@ -24,7 +24,7 @@ from kvnode.services.layout.transfer import Transfer
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Layout, changed
+from kvnode.topology.layout import Layout, start_layout_change
 from kvnode.topology.settings import WEIGHT_MAX, NodeSettings, is_loopback
 from kvnode.views.layout import PHASE_DESCRIPTIONS, CommitRequest, PlanView, Staged, plan_change
 
@@ -200,7 +200,7 @@ class LayoutChanges(Component):
         """Return the first layout of a staged change. Raises Refused if the change is invalid."""
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
-            return changed(self._layouts.own, add=add, remove=remove, weights=weights)
+            return start_layout_change(self._layouts.own, add=add, remove=remove, weights=weights)
         except ValueError as error:
             raise Refused(str(error)) from error
 

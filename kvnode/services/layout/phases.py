@@ -16,7 +16,7 @@ Rules
    done its work for the phase, its progress is DONE. Nodes forward each member's progress. Progress
    never decreases within an epoch, so nodes keep the highest value that they receive.
 3. Once all members are DONE, any node can create the next layout
-   (``kvnode.topology.layout.advanced``).
+   (``kvnode.topology.layout.next_phase_layout``).
 4. Only the first member starts a change, and only while all members are connected and have the same
    layout. So only one change runs at a time, and it can start immediately.
 5. A joining node coordinates no writes until every node of the other regions knows that it is a
@@ -42,7 +42,7 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import BACKGROUND_TIMEOUT_S, Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Layout, Phase, advanced
+from kvnode.topology.layout import Layout, Phase, next_phase_layout
 from kvnode.topology.rings import Version
 from kvnode.topology.watching import may_go_idle
 
@@ -271,7 +271,7 @@ class LayoutProtocol(Component):
         done = [
             node for node, stage in self._member_progress.items() if stage is PhaseProgress.DONE
         ]
-        layout = advanced(self.own, done)
+        layout = next_phase_layout(self.own, done)
         if layout is not None:
             self._adopt_layout(layout)
 
@@ -359,7 +359,7 @@ class LayoutProtocol(Component):
         """
         message = msgspec.convert(fields, _LayoutMessage)
         for encoded in message.layouts:
-            if layout := self._rings.newer(encoded):
+            if layout := self._rings.decode_if_newer(encoded):
                 self._adopt_layout(layout)
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
@@ -409,7 +409,7 @@ class LayoutProtocol(Component):
         )
         self._on_layout_adopted(before, layout)
         self._context.allow_writes(self.may_coordinate)
-        self._transport.review()
+        self._transport.apply_communication_policy()
         self._replica.when_durable(self._on_layout_durable, deferrable=False)
 
     def _on_layout_durable(self) -> None:

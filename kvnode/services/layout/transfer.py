@@ -104,11 +104,13 @@ class Transfer(Component):
         ) = {}, {}, None
         if layout.phase is Phase.LEVEL:
             self._repair_peers_by_partition = {
-                partition: layout.old[partition] for partition in layout.gained_by(self._node)
+                partition: layout.old[partition]
+                for partition in layout.partitions_gained_by(self._node)
             }
         elif layout.phase is Phase.RETIRE:
             self._repair_peers_by_partition = {
-                partition: layout.new[partition] for partition in layout.lost_by(self._node)
+                partition: layout.new[partition]
+                for partition in layout.partitions_lost_by(self._node)
             }
         (
             self._leftover_partitions,
@@ -123,7 +125,7 @@ class Transfer(Component):
     def progress(self) -> tuple[int, int]:
         """Return (finished, total) for the partitions that this node must move in this phase."""
         layout, fenced = self._layout, self._replica.fenced
-        gained = layout.gained_by(self._node)
+        gained = layout.partitions_gained_by(self._node)
         if layout.phase is Phase.FILL:
             return sum(not fenced[partition] for partition in gained), len(gained)
         if layout.phase is Phase.LEVEL:

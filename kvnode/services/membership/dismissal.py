@@ -26,7 +26,7 @@ from typing import Final
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
-from kvnode.security.identity import Place
+from kvnode.security.identity import HostIdentity
 from kvnode.services.context import Component, ServiceContext
 
 #: How long a replaced node keeps running if it has reached a peer, and if it has reached none.
@@ -65,7 +65,7 @@ class Dismissal(Component):
         if self._certificates is None:
             return
         successor = self._registry.address_if_moved(
-            own.id, Place((own.host,), self._certificates.issued_at_s)
+            own.id, HostIdentity((own.host,), self._certificates.issued_at_s)
         )
         self._set_dismissal_reason(
             f"{own.id} was replaced and now runs on {successor.host}; disable it on this host "
@@ -83,7 +83,7 @@ class Dismissal(Component):
         """
         now_s = self._clock.monotonic_s()
         if self.reason:
-            reached = self._transport.linked_peers() or self._transport.refused
+            reached = self._transport.linked_peers() or self._transport.handshake_failures
             if now_s - self._dismissed_at_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
                 raise CannotStart(self.reason)
         elif not (rejection := self._node_id_rejection_reason()):
@@ -106,8 +106,8 @@ class Dismissal(Component):
         is_member = self._node in self._rings.layouts[self._region].ids
         if not is_member or self._transport.linked_peers():
             return ""
-        refusals = self._transport.refused.values()
-        return next((refusal.reason for refusal in refusals if refusal.is_about_name), "")
+        refusals = self._transport.handshake_failures.values()
+        return next((refusal.reason for refusal in refusals if refusal.is_node_name_rejection), "")
 
     def _set_dismissal_reason(self, reason: str) -> None:
         before, self.reason = self.reason, reason

@@ -9,9 +9,9 @@ Rules
    state itself only if the hashes differ.
 2. Urgent updates spread faster: each node that receives one forwards it once to its neighbours
    (``kvnode.services.membership.neighbours``).
-3. A suspicion that a node has failed (``Doubt``) is an urgent update. A node that receives one also
-   checks its own connection to the suspect (``kvnode.rpc.liveness``). So a node that hangs is
-   disconnected everywhere at about the same time, in other regions too.
+3. A suspicion that a node has failed (``LivenessQuery``) is an urgent update. A node that receives
+   one also checks its own connection to the suspect (``kvnode.rpc.liveness``). So a node that hangs
+   is disconnected everywhere at about the same time, in other regions too.
 4. When a neighbour stops responding, this node may be the one that is cut off. It therefore checks
    its connections to that neighbour's entire region.
 """
@@ -30,12 +30,12 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
     Digest,
-    Doubt,
-    Doubts,
+    LivenessQueries,
+    LivenessQuery,
     Member,
     MemberChanged,
     Membership,
-    News,
+    MemberUpdates,
     Status,
     choose_peers,
     to_wire,
@@ -79,7 +79,7 @@ class Gossip(Component):
         self.neighbours.refresh()
         epoch = self._rings.by_region[self._region].epoch
         if membership.own().ring_epoch != epoch:
-            membership.beat(epoch)
+            membership.increment_heartbeat(epoch)
         self._log_changes(membership.check_timeouts(now_s))
         self._spread_suspicions(membership.due_liveness_queries(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
@@ -92,7 +92,7 @@ class Gossip(Component):
 
     def layout_changed(self) -> None:
         members = self._rings.nodes_of(self._region)
-        self.membership.review(members, self._clock.monotonic_s())
+        self.membership.set_members(members, self._clock.monotonic_s())
         self.neighbours.needs_refresh = True
 
     def peer_connected(self, peer: NodeId) -> None:
@@ -100,7 +100,7 @@ class Gossip(Component):
         self.membership.connected(peer)
         self.neighbours.peer_changed(peer)
         if self._rings.region_of[peer] == self._region:
-            self._send_updates(peer, self.membership.greeting(peer))
+            self._send_updates(peer, self.membership.updates_for_new_peer(peer))
 
     def peer_disconnected(self, peer: NodeId) -> None:
         self.membership.disconnected(peer, self._clock.monotonic_s())
@@ -113,9 +113,13 @@ class Gossip(Component):
             self._spread_suspicions(self.membership.liveness_queries_for([peer]))
         self.neighbours.suspect_region(region)
 
-    def _spread_suspicions(self, suspicions: Iterable[Doubt]) -> None:
+    def _spread_suspicions(self, suspicions: Iterable[LivenessQuery]) -> None:
         now_s = self._clock.monotonic_s()
-        fresh = [suspicion for suspicion in suspicions if self.membership.doubt(suspicion, now_s)]
+        fresh = [
+            suspicion
+            for suspicion in suspicions
+            if self.membership.record_liveness_query(suspicion, now_s)
+        ]
         if fresh:
             fields, size_bytes = [to_wire(fresh)], 32 * len(fresh)
             on_response = partial(self._on_response, "a neighbour", self.receive)
@@ -133,16 +137,16 @@ class Gossip(Component):
         membership = self.membership
         suspicions = [
             suspicion
-            for suspicion in msgspec.convert(raw, Doubts)
+            for suspicion in msgspec.convert(raw, LivenessQueries)
             if suspicion.node in self._rings.region_of
         ]
         for suspicion in suspicions:
             if suspicion.node == membership.node:
                 membership.refute(suspicion.incarnation, suspicion.heartbeat)
-        updates = membership.newer_than(suspicions)
+        updates = membership.answer_liveness_queries(suspicions)
         refuted = {row.node for row in updates}
         unrefuted = [suspicion for suspicion in suspicions if suspicion.node not in refuted]
-        self._transport.doubt([suspicion.node for suspicion in unrefuted])
+        self._transport.suspect([suspicion.node for suspicion in unrefuted])
         self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
         connection.reply(request_id, [to_wire(updates)], 64 * len(updates))
@@ -175,13 +179,15 @@ class Gossip(Component):
     def receive(self, updates: object) -> None:
         """Merge membership updates from a peer, and forward the urgent ones."""
         self._log_changes(
-            self.membership.receive(msgspec.convert(updates, News), self._clock.monotonic_s())
+            self.membership.receive(
+                msgspec.convert(updates, MemberUpdates), self._clock.monotonic_s()
+            )
         )
         self._spread_urgent_updates()
 
     def _spread_urgent_updates(self) -> None:
         """Forward urgent membership updates to the neighbours (rule 2)."""
-        if urgent := self.membership.urgent():
+        if urgent := self.membership.pop_urgent_updates():
             self.neighbours.broadcast(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore_response)
 
     def _send_updates(self, node: NodeId, updates: Sequence[Member]) -> None:

@@ -33,7 +33,12 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings, Version
-from kvnode.topology.watching import counterparts, lookouts, may_go_idle, neighbours
+from kvnode.topology.watching import (
+    may_go_idle,
+    neighbours,
+    remote_monitoring_order,
+    remote_region_monitors,
+)
 
 #: Connection changes within this time are reported to followers in one message.
 _NOTIFY_DELAY_S: Final = 0.05
@@ -117,12 +122,14 @@ class Neighbours(Component):
         if self._connects_on_demand:
             local_nodes = [*local_peers, self._node]
             monitored = tuple(
-                peer for peer in self.remote if self._node in lookouts(region_of[peer], local_nodes)
+                peer
+                for peer in self.remote
+                if self._node in remote_region_monitors(region_of[peer], local_nodes)
             )
             kept = [*self.remote]
             for nodes in candidates:
                 kept += islice(filter(transport.connected, nodes), _CONNECTIONS_PER_REGION)
-            transport.idle_peers.keep(kept)
+            transport.idle_peers.set_persistent_peers(kept)
             for node in self.remote:
                 self._subscribe_to_liveness(node)
         transport.watch((*self.local, *monitored))
@@ -233,7 +240,7 @@ class Neighbours(Component):
             self._recent_suspicion_ids.append(suspicion_id)
             self.broadcast(Op.SILENT, [region, suspicion_id], 32, ignore_response)
         region_of = self._rings.region_of
-        self._transport.doubt([node for node in region_of if region_of[node] == region])
+        self._transport.suspect([node for node in region_of if region_of[node] == region])
 
     def _handle_region_unresponsive(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -275,7 +282,7 @@ def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[Nod
     for peer, region in rings.region_of.items():
         nodes.setdefault(region, []).append(peer)
     own = nodes.pop(rings.region_of[node])
-    return [counterparts(node, own, other) for other in nodes.values()]
+    return [remote_monitoring_order(node, own, other) for other in nodes.values()]
 
 
 def ignore_response(_: Outcome) -> None:

@@ -75,7 +75,7 @@ class Upgrade(Component):
         Raises Refused if this node's disk is full.
         """
         before = await self.view()
-        if before.finalized or before.named("outdated") or before.named("down"):
+        if before.finalized or before.ids_in_state("outdated") or before.ids_in_state("down"):
             return before
         if self._replica.out_of_space:
             raise Refused(f"the disk of {self._node} is full: free space on it first")
@@ -88,7 +88,7 @@ class Upgrade(Component):
         is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
         await self._reopen_idle_connections(members)
-        supported = self._transport.formats()
+        supported = self._transport.peer_formats()
         queried = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
         replies = await self._requester.send_all(queried, Op.FORMAT, [self._format.number])
         used: dict[str, int] = {self._node: self._format.number}

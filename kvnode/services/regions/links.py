@@ -83,7 +83,7 @@ class RegionLinks(Component):
             states[region] = declared
         self._region_states_by_peer[NodeId(peer)] = states
         self._merge_states(states, source=NodeId(peer))
-        self._transport.review()
+        self._transport.apply_communication_policy()
         connection.reply(request_id, [], 0)
 
     def may_communicate(self, peer: NodeId) -> bool:
@@ -147,7 +147,7 @@ class RegionLinks(Component):
             )
         if region_states.is_gone(region) != gone:
             self._merge_states({region: region_states.state_counter_of(region) + 1}, source=None)
-            self._transport.review()
+            self._transport.apply_communication_policy()
 
     def _merge_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
         changed = self._region_states.merge(declared)

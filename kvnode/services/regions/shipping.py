@@ -35,9 +35,9 @@ from kvnode.codec import RECORD_BYTES_MAX, verify
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.log import Sampler
 from kvnode.replica.outbox import OutboxEntry
-from kvnode.rpc.batches import RECORDS_MAX, Packer
+from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.operations import Op, traced
+from kvnode.rpc.operations import Op, wrap_in_traced_request
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work, wake
@@ -85,7 +85,7 @@ class Shipping(OutboxReader):
         self._outbox = context.replica.outbox
         self._target_region = region
         self._failure_count = 0
-        self._packer = Packer()
+        self._packer = BatchPacker()
         self._backoff = Backoff(max_s=10.0)
         self._log_sampler = Sampler(per_s=1)
         #: The record count and the trace ids that the next log line will report.
@@ -204,7 +204,7 @@ class Shipping(OutboxReader):
         for span in spans:
             span.note(peer=target, region=self._target_region, records=len(batch.records))
         contexts = b"".join(span.context for span in spans)
-        op, fields = traced(contexts, Op.SHIP, [codec, packed])
+        op, fields = wrap_in_traced_request(contexts, Op.SHIP, [codec, packed])
         response = self._requester.send(target, op, fields, len(packed))
         response.add_done_callback(partial(_end_trace_spans, spans))
         return response

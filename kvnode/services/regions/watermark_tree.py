@@ -38,7 +38,7 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ObserveClock, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
-from kvnode.topology.watching import is_large
+from kvnode.topology.watching import is_large_cluster
 
 #: The time between two direct watermarks, and between two reports in the tree, in shipping
 #: intervals.
@@ -126,7 +126,7 @@ class WatermarkTree(Component):
     async def run_once(self) -> Work:
         if not self._outbox.regions:
             return Work.IDLE
-        if not is_large(len(self._rings.region_of)):
+        if not is_large_cluster(len(self._rings.region_of)):
             await self._send_watermarks_directly()
             return Work.IDLE
         self.interval_s = _SHIPPING_INTERVALS_PER_REPORT * self._settings.regions.ship_interval_s

@@ -98,7 +98,7 @@ def hints_for_former_owners_dropped(self, document_id, record):
 @instead(RepairLedger, "fence", "believes that there is nothing", first_failing(_EMPTY))
 def new_replicas_not_fenced(self, original, partitions):
     """A new replica serves partitions whose data it has not received yet."""
-    gained = self._rings.layouts[self._rings.region_of[self._node]].gained_by(self._node)
+    gained = self._rings.layouts[self._rings.region_of[self._node]].partitions_gained_by(self._node)
     original(self, [one for one in partitions if one not in gained])
 
 

@@ -328,7 +328,7 @@ def own_pause_blamed_on_peers(patch):
 
 @instead(
     Transport,
-    "doubt",
+    "suspect",
     "still connected to a5",
     partial(test_membership.test_hung_node_is_detected_everywhere_within_five_seconds, 0),
 )
@@ -409,8 +409,10 @@ def bulk_creates_without_generated_keys(original, document, *refused):
 @ablation("assert", partial(_DEADLINE, 0, test_programs.CALLS["get_many"]))
 def deadline_reset_by_each_retry(patch):
     """Each request of a bulk call gets the full timeout instead of the remaining time."""
-    original = AsyncClient._call
-    patch.setattr(AsyncClient, "_call", lambda self, request, _=None: original(self, request))
+    original = AsyncClient._send_with_retries
+    patch.setattr(
+        AsyncClient, "_send_with_retries", lambda self, request, _=None: original(self, request)
+    )
 
 
 @ablation("not on its disk", partial(test_regions.test_watermark_is_durable_before_it_is_sent, 0))

@@ -6,7 +6,8 @@ Rules
 -----
 1. A node sends its entire registry on each new connection, in any region. It does so even if all
    other requests to that peer are blocked. It broadcasts each change immediately. A receiver
-   forwards the entries that were new to it, so two nodes need no direct connection.
+   forwards the entries that were new to it, so a change also reaches nodes that are not connected
+   to its origin.
 2. A starting node may have missed a revocation. It therefore waits until it is *synced*, which
    means that it has received the registry of a synced peer. If all nodes start at the same time,
    none of them is synced yet. So a node is also synced once it has received the registries of all
@@ -41,7 +42,7 @@ _ENTRY_OVERHEAD_BYTES: Final = 8
 
 
 class AccessSync(Component):
-    """Applies operators' changes to the access registry, and exchanges entries with peers."""
+    """Stores token revocations, quotas and node addresses, and replicates them to peers."""
 
     def __init__(self, context: ServiceContext, registry: AccessRegistry) -> None:
         super().__init__(context)
@@ -72,7 +73,7 @@ class AccessSync(Component):
         self._broadcast_entries(self._registry.set_address(node, address, self.now_s))
 
     def import_entries(self, entries: Sequence[Entry]) -> int:
-        """Merge entries from a backup, and return how many were new.
+        """Merge revocations, quotas and addresses from a backup. Return how many were new.
 
         Raises ValueError or TypeError if the entries are invalid.
         """
@@ -130,7 +131,10 @@ class AccessSync(Component):
 
     @property
     def reconnecting_replaced_hosts(self) -> dict[str, str]:
-        """The old hosts of moved nodes, by node id, if they have recently tried to reconnect."""
+        """The replaced hosts that have recently tried to reconnect, keyed by node id.
+
+        A host is replaced when an operator moves its node to another host.
+        """
         since_s = self._clock.monotonic_s() - _FORMER_HOST_REPORT_TTL_S
         return {
             node: host

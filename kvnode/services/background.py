@@ -46,7 +46,8 @@ from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 
-#: How long a dismissed node delivers hints, and how long it first waits for connections.
+#: How long a replaced or removed node tries to deliver its hints before it exits, and how long it
+#: first waits for connections.
 DISMISSED_HINT_FLUSH_TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
@@ -124,8 +125,8 @@ class BackgroundServices(Component):
         """Deliver as many hints as possible before this node stops.
 
         ``dismissed_by`` lists the peers that reject this node's id because the node was replaced or
-        removed. If there are any, the node connects to them as a client. Because it will never
-        restart, it then waits up to DISMISSED_HINT_FLUSH_TIMEOUT_S instead of ``timeout_s``.
+        removed. If the list is not empty, the node connects to those peers as a client. Such a node
+        will never restart, so it tries for DISMISSED_HINT_FLUSH_TIMEOUT_S instead of ``timeout_s``.
         """
         if not dismissed_by or not self._replica.hints.targets():
             await self.handoff.flush(timeout_s)

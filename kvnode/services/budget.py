@@ -10,10 +10,10 @@ Rules
 2. All services together may occupy the event loop for a fixed share of the time, which is split
    equally among the busy ones. After a run, a service pauses in proportion to the run's duration
    and to the number of busy services.
-3. Background work yields to clients. Requests wait in the same event loop queue as services. So a
-   service's wake-up delay equals the delay that clients see, and requests need not be measured.
-   While that delay is above the target, the rates and the time share shrink. While it is below,
-   they grow again.
+3. Background work yields to clients. Requests wait in the same event loop queue as services. So if
+   a service wakes up late from a pause, clients are delayed by the same amount, and requests need
+   not be measured. While that delay is above the target, the rates and the time share shrink. While
+   it is below, they grow again.
 4. The rates and the time share have a lower limit. Otherwise a node that is always busy would never
    do its background work.
 
@@ -32,7 +32,7 @@ import msgspec
 BURST_DURATION_S: Final = 0.25
 #: The share of event loop time that background work gets when clients see no delay.
 EVENT_LOOP_TIME_SHARE: Final = 0.25
-#: The fraction of the rates and the time share that remains however overloaded the event loop is.
+#: Background work never slows below this fraction of its full speed, even under overload.
 SPEED_FACTOR_MIN: Final = 0.1
 #: The target wake-up delay, which is the time of a few requests. A healthy node stays below it
 #: under load.
@@ -96,10 +96,9 @@ class Budget:
         return min(loop_time_s, _COUNTED_RUN_DURATION_MAX_S) * (1 / share - 1)
 
     def record_wakeup_delay(self, delay_s: float) -> None:
-        """Adjust the speed of background work to how late a service has just woken up.
+        """Speed up or slow down background work, based on how late a service's timer fired.
 
-        A late wake-up means that the event loop is busy with clients, so services slow down (rule
-        3).
+        A late timer means that the event loop is busy with clients, so services slow down (rule 3).
         """
         self.lag_s += _LAG_SMOOTHING_FACTOR * (delay_s - self.lag_s)
         step = _SPEED_INCREASE_STEP * (WAKEUP_DELAY_TARGET_S - delay_s) / WAKEUP_DELAY_TARGET_S

@@ -97,9 +97,9 @@ class Component:
         return {owner: self._requester.send(owner, Op.FETCH, fields) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Store a record as a hint for another replica, so that the original can be removed.
+        """Store a record as a hint for another replica, before its local copy is removed.
 
-        Returns whether the original may be removed. If so, the caller must remove it in the same
+        Returns whether the local copy may be removed. If so, the caller must remove it in the same
         write batch as the hint, with no ``await`` between them. A corrupt record gets no hint, and
         can always be removed.
         """
@@ -117,12 +117,12 @@ class Component:
         return False
 
     def _purge_and_region_state_version(self, document_id: bytes) -> tuple[int, int]:
-        """Return a value to compare before and after a request, to detect an outdated response.
+        """Return counters that reveal a purge or a region state change during a request.
 
-        The value changes when tombstones are purged from the document's partition, and when a
-        region is declared gone or active again. If it changes while a request is in flight, discard
-        the response: it may predate a purge, or come from a region that has since been declared
-        gone.
+        Call this before sending a request and again after the response arrives. The result changes
+        when tombstones are purged from the document's partition, and when a region is declared gone
+        or active again. If it has changed, discard the response: it may predate the purge, or come
+        from a region that is now gone.
         """
         return self._replica.region_states.change_count, self._replica.purged_up_to(document_id)
 

@@ -19,8 +19,9 @@ async def deliver(
 ) -> list[bytes | Lost | None]:
     """Send each record to one replica of its document, and wait for all responses.
 
-    A record counts as delivered once the replica has stored it durably, even if only in quarantine.
-    If ``sender_purged`` is given, a quarantined record counts as a failed delivery.
+    A record counts as delivered once the replica has stored it durably. The replica quarantines a
+    record if its document may have been deleted and purged. That counts as delivered too, unless
+    ``sender_purged`` is given.
 
     Args:
         records: The receiving replica, document id and encoded record of each delivery.

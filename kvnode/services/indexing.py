@@ -14,11 +14,12 @@ _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
 class Indexing(Component):
-    """Builds the in-memory index that lets creates skip a disk lookup for new ids.
+    """Builds the in-memory index of stored ids, which saves most creates a disk lookup.
 
-    The service scans all stored ids after each start. It scans them again if ids with future
-    timestamps have made the index ineffective. It also regularly advances the index's *horizon*,
-    the time beyond which an id's timestamp is implausible (``kvnode.replica.presence``).
+    The service scans all stored ids after each start. The index relies on the timestamps in UUIDv7
+    ids, so ids from the future can make it ineffective, and the scan is then repeated. The service
+    also regularly advances the index's *horizon*, which is the latest plausible timestamp of an id
+    (``kvnode.replica.presence``).
     """
 
     name = "indexing"

@@ -194,7 +194,7 @@ class BackupReader(Component):
         return Rows(rows)
 
     def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
-        """Return the backup row for a hint, or None if it adds nothing to the local record."""
+        """Return the backup row for a hint, or None if the stored record already covers it."""
         copies = self._local_copies(partition, document_id)
         if len(copies) == 2:
             own, hint = (decode(document_id, encoded) for encoded in copies)
@@ -217,11 +217,11 @@ class BackupReader(Component):
         return copies
 
     def _count_ids_that_fit_in_page(self, ids: Sequence[DocumentId]) -> int:
-        """Return how many records fit into one page, counting from the start of ``ids``.
+        """Return how many of the leading ``ids`` have records that fit into one response page.
 
-        Every replica will send its copy, so the page must be limited before they are queried. Sizes
-        are estimated from this node's records. A missing record is assumed to have the maximum
-        size.
+        The page is limited before the replicas are queried, because each of them sends a full copy
+        of every record. Sizes are therefore estimated from this node's records. A missing record is
+        assumed to have the maximum size.
         """
         size, largest = 0, self._settings.documents.content_bytes_max
         for count, document_id in enumerate(ids, 1):
@@ -268,9 +268,10 @@ class BackupReader(Component):
     def _was_document_lost(self, partition: int, alive_ms: int) -> bool:
         """Return whether a missing document was lost, rather than deleted and then purged.
 
-        The document existed at ``alive_ms``, so a tombstone for it would be newer than that. If
-        only older tombstones have been purged, the document must have been lost. The check allows a
-        margin of one request timeout, for a delete that was in flight at ``alive_ms``.
+        The document is known to have existed at the time ``alive_ms``, so any delete came later. If
+        the partition has purged no tombstone that recent, a purge can't explain why the document is
+        missing. The check allows a margin of one request timeout, for a delete that was in flight
+        at ``alive_ms``.
         """
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
         return alive_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(
@@ -304,10 +305,10 @@ class BackupReader(Component):
 
 
 def _check_record_version(response: Rows, record_version: int) -> None:
-    """Raise Refused if a response has records that the requesting command is too old to read.
+    """Raise Refused if the ``stele backup`` command is too old for the records in a response.
 
-    An older ``stele backup`` would copy them into a backup of version 1, and a restore would then
-    drop attributes and erasures without an error.
+    An older command would store them in backup format 1. Restoring that backup would silently lose
+    the documents' attributes and erased flags.
     """
     if record_version >= VERSION:
         return

@@ -10,9 +10,9 @@ Rules
    backup can only have a tombstone that is newer than the cutoff. If the partition has purged only
    older tombstones, the document is safe to restore. This check allows a margin of one request
    timeout, because the backup may lack deletes that were in flight at the cutoff.
-3. If a newer tombstone was purged, it may have belonged to a document in the backup. Documents that
-   are old enough for this are skipped, and counted as ``held_back``. They are not quarantined,
-   because the backup still has them.
+3. If a tombstone newer than the cutoff was purged, it may have belonged to a document in the
+   backup. Documents that are old enough to have been deleted and purged are then skipped, and
+   counted as ``held_back``. They are not quarantined, because the backup still has them.
 4. A node restores only documents of partitions that it serves. It can therefore guarantee to the
    other replicas that the documents were not purged, as it does in anti-entropy repair.
 """
@@ -232,9 +232,10 @@ class Restorer(Component):
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     def _merge_replica_response(self, record: _RestoredRecord, held: bytes) -> None:
-        """Merge the record that a replica returned because it differs from the restored one.
+        """Merge a replica's differing copy of a restored record into the local store.
 
-        For example, the replica may have a tombstone for the document.
+        A replica returns its copy if that differs from the restored record, for example because it
+        has a tombstone for the document.
         """
         # If this fails, the next anti-entropy repair fetches the record.
         with suppress(StoreError):

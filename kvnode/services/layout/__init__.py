@@ -4,7 +4,7 @@
     transfer.py   copies the partitions that this node gains, and hands over those that it loses
     changes.py    lets operators stage, plan, commit and monitor a change
 
-Invariant: any two concurrent requests were started in the same phase or in consecutive phases. This
-holds because a phase ends only when every member has finished its requests from the previous phase
-(``kvnode.topology.layout``).
+Invariant: concurrent requests are at most one phase of a layout change apart, so their quorums
+overlap. This holds because a phase ends only when every member has finished its requests from the
+previous phase (``kvnode.topology.layout``).
 """

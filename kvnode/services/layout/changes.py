@@ -9,8 +9,8 @@ Rules
 3. A committed change is on every member's disk, and runs to completion. It can't be cancelled, but
    a second change can reverse it.
 4. An operator can have a node rebuild its data from its peers. The node remains a member and keeps
-   its partitions. Its peers must therefore be able to serve those partitions in the meantime, and
-   to send all records back.
+   its partitions. Enough of its peers must be up to serve those partitions during the rebuild, and
+   to send it all records.
 """
 
 from collections.abc import Callable
@@ -68,9 +68,9 @@ class LayoutChanges(Component):
 
     @property
     def stalled_s(self) -> float:
-        """The seconds since the layout change last made progress on this node.
+        """How many seconds the layout change has gone without progress on this node.
 
-        This is 0 unless the change is waiting for this node, or for a node that is down.
+        The value is 0 if the change is only waiting for other nodes that are up.
         """
         waits_for = self._layouts.waits_for()
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))

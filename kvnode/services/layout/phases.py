@@ -21,8 +21,8 @@ Rules
    layout. So only one change runs at a time, and it can start immediately.
 5. A joining node coordinates no writes until every node of the other regions knows that it is a
    member. Those nodes track how far they have received each member's writes
-   (``kvnode.replica.watermarks``). A change also completes only after they have received its
-   second-to-last layout. Regions that are declared gone are not waited for.
+   (``kvnode.replica.watermarks``). Likewise, the last phase of a change ends only after those nodes
+   have received that phase's layout. Regions that are declared gone are not waited for.
 6. Periodic announcements go to the neighbours and to a few other peers in rotation, so their cost
    to a node does not grow with the size of the cluster.
 """
@@ -174,7 +174,8 @@ class LayoutProtocol(Component):
     def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
         """Return the nodes in other regions that may have an outdated layout of this region.
 
-        A layout is outdated if it is older than ``epoch``, which defaults to the current epoch.
+        A layout is outdated if its version is below ``epoch``, which defaults to the current
+        version.
         """
         epoch = self.own.epoch if epoch is None else epoch
         return [
@@ -244,8 +245,8 @@ class LayoutProtocol(Component):
         ]
         candidates = outdated or peers
         first = self._next_announcement_peer_index % max(1, len(candidates))
-        # In a large cluster, each node still receives frequent announcements if everyone sends just
-        # one.
+        # In a large cluster, one announcement per node is enough for each node to receive them
+        # often.
         one_is_enough = not outdated and may_go_idle(len(self._rings.region_of))
         recipients = (candidates[first:] + candidates[:first])[
             : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
@@ -282,8 +283,9 @@ class LayoutProtocol(Component):
     def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
 
-        For a peer in the same region, this node's layout must be at least as new as the one that
-        the peer had when it connected (rule 1). For other peers, the result is always true.
+        A peer reports its layout version when it connects. If the peer is in this region and its
+        version is newer, this node must fetch that layout first (rule 1). For peers in other
+        regions, the result is always true.
         """
         if self._rings.region_of[peer] != self._region:
             return True
@@ -373,7 +375,7 @@ class LayoutProtocol(Component):
         return message
 
     def _newer_layouts(self, epochs: dict[str, int]) -> list[Layout]:
-        """Return the layouts that are newer than a peer's, given its epoch for each region."""
+        """Return the layouts that a peer lacks. ``epochs`` has its layout version per region."""
         return [
             layout
             for region, layout in self._rings.layouts.items()

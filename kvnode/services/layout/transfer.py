@@ -16,10 +16,10 @@ Rules
    handed to the new replicas, which decide whether to store them. A node that leaves the region
    must also deliver its hints and its writes for other regions. It coordinates no writes by then,
    so no new ones are added.
-5. A partition can't be handed over by repair if it was fenced when the node lost it, or if it is
-   left over on a restored disk. Its records are sent to a current replica as hints instead, and so
-   are the stale copies of rule 4. The receiver checks each hint, and quarantines it if its document
-   may have been purged.
+5. Repair can't hand over a partition that was fenced when the node lost it. The same applies to a
+   partition that an old, restored disk still has, but that the node no longer owns. The records of
+   such a partition are sent to a current replica as hints instead, and so are the stale copies of
+   rule 4. The receiver checks each hint, and quarantines it if its document may have been purged.
 6. Every step can be repeated after a restart. The layout is on disk, and steps that were already
    completed find nothing to do.
 7. Records written by a newer release stay on this disk, because repair can't verify that another
@@ -143,9 +143,10 @@ class Transfer(Component):
         return done == total and not (is_last and self.pending_handover())
 
     def pending_handover(self) -> list[str]:
-        """Return what this node must still send to other nodes, apart from its records (rule 4).
+        """List the hints, queued writes and quarantined copies that this node must hand over.
 
-        Each item is a phrase for operators, such as "3 hints".
+        Each item is a phrase for operators, such as "3 hints". The layout change waits until the
+        list is empty (rule 4).
         """
         outbox = self._replica.outbox
         waiting = {"stale copies": len(self._stale_copies_of_lost_partitions())}
@@ -245,8 +246,9 @@ class Transfer(Component):
     async def _hand_over_batch(self, partition: PartitionId, *, as_hints: bool = True) -> Work:
         """Remove a batch of records from a partition that this node no longer owns.
 
-        With ``as_hints``, each record is first stored as a hint for a current replica, and is kept
-        if that fails. Returns FINISHED if no records were left, and BUSY otherwise.
+        With ``as_hints``, each record is first stored as a hint for a current replica. A record
+        stays in place if its hint can't be stored. Returns FINISHED if the partition had no records
+        left to process, and BUSY otherwise.
         """
         records, after = (
             self._replica.records,

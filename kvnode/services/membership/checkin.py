@@ -23,17 +23,17 @@ Rules
    for may have been vetoed, and would fence this node needlessly.
 4. A partition stays joining until every replica that is connected, or may still connect, has
    responded. One replica may have seen an incarnation that the others missed. Peers also report the
-   incarnations of other nodes. So an outdated disk can be detected even while the only peer that
-   saw the later incarnation is down. That peer must have reported the incarnation to a node that is
+   incarnations of other nodes. So an outdated disk is detected even if the only peer that saw the
+   later incarnation is down, provided that this peer passed the incarnation on to a node that is
    still up.
 5. A node checks in with every peer that connects. It repeats the check-in only with the peers that
    grant its leases, which are few in a cluster of any size. In a large cluster, some peers are
    known to be up without an open connection (``kvnode.rpc.links``). The node contacts those that
    share its partitions, and checks in with the rest when a connection opens.
 6. In a large cluster, only the peers that grant a node's leases send it the incarnations of all
-   nodes. Any other peer sends only the incarnations of nodes that share partitions with it, because
-   only they depend on its confirmations. Otherwise the traffic of a full restart would grow with
-   the cube of the number of nodes.
+   nodes. Any other peer reports only on the nodes that share partitions with the receiver, because
+   only those nodes depend on the receiver's confirmations. Otherwise the traffic of a full restart
+   would grow with the cube of the number of nodes.
 7. Other nodes purge without a node only if it has been unreachable for longer than the tombstone
    retention, and only if a majority of the partition's replicas takes part
    (``kvnode.services.removal.purge``, rules 4 and 6). So no purge can leave this node out while
@@ -142,12 +142,12 @@ class CheckIn(Component):
 
     @property
     def peers_awaiting_checkin(self) -> list[NodeId]:
-        """The connected peers that have not accepted this node's check-in yet."""
+        """The connected peers that have not yet confirmed that this node's disk is current."""
         return [peer for peer in self._peers_awaiting_checkin if self._transport.connected(peer)]
 
     @property
     def joining_partitions(self) -> list[PartitionId]:
-        """This node's partitions that have no valid lease."""
+        """The partitions that this node may not serve, because it has no valid lease for them."""
         now_s, leased_until_s = self._clock.elapsed_s(), self._replica.leased_until_s
         return [
             partition
@@ -195,21 +195,24 @@ class CheckIn(Component):
         return incarnations.newest_peer_incarnations(peer, {peer, *owners})
 
     def checked_in_peers(self, peers: Sequence[NodeId]) -> list[NodeId]:
-        """Return those of ``peers`` that have accepted this node's check-in.
+        """Return those of ``peers`` that have confirmed that this node's disk is current.
 
         The result is empty while any partition of this node lacks a lease.
         """
         return [] if self.joining_partitions else list(filter(self.is_checked_in_with_peer, peers))
 
     def is_checked_in_with_peer(self, peer: NodeId) -> bool:
-        """Return whether a peer with a persistent connection has accepted this node's check-in."""
+        """Return whether a peer has confirmed that this node's disk is current.
+
+        The result is false unless the connection to the peer is permanently open.
+        """
         return self._transport.is_persistent(peer) and self._has_accepted_checkin(peer)
 
     def _has_accepted_checkin(self, peer: NodeId) -> bool:
         return peer in self._accepted_checkin_sent_at_s and peer not in self._peers_awaiting_checkin
 
     async def run_once(self) -> Work:
-        """Check in with peers that have not confirmed this node yet, and renew due leases."""
+        """Request the peer confirmations that are needed to obtain or renew partition leases."""
         due_s = self._clock.elapsed_s() - self._renewal_interval_s
         joining = self.joining_partitions
         # A peer can be up without an open connection, in which case no check-in has been sent to
@@ -272,7 +275,7 @@ class CheckIn(Component):
                 self._renew_lease(partition)
 
     def _renew_lease(self, partition: PartitionId) -> None:
-        """Extend a partition's lease, based on the latest check-ins that its replicas accepted.
+        """Extend this node's lease on a partition, using the other replicas' confirmations.
 
         A partition that has no lease gets one only after all its reachable replicas have responded
         (rule 4).
@@ -329,14 +332,15 @@ def lease_expiry_s(checkin_times_s: Iterable[float | None], lease_s: float) -> f
     """Return when a partition's lease expires: -inf if it has none, inf if it never expires.
 
     Args:
-        checkin_times_s: One value per other replica: the send time of the latest check-in that it
-            accepted. The value is None if it has accepted none since this node started.
+        checkin_times_s: For each other replica, when this node sent the latest check-in that the
+            replica confirmed. None means that the replica has confirmed no check-in since this node
+            started.
     """
     others = list(checkin_times_s)
     if not others:
         return inf
     latest_first = sorted((sent_s for sent_s in others if sent_s is not None), reverse=True)
-    # The number of confirmations that leaves too few other replicas to form a majority.
+    # With this many confirmations, the remaining replicas can't form a majority (rule 7).
     required = len(others) // 2
     if len(latest_first) < max(required, 1):
         return -inf

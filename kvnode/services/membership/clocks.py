@@ -173,9 +173,9 @@ class ClockWatch(Component):
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 
     def _rewind_future_timestamps(self) -> None:
-        """Move back purge times and watermarks that were stored while a clock was ahead.
+        """Correct future timestamps that were stored while a clock was ahead (rule 4).
 
-        See rule 4.
+        These timestamps record the progress of tombstone purges and cross-region replication.
         """
         if partitions := self._replica.repair_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)

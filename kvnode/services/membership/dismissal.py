@@ -35,7 +35,7 @@ ISOLATION_TIMEOUT_S: Final = 10.0
 
 
 class Dismissal(Component):
-    """Detects that this node was replaced or that its peers reject its id, and stops it.
+    """Stops this node if it was replaced by another host, or if its peers reject its id.
 
     A replacement is detected only with TLS, because the check compares the time of the replacement
     with the issue time of the node's certificate.
@@ -60,7 +60,10 @@ class Dismissal(Component):
         self._rejected_since_s = inf
 
     def check_replaced(self) -> None:
-        """Check whether this node was replaced, at start-up and when the registry changes."""
+        """Check whether an operator has moved this node's id to another host.
+
+        This runs at start-up, and whenever the access registry changes.
+        """
         own = self._context.own
         if self._certificates is None:
             return

@@ -6,10 +6,10 @@ selection, which changes only when connections or layouts change.
 Rules
 -----
 1. In a large cluster, a node has open connections to only a few nodes of each other region
-   (``kvnode.rpc.links``). It *follows* one of them: it subscribes to that node's list of live nodes
-   in the remote region. The list is complete, because all nodes of a region are connected to each
-   other. So followers learn of a failure as soon as the remote region detects it.
-2. The node keeps a few more connections to that region, in case the followed node fails. When it
+   (``kvnode.rpc.links``). It subscribes to one of them, which then reports the live nodes of its
+   region. That report is complete, because all nodes of a region are connected to each other. So
+   subscribers learn of a failure as soon as the remote region detects it.
+2. The node keeps a few more connections to that region, in case the reporting node fails. When it
    has no connection to a region at all, it considers the entire region down.
 3. In a large cluster, each remote region is monitored by only a few nodes. When one of them finds a
    node there unresponsive, it tells all nodes of its own region to check their connections to the
@@ -40,7 +40,7 @@ from kvnode.topology.watching import (
     remote_region_monitors,
 )
 
-#: Connection changes within this time are reported to followers in one message.
+#: Connection changes within this time are reported to subscribers in one message.
 _NOTIFY_DELAY_S: Final = 0.05
 #: The number of connections that are kept open to each other region.
 _CONNECTIONS_PER_REGION: Final = 3
@@ -85,8 +85,8 @@ class Neighbours(Component):
         self.local: tuple[NodeId, ...] = ()
         #: One neighbour in each other region that is reachable.
         self.remote: tuple[NodeId, ...] = ()
-        #: For each other region, the node that this node follows, and the nodes that it reports as
-        #: up.
+        #: For each other region, the node that this node subscribes to, and the nodes that it
+        #: reports as up.
         self._liveness_source_by_region: dict[str, NodeId] = {}
         self._live_nodes_by_region: dict[str, frozenset[NodeId]] = {}
         self._liveness_subscribers: dict[NodeId, None] = {}
@@ -214,7 +214,7 @@ class Neighbours(Component):
     def _notify_subscribers(self) -> None:
         self._notification_scheduled = False
         live = self._connected_nodes_in_region()
-        # A disconnected follower has switched to another node.
+        # A disconnected subscriber has switched to another node.
         self._liveness_subscribers = dict.fromkeys(
             filter(self._transport.linked, self._liveness_subscribers)
         )
@@ -273,10 +273,10 @@ class Neighbours(Component):
 
 
 def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
-    """Return the nodes of each other region, in ``node``'s order of preference.
+    """Return, for each other region, the nodes that could report which nodes are up there.
 
-    ``node`` subscribes to the first of them that is connected, to learn which nodes of that region
-    are up (rule 1).
+    Each list is in order of preference: ``node`` subscribes to the first candidate that is
+    connected (rule 1).
     """
     nodes: dict[str, list[NodeId]] = {}
     for peer, region in rings.region_of.items():
@@ -286,8 +286,8 @@ def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[Nod
 
 
 def ignore_response(_: Outcome) -> None:
-    """Discard the response to a request whose failure needs no handling.
+    """Discard a response, for requests that need no retry if they fail.
 
-    Gossip repeats a lost membership update. A node that misses a report of live nodes subscribes
-    again.
+    A lost membership update is repeated by gossip. A node that misses a report of live nodes
+    subscribes again.
     """

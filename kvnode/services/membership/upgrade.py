@@ -33,7 +33,7 @@ _POLL_INTERVAL_S: Final = 0.1
 
 
 class Upgrade(Component):
-    """Reports the state of a rolling upgrade, finalizes it, and receives peers' format numbers."""
+    """Tracks a rolling upgrade, and enables the new data format once all nodes support it."""
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)

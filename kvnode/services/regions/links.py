@@ -1,15 +1,15 @@
 """``RegionLinks`` applies an operator's declaration that a region is lost or has returned.
 
 Each region has a *declared state*, which is *active* or *gone* (permanently lost). The state is
-encoded in a revision number (``kvnode.replica.cluster_state``). Each declaration increments that
-number, and nodes propagate it.
+stored as a counter, which is odd while the region is gone (``kvnode.replica.cluster_state``). Each
+declaration increments the counter, and nodes propagate it.
 
 Rules
 -----
 1. Two nodes communicate only if both of their regions are active. They must also have sent each
-   other the same revision numbers for these two regions on the current connection. A node that
-   learns of a newer state disconnects from the nodes that lack it, and discards responses that were
-   in flight.
+   other the same state counters for these two regions on the current connection. A node that learns
+   of a newer state disconnects from the nodes that lack it, and discards responses that were in
+   flight.
 2. A node sends the states at the start of each connection, even if rule 1 blocks all other
    messages. It broadcasts each change immediately. A peer therefore always knows the states under
    which a later message was produced. In particular, it learns that a region is gone before it
@@ -27,8 +27,8 @@ Rules
    store its state anyway, so that all nodes agree.
 
 An operator may mistakenly declare a region gone while it is running and serving clients. Even then,
-none of its copies resurrects a deleted document: other nodes don't communicate with its nodes until
-those have learned of the declaration and fenced themselves.
+its copies can't resurrect a deleted document. The other regions don't communicate with a node there
+until it has learned of the declaration and fenced its partitions.
 """
 
 from collections.abc import Callable, Mapping
@@ -110,7 +110,10 @@ class RegionLinks(Component):
         return peer not in self._rings.region_of or self.may_communicate(peer)
 
     def knows_region_states(self, peer: NodeId) -> bool:
-        """Return whether a peer has the same gone or active declarations for all regions."""
+        """Return whether a peer agrees with this node on which regions are declared gone.
+
+        The peer must have reported the same state counter for every region.
+        """
         return self._region_states_by_peer.get(peer, {}) == self._region_states.state_counters
 
     @property

@@ -7,8 +7,8 @@ from kvnode.topology.rings import Rings
 class Reachability:
     """Records the time at which each peer, and each entire region, became unreachable.
 
-    A region is cut off from the moment when the last connection to its nodes closes until the next
-    one opens. An unresponsive connection is closed after a timeout (``kvnode.rpc``).
+    A region is *cut off* while this node has no connection to any of its nodes. An unresponsive
+    connection is closed after a timeout (``kvnode.rpc``).
     """
 
     def __init__(self, rings: Rings, node: NodeId, now_ms: int) -> None:

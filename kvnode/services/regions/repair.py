@@ -139,10 +139,11 @@ class RegionRepair(OutboxReader):
                 self._outbox.complete_repair(repair)
 
     def _build_poll_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
-        """Return the rows of a request that polls a replica for the progress of repairs.
+        """Build the rows of a request that asks a replica which repairs it has completed.
 
-        Each row is [partition, sequence number]. The sequence number is the one that the replica
-        returned to the first poll, or None if it has not been polled yet.
+        Each row is [partition, sequence number]. A replica numbers its repair attempts, and only
+        attempts after the given number count. That number comes from the replica's response to the
+        first poll, so it is None in the first poll itself.
         """
         baselines = self._sequence_at_first_poll
         return [
@@ -159,8 +160,9 @@ class RegionRepair(OutboxReader):
     ) -> None:
         """Add the repairs that a replica has not completed to ``incomplete``.
 
-        Also stores the replica's sequence number for later polls. This happens at the first poll,
-        and again after the replica restarts, because its numbering then starts over.
+        The replica's response also has the sequence number of its latest repair attempt. The first
+        number received is stored, because only later attempts count. It is replaced if the replica
+        restarts, because its numbering then starts over.
         """
         if isinstance(response, Lost) or len(response[2]) != len(repairs):
             incomplete.update((repair.number, None) for repair in repairs)

@@ -76,7 +76,7 @@ class OutboxReader(Component):
 
 
 class Shipping(OutboxReader):
-    """Ships this node's outbox to one other region."""
+    """Sends this node's queued writes (its outbox) to one other region."""
 
     def __init__(self, context: ServiceContext, region: str) -> None:
         super().__init__(context)
@@ -138,7 +138,8 @@ class Shipping(OutboxReader):
     def _choose_target_node(self) -> NodeId | None:
         """Return the connected node to ship to, or None if the region is unreachable.
 
-        Each local node starts with a different remote node, and moves to the next after a failure.
+        To spread the load, the nodes of this region start with different target nodes. After a
+        failure, a node switches to the next target.
         """
         local_nodes = self._rings.nodes_of(self._region)
         nodes = self._rings.nodes_of(self._target_region)

@@ -6,7 +6,7 @@ a small cluster, each node sends its own watermark directly.
 Rules
 -----
 1. A node sends its watermark (``kvnode.replica.outbox``, rule 6) only after its peers have verified
-   that its disk is current. The node must hold all its leases, and the receiver must have accepted
+   that its disk is current. The node must hold all its leases, and the receiver must have confirmed
    its check-in. A node that has lost its outbox must not claim that all writes have arrived.
    Responses carry the peer's time, because regions exchange no gossip but must still detect clock
    skew.
@@ -21,8 +21,9 @@ Rules
 4. A node forwards watermarks from other regions to its parent if the parent lacks them. The
    parents' responses then carry them down to every node. A watermark is valid no matter which node
    forwards it.
-5. A region's watermark does not cover nodes that joined later, so it carries the layout's epoch.
-   Nodes that have a later layout ignore it (``kvnode.replica.watermarks``).
+5. A region's watermark does not cover nodes that joined after it was computed, so it includes the
+   version (epoch) of the layout that it is based on. Nodes that have a later layout ignore it
+   (``kvnode.replica.watermarks``).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -66,7 +67,7 @@ class MinWatermark(
 
 
 class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The aggregated watermarks that a node sends to its parent in the tree."""
+    """The replication progress of a subtree of ``WatermarkTree``, sent to the parent node."""
 
     #: The epoch of the layout that defines the order of the members.
     epoch: int
@@ -87,7 +88,10 @@ _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
 class WatermarkTree(Component):
-    """Sends watermarks to other regions: directly, or through a tree in a large cluster.
+    """Tells other regions up to what time they have received all of this region's writes.
+
+    That time is the *watermark*. In a small cluster, each node sends its own. In a large cluster,
+    the nodes form a tree that computes the minimum, and the root sends it.
 
     Args:
         neighbours: Returns this node's neighbours in all regions.
@@ -119,8 +123,8 @@ class WatermarkTree(Component):
         self._watermarks_from_parent: tuple[RegionWatermark, ...] = ()
         #: For each child, the arrival time and the content of its latest report.
         self._child_reports: dict[NodeId, tuple[float, WatermarkReport]] = {}
-        #: For each other region, the last watermark of all members that was sent. Only the root has
-        #: any.
+        #: The region-wide watermark that was last sent to each other region. This is empty except
+        #: on the root.
         self._last_sent_watermarks: dict[str, RegionWatermark] = {}
 
     async def run_once(self) -> Work:
@@ -160,7 +164,7 @@ class WatermarkTree(Component):
     async def _send_watermarks_directly(self) -> None:
         """Send this node's watermark to the nodes of the other regions.
 
-        Nodes that have not accepted this node's check-in are skipped (rule 1).
+        Nodes that have not confirmed that this node's disk is current are skipped (rule 1).
         """
         watermarks = {
             peer: self._outbox.publish_watermark(region)
@@ -182,7 +186,10 @@ class WatermarkTree(Component):
             self._observe_clock(peer, sent_ms, peer_time_ms)
 
     def _combine_reports(self, own: tuple[MinWatermark, ...]) -> WatermarkReport:
-        """Combine this node's watermarks with its children's recent reports."""
+        """Return the minimum watermarks of this node and its children, one per remote region.
+
+        Outdated reports from children are ignored.
+        """
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
         oldest_s = now_s - _REPORT_TTL_IN_INTERVALS * self.interval_s
         self._child_reports = {
@@ -273,7 +280,10 @@ class WatermarkTree(Component):
 
 
 def parent_of(node: NodeId, others: Sequence[NodeId]) -> NodeId | None:
-    """Return a node's parent in the tree that it forms with ``others``, or None for the root."""
+    """Return a node's parent in the watermark tree, or None if the node is the root.
+
+    The tree consists of ``node`` and ``others``, ordered by id.
+    """
     ordered = sorted([node, *others])
     index = ordered.index(node)
     return ordered[(index - 1) // CHILDREN_MAX] if index else None

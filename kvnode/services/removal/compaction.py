@@ -9,7 +9,7 @@ Rules
    LevelDB reclaims much of the space by itself, and an earlier compaction is not worth its cost.
    Each compaction first flushes the write buffer, and then rewrites all tables that overlap the
    flushed keys. Those tables span all partitions.
-2. For the same reason, small adjacent partitions are compacted as a group.
+2. Because each compaction has that fixed cost, small adjacent partitions are compacted as a group.
 3. One group is compacted at a time, and only after ``Sweep`` has finished removing its records.
 4. The removal counts are lost in a restart. That space is reclaimed with later removals.
 """

@@ -14,8 +14,9 @@ Rules
    between passes keeps that from causing continuous rewrites.
 3. A step rewrites adjacent slots together, because each step also flushes the write buffer and
    rewrites LevelDB's upper levels. Its size is limited, because a shutdown waits for it.
-4. A pass pauses between steps to stay within the repair rate, but never so long that it would
-   finish after three quarters of the deadline. The native core also paces the writes within a step.
+4. A pass pauses between steps to stay within the byte rate of anti-entropy repair. The pauses are
+   shortened if needed, so that the pass finishes within three quarters of the deadline. The native
+   core also paces the writes within a step.
 5. A failed step keeps its marks, and is retried.
 """
 
@@ -55,10 +56,10 @@ def erasure_check_interval_s(settings: LifecycleSettings) -> float:
 def count_ranges_in_next_step(
     ranges: Sequence[KeyRange], size_bytes: Callable[[bytes, bytes], int]
 ) -> int:
-    """Return how many of the sorted key ranges to rewrite together, at least one (rule 3).
+    """Return how many of the leading key ranges to rewrite in one step (rule 3).
 
-    Ranges are combined while the gaps between them are small and their total size is within
-    REWRITE_STEP_BYTES_MAX.
+    ``ranges`` must be sorted. Ranges are added while the gaps between them are small and their
+    total size is within REWRITE_STEP_BYTES_MAX. The result is at least 1.
     """
     first = ranges[0][0]
     limit = bisect_right(
@@ -99,7 +100,10 @@ class Erasure(Component):
 
     @property
     def oldest_unerased_age_s(self) -> float:
-        """The age of the oldest removed content that may still be in a file, or 0 if none is."""
+        """How long the oldest removed content has been waiting to be erased from the files.
+
+        The value is 0 if nothing is waiting.
+        """
         oldest_ms = self._residue.oldest_ms()
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000

@@ -7,8 +7,8 @@ if these are equal, every replica has exactly the tombstones to be purged. Anti-
 what makes them equal.
 
 One node, the *proposer*, sends a proposal to every node of every region. Each node responds with a
-veto or with a *promise*, which is a durably stored vote for the purge. The proposer is the
-partition's first replica that is up, in the first region that has one.
+veto or with a *promise*, which is a durably stored vote for the purge. The proposer is the first
+live node in the list of the partition's replicas in all regions.
 
 Rules
 -----
@@ -129,10 +129,10 @@ class PurgeVoter:
         return self.pending_writes_veto_reason(proposal)
 
     def pending_writes_veto_reason(self, proposal: Proposal) -> str | None:
-        """Return a veto reason if this node holds writes that could resurrect a purged document.
+        """Return a veto reason if this node's undelivered writes could resurrect a document.
 
-        These writes are hints for the partition, and outbox entries that are no newer than the
-        tombstones to be purged. Returns None if the node has no such writes.
+        Any hint for the partition is such a write. So is an outbox entry that is at least as old as
+        the newest tombstone to be purged. Returns None if the node has no such writes.
         """
         if self._replica.hints.has_hints_in_partition(proposal.partition):
             return "hints"
@@ -280,10 +280,12 @@ class Purge(Component):
     ) -> tuple[NodeId, str] | None:
         """Return a node whose response blocks the purge, with the reason, or None.
 
-        ``informed_nodes`` contains the nodes that know which regions are declared gone. A node
-        blocks the purge if it vetoes or is not among them. An unresponsive node blocks it too,
-        unless its own region reports that it has been down for longer than the tombstone retention.
-        In each region, a majority of the replicas must also have responded (rules 2 and 4 to 6).
+        The purge is blocked by a node that vetoes it, and by a node that is missing from
+        ``informed_nodes`` (the nodes that know which regions are declared gone).
+
+        An unresponsive node blocks the purge too, unless its own region reports that it has been
+        down for longer than the tombstone retention. Finally, a majority of the replicas in each
+        region must have responded (rules 2 and 4 to 6).
         """
         unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}

@@ -47,7 +47,7 @@ class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
     #: The kinds of rows that still had the content when the request arrived.
     removed_from: list[str] = []
     rewritten_bytes: int = 0
-    #: Directories with earlier databases, which may have the content.
+    #: The directories of this node's old databases, which may still contain the content.
     set_aside: list[str] = []
 
 

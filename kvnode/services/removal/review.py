@@ -1,9 +1,9 @@
 """``CopyReview`` drops erased and expired content from hints, the outbox and the quarantine.
 
 These three stores hold *copies* of documents outside the main records (``kvnode.replica.copies``),
-so erasing a record does not erase them. The review also removes content hashes (fingerprints) from
-two places: the log of idempotency key conflicts, and the stored votes of partitions that have moved
-to other nodes.
+so erasing a record does not erase them. The review also removes hashes of content (fingerprints)
+from the log of idempotency key conflicts. Stored votes contain fingerprints too, so it drops the
+votes of partitions that this node no longer owns.
 
 Rules
 -----
@@ -14,7 +14,7 @@ Rules
    repeated soon.
 3. A copy of an erased document is replaced by the tombstone, so that the copy's recipient still
    learns of the delete.
-4. An expired copy is dropped when no replica would store it any more.
+4. An expired copy is dropped once it is so old that replicas would discard it on arrival.
 5. An idempotency key can be reused after its tombstone's purge time. A copy that was created after
    that time is a new document, so the tombstone does not erase it.
 """
@@ -145,10 +145,10 @@ class CopyReview(Component):
         self._replica.residue.mark(SLOTS[copy.location], ended_ms)
 
     def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
-        """Look up the current record of a copy's document, and return the pending responses.
+        """Fetch a document's current record from this region, to learn whether it was erased.
 
         If this node serves the partition, its own record is used. Otherwise the region's other
-        replicas are queried (rule 2).
+        replicas are queried (rule 2). Returns a future for each response.
         """
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded)

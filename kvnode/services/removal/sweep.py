@@ -26,7 +26,8 @@ from kvnode.topology.ids import DocumentId
 
 #: Records removed per call of ``run_once``. A call blocks clients, so it must take less than 1 ms.
 _RECORDS_PER_RUN: Final = 16
-#: The number of removed ids per family that are retained for verification.
+#: The number of removed ids that are retained for verification. Tombstones and TTL records are
+#: sampled separately.
 _SAMPLE_SIZE: Final = 256
 
 
@@ -44,9 +45,9 @@ class Sweep(Component):
         self.expired_count = 0
         self.purged_count = 0
         self._last_logged_counts = (0, 0)
-        #: For each family, the most recently removed ids, oldest first. Each maps to a time that
-        #: had certainly passed at its removal. A document created after that time is a new one
-        #: under the same key.
+        #: The most recently removed ids, oldest first, separately for tombstones and TTL records.
+        #: Each maps to a lower bound of its removal time. A document created after that time is a
+        #: new one under the same key.
         self.sampled_ids: dict[Family, dict[DocumentId, int]] = {
             DELETED: {},
             EXPIRING: {},

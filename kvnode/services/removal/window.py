@@ -113,10 +113,10 @@ class RecoveryWindow(Component):
         self._next_round_at_s = started_s + (round_interval_s if cutoff_ms > 0 else 0)
 
     def _erase_overdue_content(self, bucket: Bucket) -> Iterator[float]:
-        """Erase the overdue content in one time bucket of deleted records, a page at a time.
+        """Erase the overdue content of the deleted records in one time bucket, page by page.
 
         Content is overdue once its recovery window or TTL has ended. After each page, yields the
-        earliest time at which any of the page's remaining content is due.
+        time at which the next record of that page becomes due, or inf if there is none.
         """
         records, after = self._replica.records, b""
         while page := records.entries_in_bucket(bucket, after, _RECORDS_PER_RUN):
@@ -140,7 +140,8 @@ class RecoveryWindow(Component):
     def _erase_if_window_ended(self, document_id: bytes, record: Record, cutoff_ms: int) -> float:
         """Erase a deleted record's content if its recovery window or TTL ended by ``cutoff_ms``.
 
-        If the content is not due yet, returns the time at which it will be. Otherwise returns inf.
+        Returns the time at which the content must be erased if that is after ``cutoff_ms``. Returns
+        inf if there is nothing left to erase.
         """
         tombstone, ends_ms = record.tombstone, self._lifecycle.content_expiry_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:

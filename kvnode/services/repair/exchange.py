@@ -115,7 +115,7 @@ class RecordDifferences(msgspec.Struct):
 
 
 class RepairAborted(Exception):
-    """A repair was aborted because a request failed, or because the partition was fenced here.
+    """A repair stopped early, because a request failed or the local partition was fenced.
 
     The records that were repaired before then are kept.
     """
@@ -185,10 +185,11 @@ class RepairSession(Component):
             raise RepairAborted(f"the peer sent a malformed repair response: {error}") from error
 
     def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
-        """Record how far the peer has purged a partition, and compare the Merkle tree roots.
+        """Compare a partition's Merkle tree root with the peer's.
 
-        ``row`` is one row of the peer's response to COMPARE. Returns the partition, and whether
-        both replicas match.
+        ``row`` is one row of the peer's response to COMPARE. It also reports how far the peer has
+        purged tombstones, which is recorded first. Returns the partition, and whether both replicas
+        match.
         """
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)

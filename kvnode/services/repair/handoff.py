@@ -242,7 +242,8 @@ class Handoff(Component):
     def _choose_receiver(self, target: NodeId | None, partition: PartitionId) -> NodeId | None:
         """Return the node that should receive a hint, or None if no suitable node is up.
 
-        That node is ``target``. If ``target`` is None, it is any other replica of the partition.
+        If ``target`` is given, only that node is suitable. Otherwise any other replica of the
+        partition is.
         """
         owners = self._rings.by_region[self._region].voters(partition)
         receivers = (

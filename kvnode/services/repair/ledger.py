@@ -74,7 +74,10 @@ class RepairLedger(Component):
         self._last_attempt_at_s: dict[NodeId, dict[int, float]] = {}
 
     def was_repaired_since(self, partition: int, peer: NodeId, since: int) -> bool:
-        """Return whether a partition was repaired with a peer after sequence number ``since``."""
+        """Return whether a partition was fully repaired with a peer after a given point.
+
+        Repair attempts are numbered as they start, and only those numbered above ``since`` count.
+        """
         return self._last_completed_attempt_number.get((partition, peer), 0) > since
 
     def request(self, partition: int, peer: NodeId) -> None:
@@ -109,10 +112,11 @@ class RepairLedger(Component):
     def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
         """Report which partitions have been repaired with a region, and schedule missing repairs.
 
-        Each row is [partition, sequence number]. Only repairs that started after that sequence
-        number count, and None stands for the current number. Returns the current sequence number,
-        and for each row whether its partition has been repaired. Raises ValueError if the request
-        is invalid.
+        Repair attempts are numbered as they start. Each row is [partition, sequence number], and
+        only attempts with a higher number count. None means that only future attempts count.
+
+        Returns [latest sequence number, flags], where each flag tells whether that row's partition
+        has been repaired. Raises ValueError if the request is invalid.
         """
         if region not in self._rings.by_region:
             raise ValueError(f"no such region: {region!r}")
@@ -184,7 +188,7 @@ class RepairLedger(Component):
         return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
     def _repairs_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
-        """Return the repairs that must make up for lost hints to a peer, keyed by partition.
+        """Return the pending repairs that replace a peer's lost hints, keyed by partition.
 
         Only partitions that both nodes still replicate are included.
         """
@@ -202,7 +206,11 @@ class RepairLedger(Component):
     def finish_attempt(
         self, attempt: RepairAttempt, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
     ) -> None:
-        """Record which partitions a session has repaired, and which are fenced on the peer."""
+        """Record the result of a repair session.
+
+        ``complete`` lists the partitions that were fully repaired. ``fenced_on_peer`` lists those
+        that the peer could not supply, because it is not serving them.
+        """
         peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
@@ -233,7 +241,7 @@ class RepairLedger(Component):
         self._sequence_when_fenced = self.sequence
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
-        """Let a fenced partition serve again if enough replicas have repaired it (rule 5)."""
+        """Resume serving a fenced partition once it is rebuilt from enough replicas (rule 5)."""
         # The partition may have moved to another node in the meantime.
         if not self._replica.owns(partition):
             del self._rebuild_sources[partition]

@@ -7,9 +7,9 @@ not vote (``kvnode.replica.probation``).
 Rules
 -----
 1. A probation ends when the partition has been repaired against enough replicas to learn of every
-   completed take. In each active region, this node and the replicas that it has not been repaired
-   against must together be a minority. With three copies, that means repairing against both other
-   replicas in this region.
+   completed take. In each active region, the unchecked replicas must be a minority. These are the
+   replicas that this node has not repaired against, and in its own region also this node. With
+   three copies, that means repairing against both other replicas in this region.
 2. Only repairs that start at least TAKE_TIMEOUT_MAX_S after the start of the probation count. Until
    then, a take that this replica voted for before it lost its disk may still be in flight to the
    other replicas.
@@ -28,7 +28,11 @@ IN_FLIGHT_TAKES_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
 
 
 class ProbationReview(Component):
-    """Repairs rebuilt partitions, and then lets this node vote on their read-once requests."""
+    """Restores this node's right to vote on read-once requests after a partition's rebuild.
+
+    The node may have lost its earlier votes, so it first repairs the partition against enough other
+    replicas to learn their outcome.
+    """
 
     name = "probation"
     interval_s = 1.0
@@ -59,10 +63,10 @@ class ProbationReview(Component):
         return Work.IDLE
 
     def _has_enough_repairs(self, partition: PartitionId, after_sequence: int) -> bool:
-        """Return whether a partition has had enough repairs to end its probation (rule 1).
+        """Return whether a rebuilt partition may vote on read-once requests again (rule 1).
 
-        Only repairs with a sequence number above ``after_sequence`` count. If there are too few,
-        the missing repairs are requested.
+        It must have been repaired against enough replicas. Only repairs with a sequence number
+        above ``after_sequence`` count. If there are too few, the missing repairs are requested.
         """
         is_enough = True
         for region in (self._region, *self._replica.region_states.other_active_regions):

@@ -51,7 +51,7 @@ SPANS_MAX: Final = 4096
 
 
 class TreeReader:
-    """Reads digests and pages of records, and serves them to peers that run a repair."""
+    """Reads this replica's Merkle tree digests and records for anti-entropy repair."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -168,8 +168,8 @@ class TreeReader:
         """Return one page of the records in a Merkle tree range.
 
         The page starts after the id ``after``. It ends at the id ``upto`` (inclusive), or at the
-        end of the range if ``upto`` is None. The second result is the page's last id if the page is
-        full, and None otherwise.
+        end of the range if ``upto`` is None. Returns the records by id, and the id after which to
+        continue. That id is None unless the page is full.
         """
         last = None if upto is None else record_key(upto)
         found: dict[DocumentId, bytes] = {}

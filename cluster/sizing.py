@@ -172,7 +172,7 @@ def _node_request_rates(workload: Workload, nodes: int) -> tuple[float, float, f
 
 
 def _forwarded_fraction(workload: Workload, nodes: int) -> float:
-    """Return the fraction of reads that reach a node without a replica of the document."""
+    """Return the fraction of reads that a node forwards, because it does not store the document."""
     return max(0.0, 1 - workload.copies / nodes)
 
 

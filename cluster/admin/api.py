@@ -62,7 +62,7 @@ class WrongNode(OSError):
 def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSettings:
     """Read a cluster file, and attach the credentials for reaching its nodes.
 
-    With ``allow_expired``, nodes are trusted even if their certificates have expired.
+    With ``allow_expired``, expired node certificates are accepted.
     """
     settings, bundle = read_cluster_file(file), read_trust_bundle(file)
     if bundle is not None:

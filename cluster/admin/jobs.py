@@ -47,7 +47,7 @@ def current_layout(settings: ClusterSettings, region: str) -> LayoutView:
 
 
 def newest_view(views: Sequence[LayoutView]) -> LayoutView:
-    """Return the node report that has the newest layout.
+    """Given several nodes' reports of a region's layout, return the one with the newest layout.
 
     Reports from nodes that are not members of the region are used only if no member responded.
     """

@@ -19,10 +19,10 @@ Rules
    of all replicas. So a stale replica or region never undoes a delete or an erasure that the backup
    already has.
 4. A record may be in the backup but on no node. It counts as purged if a majority of the replicas
-   in every region reports it absent, and a ``purged`` line is written. There is one exception. A
-   live document cannot have been purged if its replicas have purged no tombstone since the backup.
-   Their disks may have been restored from old copies, so the document counts as *lost* and stays in
-   the backup.
+   in every region reports it absent, and a ``purged`` line is written. There is one exception. If
+   the replicas have purged no tombstone since the backup, a live document cannot have been purged.
+   It then counts as *lost*, and stays in the backup. This happens when disks are restored from old
+   copies.
 5. A bucket that has ended is removed from the index without writing a line, because each record has
    its own expiry or purge time. An expired document is not added to the backup, even if its bucket
    has not ended yet.
@@ -82,7 +82,7 @@ _LISTED_IDS_MAX: Final = 10
 
 @dataclass
 class Comparison:
-    """Compares some partitions of a backup with the cluster, and emits the records it must add."""
+    """Compares some partitions of a backup with the cluster, and emits what the backup lacks."""
 
     nodes: Nodes
     #: The backup's index before this run.
@@ -256,7 +256,7 @@ class Comparison:
                     self._changed_ranges.add(erased_range)
 
     def _is_current_range(self, tree_range: TreeRange) -> bool:
-        """Return True, unless the range is a time bucket that the nodes have dropped."""
+        """Return whether a Merkle tree range still exists. Nodes drop past time buckets."""
         return (
             tree_range.number >= self._first_current_bucket[tree_range.partition, tree_range.family]
         )
@@ -495,7 +495,7 @@ class Comparison:
 
 
 def _erased_ids_range(bucket: TreeRange) -> TreeRange:
-    """Given a time bucket of tombstones, return the index range that lists its erased documents."""
+    """Return the key under which the backup's index lists a time bucket's erased documents."""
     return replace(bucket, family=ERASED_FAMILY)
 
 

@@ -18,8 +18,8 @@ Rules
    processed yet (``erasure_applied``), and the parts in which content may have expired or been
    purged by now (``review_at_ms``). One write of the manifest switches to the new files, so after a
    crash the next run finds the same work.
-5. If a document has content in a part, and has no expiry or purge time, that part's index lists it.
-   So only the parts that hold obsolete content are read and rewritten.
+5. A part's index lists every document whose content is in that part, unless the document has an
+   expiry or purge time. So only the parts that hold obsolete content are read and rewritten.
 """
 
 import re
@@ -171,7 +171,7 @@ class _ObsoleteContentRemover:
                             self._files_to_rewrite.add(name)
 
     def _is_expired_or_purged(self, partition: int, line: Line) -> bool:
-        """Return whether a line's document has expired, or its tombstone was purged."""
+        """Return whether a backed-up document has expired, or its tombstone was purged."""
         if not 0 < line.ends_at_ms <= self._now_ms:
             return False
         bucket = line.ends_at_ms // self._manifest.bucket_ms
@@ -208,7 +208,7 @@ class _ObsoleteContentRemover:
         return part
 
     def _lines_with_obsolete_flag(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
-        """Yield (decoded line, JSON, whether to remove its content) for a part's lines."""
+        """For each line of a data file, yield (decoded line, JSON, whether to remove content)."""
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
         ):

@@ -108,7 +108,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def newest_layers(self) -> list[Layer]:
-        """The newest layer of each ``Layer.kind``. The backup is complete if these layers are."""
+        """The newest layer of each ``Layer.kind``. These decide whether the backup is complete."""
         return list({layer.kind: layer for layer in self.layers}.values())
 
     def files(self) -> list[File]:
@@ -143,10 +143,9 @@ def checksum_file(name: str, file: IO[bytes]) -> File:
 
 
 def deletion_coverage_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
-    """Return a function that tells, for a partition, how current the backup's deletes are.
+    """Return a function that maps a partition to the time up to which its deletes are backed up.
 
-    The function returns a time in milliseconds. The backup has every delete in that partition
-    before this time. It returns 0 for a partition that no run has read completely.
+    The time is in milliseconds. It is 0 for a partition that no backup run has read completely.
     """
     complete = [
         (layer.complete_to_ms, frozenset(layer.doubtful))

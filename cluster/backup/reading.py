@@ -90,7 +90,7 @@ class Backup:
             yield file, fault
 
     def _newer_manifest(self, manifest: Manifest) -> Manifest | None:
-        """Return the current manifest if a backup run has replaced any old files, or else None."""
+        """Reread the manifest. Return it if a backup run has replaced files, or else None."""
         current = read_manifest(self.storage) if self.may_change_concurrently else None
         if current is None or current.cluster_id != manifest.cluster_id:
             return None

@@ -80,7 +80,7 @@ class Storage(ABC):
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
-        """Return a context manager that holds the write lock. It raises Locked if that is taken."""
+        """Return a context manager for the write lock. Raises Locked if another process has it."""
 
     def retention_warning(self) -> str:
         """Return a warning if this storage keeps copies of deleted files, or "" otherwise."""

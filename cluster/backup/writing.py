@@ -10,8 +10,8 @@ Rules
    the newest ones are merged. Going from newer to older, a layer is included if it is no larger
    than the total of those already included. A line is thus rewritten only a few times, however many
    runs there are.
-4. A merged layer inherits the completeness of its newest input. Layers that are newer than the last
-   complete layer are therefore merged only with each other.
+4. A merged layer counts as complete only if the newest of the layers in it was complete. Layers
+   that are newer than the last complete layer are therefore merged only with each other.
 5. A layer has one line for each id. If a run finds a stale copy first and its erasure later, the
    content is never written to the backup.
 """

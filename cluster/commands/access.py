@@ -100,7 +100,7 @@ def find_usable_nodes(
 
 
 class DocumentInvocation(Invocation):
-    """The shared options of ``get``, ``put``, ``take`` and ``rm``, and their request sending."""
+    """Holds the options that ``get``, ``put``, ``take`` and ``rm`` share, and sends requests."""
 
     def __init__(
         self,

@@ -88,7 +88,7 @@ def take(
 
 
 def _print_document(call: DocumentInvocation, response: Answer, document: stele.Document) -> bool:
-    """Print a document, and return whether it was printed. Binary content never goes to a TTY."""
+    """Print a document, unless it is binary and stdout is a terminal. Return True if printed."""
     if call.is_json:
         print_json(msgspec.json.decode(response.body))
         return True

@@ -1,6 +1,6 @@
 """Commands for secure clusters on several hosts: ``cluster new``, ``add`` and ``renew``.
 
-Commands for the operator to paste are printed on lines of their own.
+The output suggests shell commands. Each is printed on its own line, so that it is easy to copy.
 """
 
 from collections.abc import Sequence

@@ -169,7 +169,7 @@ def _require_local(call: Invocation, verb: str, nodes: Sequence[str]) -> None:
 
 
 def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
-    """Stop nodes that the command will start again."""
+    """Stop nodes as the first step of a restart. After Ctrl-C, explain how to start them."""
     with interruptible(f"run `stele start {' '.join(nodes)}` to start the stopped nodes"):
         launch.stop(call.var, nodes, call.console, kill=False)
 

@@ -171,7 +171,7 @@ def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
 def _check_identity(
     cluster_info: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool
 ) -> None:
-    """Warn or fail if the cluster's id or secret differs from those of the backup."""
+    """Warn or fail if this cluster has a different id or secret than the backed-up cluster."""
     if cluster_info.secret_id != manifest.secret_id:
         problem = (
             "the cluster's secret differs from the backup's, so clients cannot find tenants' "

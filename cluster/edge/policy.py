@@ -102,9 +102,9 @@ class EdgeTlsFiles(msgspec.Struct, frozen=True):
 
 
 def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
-    """Build one of the load balancer's own error responses from the API's problem catalogue.
+    """Build the JSON body of an error response that the load balancer itself sends.
 
-    Fields that only a node can fill are null.
+    ``code`` is one of the HTTP API's error codes. Fields that only a node can fill are null.
     """
     kind = CATALOGUE[code]
     return {
@@ -149,7 +149,7 @@ HEADERS_TOO_LARGE: Final = _problem(
 
 
 def backend_name(region: str) -> str:
-    """Return the name of the backend (in Envoy, the cluster) for requests from a region."""
+    """Return the name of the HAProxy backend, or Envoy cluster, that serves a region."""
     return f"from-{region}"
 
 

@@ -166,7 +166,7 @@ class ClusterFiles:
         self.root = var.cluster_file.parent
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
-        """Return a list with a warning if the operator's certificate expires soon, or else []."""
+        """Return one warning if the operator's certificate expires soon, or else an empty list."""
         from kvnode.security.authority import expires_at_s  # noqa: PLC0415 (as above)
 
         bundle = read_trust_bundle(self._directory.cluster_file)

@@ -295,7 +295,7 @@ def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> Non
 
 
 def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[str]:
-    """Check that these nodes can be removed, and cancel their staged joins.
+    """Check that these nodes can be removed, and take them out of any staged layout change.
 
     Returns the ids of all current members of the cluster.
     """

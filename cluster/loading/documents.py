@@ -179,7 +179,7 @@ class Columns(NamedTuple):
 
     @classmethod
     def from_names(cls, names: Collection[str], content: str) -> "Columns":
-        """Find the key and TTL columns in ``names``. Aliases such as ``ttl`` are a fallback."""
+        """Find the key and TTL columns. ``ttl_seconds`` is preferred to its alias ``ttl``."""
         key, ttl = (
             alias if alias in names and alias != content and field not in names else field
             for alias, field in FIELD_ALIASES.items()

@@ -88,7 +88,7 @@ class Source:
 
 
 class SkippedSource(Source):
-    """An input file that is not read. It produces only ``reason``, which explains why."""
+    """An input file that is skipped instead of read. ``reason`` explains why."""
 
     def __init__(self, reason: UnreadableFile | Skipped) -> None:
         super().__init__(Path(reason.position.file))

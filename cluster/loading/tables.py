@@ -222,7 +222,7 @@ def _check_column_names(header: Header, *, has_column_option: bool) -> None:
 
 
 def _declared_separator(line: str) -> str:
-    """Return the separator that an Excel line such as ``sep=;`` declares, or "" for other lines."""
+    """Parse Excel's optional first line, such as ``sep=;``. Return the separator, or ""."""
     return line[4] if line.lower().startswith("sep=") and len(line) == 5 else ""
 
 

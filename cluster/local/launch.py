@@ -254,7 +254,7 @@ def _check_matches_existing(
 def start_with_rollback(
     var: ClusterDirectory, names: Sequence[str], console: Console
 ) -> Iterator[list[StartingProcess]]:
-    """Start the named processes unless they run already. Stop them again if the block raises."""
+    """Start the named processes that are not running. Stop them if the ``with`` block raises."""
     running = [name for name in dict.fromkeys(names) if processes.find(var, name)]
     stopped = [name for name in dict.fromkeys(names) if name not in running]
     if not stopped:

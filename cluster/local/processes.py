@@ -93,7 +93,7 @@ class Process:
         return lock_holder(lock) != self.pid or _is_open_via_other_hard_link(self.pid, lock)
 
     def poll(self) -> int | None:
-        """Return None while the process runs, and then 0, because its exit code is unknown."""
+        """Like ``Popen.poll``, but return 0 after any exit, because the exit code is unknown."""
         return None if self.is_alive() else 0
 
     def age_s(self) -> float:

@@ -5,10 +5,9 @@ Rules
 1. A database is created only with the cluster, or when an operator replaces the node. A node
    without one has lost its disk, and must not silently start empty.
 2. If a process exits during startup, the error quotes its last log line.
-3. A slow machine is not a failure: the command waits as long as there is progress. There is
-   progress if a node reports a new reason for not being ready, even one that differs only in a
-   count. There is also progress if it logs a new kind of line, or uses more CPU time before its
-   first response.
+3. A slow machine is not a failure: the command waits as long as there is progress. Three things
+   count as progress: a node changes its reason for not being ready (even if only a count changes),
+   it logs a new kind of line, or it uses CPU time before its first response.
 """
 
 import os

@@ -59,7 +59,7 @@ SupervisedProcess = subprocess.Popen[bytes] | processes.Process
 
 @contextmanager
 def node_signals_blocked() -> Iterator[None]:
-    """Block SIGHUP, SIGUSR1 and SIGUSR2 in this context, so that a new node inherits the mask.
+    """Block SIGHUP, SIGUSR1 and SIGUSR2, so that child processes start with them blocked.
 
     These signals would kill a node that has no handlers yet. ``kvnode.process`` unblocks them.
     """
@@ -237,7 +237,10 @@ def supervise(var: ClusterDirectory, *, runs_when_idle: bool) -> int:
 
 
 def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
-    """Run a host's nodes, and return the exit code. With only one node, exec it instead."""
+    """Supervise a host's nodes, and return the exit code.
+
+    If the host has only one node, that node replaces this process (``exec``).
+    """
     settings, bundle = read_cluster_file(file), read_trust_bundle(file)
     if bundle is None or bundle.credentials[0].kind != "node":
         raise UsageError(

@@ -338,8 +338,8 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
     late: dict[str, float] = {}
     for peer, round_ in node.background.antientropy.rounds.items():
         since_s = (
-            (now_ms - round_.last_complete_started_ms) / 1000
-            if round_.last_complete_started_ms
+            (now_ms - round_.last_complete_round_start_ms) / 1000
+            if round_.last_complete_round_start_ms
             else node.uptime_s
         )
         due_s = intervals_s.get(node.rings.region_of[peer], settings.regions.compare_interval_s)

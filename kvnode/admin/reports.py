@@ -159,8 +159,8 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         fenced=[*background.ledger.fenced_partitions()],
         comparisons={
             peer: nodes.RepairProgress(
-                last_complete_s=age_s(round_.last_complete_started_ms)
-                if round_.last_complete_started_ms
+                last_complete_s=age_s(round_.last_complete_round_start_ms)
+                if round_.last_complete_round_start_ms
                 else None,
                 partitions_left=len(round_.remaining_partitions),
                 partitions=len(round_.shared_partitions),

@@ -36,7 +36,7 @@ from kvnode.views.rejections import REPLACED
 
 #: How long a replaced host is reported after its last connection attempt. A service manager that
 #: keeps restarting the host causes attempts more often than this.
-_FORMER_HOST_REPORT_TTL_S: Final = 60.0
+_REPLACED_HOST_REPORT_DURATION_S: Final = 60.0
 #: The maximum msgpack overhead of one entry.
 _ENTRY_OVERHEAD_BYTES: Final = 8
 
@@ -49,10 +49,10 @@ class AccessSync(Component):
         self._registry = registry
         self._max_clock_skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
         #: The peers that have sent their entire registry since this node started.
-        self._peers_with_registry_received: set[NodeId] = set()
+        self._peers_that_sent_full_registry: set[NodeId] = set()
         self._synced_event = asyncio.Event()
         #: For each replaced node, its former host and the time when that host was last rejected.
-        self._rejected_former_hosts: dict[NodeId, tuple[str, float]] = {}
+        self._rejected_replaced_hosts: dict[NodeId, tuple[str, float]] = {}
         context.transport.check_replaced_host = self.reject_replaced_host
         registry.change_callbacks.append(context.transport.reject_replaced_hosts)
 
@@ -116,7 +116,7 @@ class AccessSync(Component):
             return ""
         if (successor := self._registry.address_if_moved(peer, place)) is None:
             return ""
-        self._rejected_former_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
+        self._rejected_replaced_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
             entries = self._registry.address_entries(peer)
             fields = [entries, self._synced_event.is_set()]
@@ -135,10 +135,10 @@ class AccessSync(Component):
 
         A host is replaced when an operator moves its node to another host.
         """
-        since_s = self._clock.monotonic_s() - _FORMER_HOST_REPORT_TTL_S
+        since_s = self._clock.monotonic_s() - _REPLACED_HOST_REPORT_DURATION_S
         return {
             node: host
-            for node, (host, at_s) in self._rejected_former_hosts.items()
+            for node, (host, at_s) in self._rejected_replaced_hosts.items()
             if at_s >= since_s
         }
 
@@ -158,11 +158,11 @@ class AccessSync(Component):
         if new_entries:
             self._broadcast_entries(new_entries)
         if not entries:
-            self._peers_with_registry_received.add(NodeId(peer))
+            self._peers_that_sent_full_registry.add(NodeId(peer))
             self._mark_synced_if_registry_complete(peer_is_synced)
 
     def _mark_synced_if_registry_complete(self, peer_is_synced: bool = False) -> None:
-        if peer_is_synced or self._peers_with_registry_received.issuperset(
+        if peer_is_synced or self._peers_that_sent_full_registry.issuperset(
             node for node in self._rings.nodes if node != self._node
         ):
             self._synced_event.set()

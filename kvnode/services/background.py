@@ -48,7 +48,7 @@ from kvnode.topology.settings import ClusterSettings
 
 #: How long a replaced or removed node tries to deliver its hints before it exits, and how long it
 #: first waits for connections.
-DISMISSED_HINT_FLUSH_TIMEOUT_S: Final = 10.0
+FINAL_HINT_FLUSH_TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
 #: At the full rate, the scrub would take a tenth of a node's time.
@@ -79,7 +79,7 @@ class BackgroundServices(Component):
         self.verification = RemovalVerifier(context, self.sweep)
         self.stale_copies = StaleCopyResolver(context)
         # Erasure of dropped content from all files.
-        self.window = RecoveryWindow(context)
+        self.recovery_window = RecoveryWindow(context)
         self.copy_review = CopyReview(context)
         self.erasure = Erasure(context)
         self.erase_requests = EraseRequests(context, self.erasure)
@@ -114,7 +114,7 @@ class BackgroundServices(Component):
     @property
     def erasure_overdue_s(self) -> float:
         """How many seconds this node is behind its erasure deadline, or 0 if it is on time."""
-        scanners = self.sweep, self.window, self.copy_review
+        scanners = self.sweep, self.recovery_window, self.copy_review
         unchecked_s = (
             self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
         ) / 1000
@@ -126,7 +126,7 @@ class BackgroundServices(Component):
 
         ``dismissed_by`` lists the peers that reject this node's id because the node was replaced or
         removed. If the list is not empty, the node connects to those peers as a client. Such a node
-        will never restart, so it tries for DISMISSED_HINT_FLUSH_TIMEOUT_S instead of ``timeout_s``.
+        will never restart, so it tries for FINAL_HINT_FLUSH_TIMEOUT_S instead of ``timeout_s``.
         """
         if not dismissed_by or not self._replica.hints.targets():
             await self.handoff.flush(timeout_s)
@@ -144,7 +144,7 @@ class BackgroundServices(Component):
                 await all_connected.wait()
         merges = MergeBatcher(asyncio.get_running_loop(), transport)
         as_client = msgspec.structs.replace(self._context, merges=merges, is_up=transport.connected)
-        await Handoff(as_client).flush(DISMISSED_HINT_FLUSH_TIMEOUT_S)
+        await Handoff(as_client).flush(FINAL_HINT_FLUSH_TIMEOUT_S)
         await transport.close()
 
     def layout_changed(self) -> None:
@@ -166,7 +166,12 @@ class BackgroundServices(Component):
             self.region_repair,
             self.watermark_tree,
         ]
-        erasing: list[Service] = [self.window, self.copy_review, self.erasure, self.erase_requests]
+        erasing: list[Service] = [
+            self.recovery_window,
+            self.copy_review,
+            self.erasure,
+            self.erase_requests,
+        ]
         return [*local, *(cross_region if self.shipping else ()), *erasing]
 
 

@@ -116,7 +116,7 @@ class Component:
                     return True
         return False
 
-    def _purge_and_region_state_version(self, document_id: bytes) -> tuple[int, int]:
+    def _purge_and_region_state_counters(self, document_id: bytes) -> tuple[int, int]:
         """Return counters that reveal a purge or a region state change during a request.
 
         Call this before sending a request and again after the response arrives. The result changes

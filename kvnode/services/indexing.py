@@ -8,7 +8,7 @@ from kvnode.services.service import Work
 #: Records read per call of ``run_once``, which takes a few milliseconds.
 _RECORDS_PER_RUN: Final = 500
 #: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
-_ID_TIMESTAMP_HORIZON_LEAD_MS: Final = 30_000
+_ID_TIMESTAMP_FUTURE_MARGIN_MS: Final = 30_000
 _HORIZON_UPDATE_INTERVAL_S: Final = 10.0
 _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
@@ -28,7 +28,7 @@ class Indexing(Component):
     async def run_once(self) -> Work:
         guard, records = self._replica.clock_guard, self._replica.records
         now_ms = guard.wall_ms()
-        horizon_ms = now_ms + guard.tolerance_ms + _ID_TIMESTAMP_HORIZON_LEAD_MS
+        horizon_ms = now_ms + guard.tolerance_ms + _ID_TIMESTAMP_FUTURE_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             await self._replica.durable()
         if records.scan_next_id_page(_RECORDS_PER_RUN):

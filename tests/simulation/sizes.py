@@ -51,7 +51,7 @@ SMALL = {
     },
     "kvnode.services.regions.repair": {
         "_PARTITIONS_PER_REQUEST_MAX": _FEW,
-        "_DROPPED_BYTES_PER_RUN": _BYTES,
+        "_OUTBOX_BYTES_DROPPED_PER_RUN": _BYTES,
     },
     "kvnode.services.removal.purge": {"_TOMBSTONES_PER_PAGE": _FEW},
     "kvnode.services.removal.verification": {"_IDS_PER_RUN": _FEW},
@@ -78,9 +78,9 @@ def draw(chance):
     """Draw a small value for three of four constants. Equal names get equal values."""
     choices = {name: values for names in SMALL.values() for name, values in names.items()}
     # Recorded seeds depend on the order of the draws, in which this constant follows
-    # _DROPPED_BYTES_PER_RUN.
+    # _OUTBOX_BYTES_DROPPED_PER_RUN.
     order = [name for name in choices if name != "_BATCHES_PER_ROUND"]
-    order.insert(order.index("_DROPPED_BYTES_PER_RUN") + 1, "_BATCHES_PER_ROUND")
+    order.insert(order.index("_OUTBOX_BYTES_DROPPED_PER_RUN") + 1, "_BATCHES_PER_ROUND")
     drawn = {
         name: chance.choice(choices[name]) if chance.random() < 0.75 else None for name in order
     }

@@ -49,7 +49,7 @@ async def test_idle_cluster_with_equal_replicas_repairs_nothing(cluster):
     assert repairs(cluster) == before
     for machine in cluster.nodes.values():
         assert all(
-            one.last_complete_started_ms
+            one.last_complete_round_start_ms
             for one in machine.serving.background.antientropy.rounds.values()
         )
 

@@ -19,7 +19,7 @@ from kvnode.services.removal.erasure import (
     REWRITE_GAP_BYTES_MAX,
     REWRITE_STEP_BYTES_MAX,
     Erasure,
-    count_ranges_in_next_step,
+    count_ranges_to_rewrite_together,
 )
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.removal.review import CopyReview
@@ -312,6 +312,6 @@ def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
             and max(gaps, default=0) <= REWRITE_GAP_BYTES_MAX
         )
 
-    length = count_ranges_in_next_step(ranges, size_bytes)
+    length = count_ranges_to_rewrite_together(ranges, size_bytes)
     assert length == 1 or fits(ranges[:length])
     assert length == len(ranges) or not fits(ranges[: length + 1])

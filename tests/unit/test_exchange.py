@@ -356,7 +356,7 @@ async def test_fenced_replica_receives_records_but_sends_none(fenced):
         assert sound.stored(document_id) == known
         if known is not None:
             assert doubted.stored(document_id) == _join(*records)
-    assert found.fenced_on_peer == ([] if fenced is HERE else [0, 1])
+    assert found.partitions_fenced_on_peer == ([] if fenced is HERE else [0, 1])
     assert found.repaired_partitions == ([0, 1] if fenced is HERE else [])
     for partition in range(PARTITIONS):
         sound.replica.set_fenced(partition, True)

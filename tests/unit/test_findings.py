@@ -58,7 +58,7 @@ def node():
             purge=Fake(vetoes={}),
             antientropy=Fake(
                 rounds={
-                    peer: Fake(last_complete_started_ms=NOW_MS - 1000)
+                    peer: Fake(last_complete_round_start_ms=NOW_MS - 1000)
                     for peer in ("a2", "a3", "b1")
                 }
             ),
@@ -145,7 +145,7 @@ def test_overdue_repair_is_reported_only_for_connected_peers():
     """One that is down is another finding."""
     its = node()
     for peer in ("a2", "a3"):
-        its.background.antientropy.rounds[peer].last_complete_started_ms = 0
+        its.background.antientropy.rounds[peer].last_complete_round_start_ms = 0
     ((code, _, _, values),) = seen_in(its)
     assert (code, values) == ("comparisons", {"others": ["a2"], "for_s": 1e6})
 

@@ -147,7 +147,7 @@ def test_committing_starts_the_staged_change_only_if_all_nodes_are_up():
         changes.changes.plan()
     changes.stage(newcomer())
     assert changes.met == ["a9"]
-    with pytest.raises(Refused, match="for epoch 2, but region a is at epoch 1"):
+    with pytest.raises(Refused, match="epoch 2, but the layout of region a is now at epoch 1"):
         changes.commit(2)
     with pytest.raises(Refused, match="a9 is unreachable at"):
         changes.commit()

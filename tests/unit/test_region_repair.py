@@ -170,7 +170,7 @@ async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repa
                 *regions.outbox.pending_repairs("c"),
             ] == left
             paid += len(due["b"]) + len(due["c"]) - len(left)
-            assert len(regions.service._sequence_at_first_poll) <= 3 * len(left), (
+            assert len(regions.service._repair_sequence_at_first_poll) <= 3 * len(left), (
                 "what is over is forgotten"
             )
     assert paid == regions.outbox.completed_repair_count > 3
@@ -220,7 +220,9 @@ async def test_repair_tolerates_a_concurrent_layout_change():
 async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
     """None before an owner has it, none that need not be, and each region is owed what it lacks."""
     random = Random(seed)
-    monkeypatch.setattr(region_repair, "_DROPPED_BYTES_PER_RUN", random.choice([32, 100, 300]))
+    monkeypatch.setattr(
+        region_repair, "_OUTBOX_BYTES_DROPPED_PER_RUN", random.choice([32, 100, 300])
+    )
     regions = Regions(outbox_bytes_max=1000)
     written = {}
     for number in range(60):

@@ -89,7 +89,7 @@ async def test_all_partitions_are_repaired_with_each_peer_once_per_interval():
     await region.run(0.3 * INTERVAL_S)
     for node in (A2, A3):
         assert all(region.nodes[node].stored(one) is not None for one in ids)
-        assert region.service.rounds[node].last_complete_started_ms > 0
+        assert region.service.rounds[node].last_complete_round_start_ms > 0
         assert not region.service.rounds[node].remaining_partitions
     assert region.service.totals.compared == 2 * PARTITIONS
     region.wire.sent.clear()
@@ -127,7 +127,7 @@ async def test_manual_repair_started_mid_round_covers_all_partitions():
     await comparing
     before = region.service.totals.compared
     assert 0 < before < PARTITIONS
-    assert region.service.rounds[A2].last_complete_started_ms == 0
+    assert region.service.rounds[A2].last_complete_round_start_ms == 0
     while job.state is JobState.RUNNING:
         await region.service.run_once()
     assert region.service.totals.compared == before + 2 * PARTITIONS
@@ -145,11 +145,11 @@ async def test_unresponsive_peer_is_retried_with_growing_backoff():
     assert pauses[:6] == [1, 1, 2, 4, 8, 16]
     assert pauses == sorted(pauses)
     assert pauses[-1] == pauses[-2] == 60
-    assert region.service.rounds[A2].last_complete_started_ms == 0
-    assert region.service.rounds[A3].last_complete_started_ms > 0
+    assert region.service.rounds[A2].last_complete_round_start_ms == 0
+    assert region.service.rounds[A3].last_complete_round_start_ms > 0
     region.wire.fates = {}
     await region.run(70.0)
-    assert region.service.rounds[A2].last_complete_started_ms > 0
+    assert region.service.rounds[A2].last_complete_round_start_ms > 0
     region.wire.fates = {A2: Fate.GONE}
     region.events.clear()
     region.service.repair_now()
@@ -199,7 +199,7 @@ async def test_throttled_round_resumes_where_it_stopped():
     assert region.service.totals.size_bytes <= 20_000 * (took_s + BURST_DURATION_S) + 128 * 130
     for node in (A2, A3):
         assert all(region.nodes[node].stored(one) is not None for one in ids)
-        assert region.service.rounds[node].last_complete_started_ms > 0
+        assert region.service.rounds[node].last_complete_round_start_ms > 0
         assert all(region.ledger.was_repaired_since(one, node, 0) for one in range(PARTITIONS))
     assert region.service.totals.compared == 2 * PARTITIONS
 
@@ -264,7 +264,7 @@ async def test_repair_rounds_adapt_to_layout_changes():
     region = Region()
     region.service.repair_now()
     await region.run(20.0)
-    last_complete_started_ms = region.service.rounds[A2].last_complete_started_ms
+    last_complete_round_start_ms = region.service.rounds[A2].last_complete_round_start_ms
     job = region.service.repair_now()
     region.service.rounds[A2].remaining_partitions.extend([1, 2, 3, 31])
     a4, layout = NodeId("a4"), region.rings.layouts["a"]
@@ -280,8 +280,8 @@ async def test_repair_rounds_adapt_to_layout_changes():
         a4: (3, 4, 5, 6, 7),
     }
     assert list(rounds[A2].remaining_partitions) == [1, 2]
-    assert (rounds[A2].last_complete_started_ms, rounds[a4].last_complete_started_ms) == (
-        last_complete_started_ms,
+    assert (rounds[A2].last_complete_round_start_ms, rounds[a4].last_complete_round_start_ms) == (
+        last_complete_round_start_ms,
         0,
     )
     assert rounds[a4].due_s == region.clock.monotonic_s() + INTERVAL_S / 2
@@ -328,8 +328,8 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     )
     await region.run(30.0)
     assert job.state is JobState.DONE
-    assert region.service.rounds[A2].last_complete_started_ms == 0
-    assert region.service.rounds[A3].last_complete_started_ms > 0
+    assert region.service.rounds[A2].last_complete_round_start_ms == 0
+    assert region.service.rounds[A3].last_complete_round_start_ms > 0
     assert [node for node, op in region.wire.sent if op is Op.COMPARE].count(
         A2
     ) == PARTITIONS // 16 + 2
@@ -339,7 +339,7 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     region.nodes[A2].replica.set_fenced(0, False)
     began_ms = region.clock.wall_ms()
     await region.run(1.5 * INTERVAL_S)
-    assert region.service.rounds[A2].last_complete_started_ms > began_ms
+    assert region.service.rounds[A2].last_complete_round_start_ms > began_ms
     assert len(region.events) == 2
     for what in ("pushed", "pulled", "quarantined"):
         region.service._record_stats(A2, RepairStats(**{what: 1}))
@@ -362,7 +362,7 @@ async def test_interrupted_round_restarts_from_the_beginning(again):
         region.wire.fates = {}
     before = region.ledger.sequence
     await region.run(20.0)
-    assert region.service.rounds[A2].last_complete_started_ms > 0
+    assert region.service.rounds[A2].last_complete_round_start_ms > 0
     assert all(region.ledger.was_repaired_since(one, A2, before) for one in range(PARTITIONS))
 
 

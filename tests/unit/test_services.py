@@ -465,13 +465,13 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
             ["a2", "a3"],
             ["a2"],
             [0.5, 1.0],
-            ("a client", background.DISMISSED_HINT_FLUSH_TIMEOUT_S, 1.0),
+            ("a client", background.FINAL_HINT_FLUSH_TIMEOUT_S, 1.0),
         ),
         (
             ["a2", "a3"],
             ["a2"],
             [0.5, 9.0],
-            ("a client", background.DISMISSED_HINT_FLUSH_TIMEOUT_S, 2.0),
+            ("a client", background.FINAL_HINT_FLUSH_TIMEOUT_S, 2.0),
         ),
     ],
 )

@@ -209,7 +209,7 @@ def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
     for teller, nodes in ((followed, THERE[:5]), (other, THERE[:2])):
         assert node.hear(Op.SEEN, teller, nodes) == [(1, [], 0)]
         assert node.seen == {*THERE[:5]}
-    with pytest.raises(ValueError, match="must come from a node"):
+    with pytest.raises(ValueError, match="is not a node of this cluster"):
         node.hear(Op.SEEN, "z9", THERE)
     node.lose(followed)
     node.gone.clear()
@@ -256,7 +256,7 @@ def test_suspicion_that_a_region_is_down_spreads_to_all_nodes():
     nodes[HERE[0]].neighbours.suspect_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"
     for wrong in (("z", b"token"), ("b", "token")):
-        with pytest.raises(ValueError, match="the region must be known"):
+        with pytest.raises(ValueError, match="expected a known region name"):
             nodes[HERE[0]].hear(Op.SILENT, *wrong)
     nodes[HERE[0]].neighbours.suspect_region("b")
     told = []

@@ -177,7 +177,9 @@ def _antientropy_metrics(node: Node) -> Iterator[Metric]:
         "Completed comparisons of a partition with a peer.",
         totals.compared,
     )
-    complete_s = {peer: round_.last_complete_started_ms / 1000 for peer, round_ in rounds.items()}
+    complete_s = {
+        peer: round_.last_complete_round_start_ms / 1000 for peer, round_ in rounds.items()
+    }
     yield gauge(
         "stele_antientropy_last_complete_timestamp_seconds",
         "Start time of the last anti-entropy round that brought a peer in sync (0 = none yet).",

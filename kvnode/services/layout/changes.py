@@ -111,8 +111,8 @@ class LayoutChanges(Component):
         epoch, own = request.epoch, self._layouts.own
         if epoch != own.epoch:
             raise Refused(
-                f"the plan is for epoch {epoch}, but region {own.region} is at epoch "
-                f"{own.epoch}; plan the change again"
+                f"the plan is for layout epoch {epoch}, but the layout of region {own.region} is "
+                f"now at epoch {own.epoch}; plan the change again"
             )
         staged = self._require_staged_change()
         for new_node in staged.add:

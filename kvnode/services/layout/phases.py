@@ -278,7 +278,7 @@ class LayoutProtocol(Component):
 
     def peer_linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
         self._handshake_epochs[peer] = {region: epoch for region, epoch, _ in versions}
-        self._remember_peer_if_layout_newer(peer, self._handshake_epochs[peer])
+        self._schedule_fetch_if_peer_layout_is_newer(peer, self._handshake_epochs[peer])
 
     def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
@@ -306,7 +306,9 @@ class LayoutProtocol(Component):
             peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []
         )
 
-    def _remember_peer_if_layout_newer(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
+    def _schedule_fetch_if_peer_layout_is_newer(
+        self, peer: NodeId, epochs: Mapping[str, int]
+    ) -> None:
         layouts = self._rings.layouts
         if any(region in layouts and layouts[region].epoch < epochs[region] for region in epochs):
             self._peer_with_newer_layout = peer
@@ -366,7 +368,7 @@ class LayoutProtocol(Component):
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
             self._peer_epochs[peer] = {region: epoch for region, epoch, _ in message.versions}
-            self._remember_peer_if_layout_newer(peer, self._peer_epochs[peer])
+            self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs[peer])
         own = self.own
         if (message.region, message.epoch) == (self._region, own.epoch):
             for node, stage in message.stages:

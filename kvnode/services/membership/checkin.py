@@ -110,7 +110,7 @@ class CheckIn(Component):
         #: The peers that have not confirmed a check-in on their current connection.
         self._peers_awaiting_checkin: dict[NodeId, None] = {}
         #: For each peer, the time at which its latest confirmed check-in was sent.
-        self._accepted_checkin_sent_at_s: dict[NodeId, float] = {}
+        self._confirmed_checkin_sent_at_s: dict[NodeId, float] = {}
         #: The other replicas of each partition in this region. They grant the leases.
         self._same_region_replicas: dict[PartitionId, list[NodeId]] = {}
         #: The other replicas of each partition in all regions. Joining waits for their responses.
@@ -137,7 +137,7 @@ class CheckIn(Component):
         for partition, others in self._same_region_replicas.items():
             if partition not in before:
                 self._replica.leased_until_s[partition] = -inf if others else inf
-                if self._accepted_checkin_sent_at_s:
+                if self._confirmed_checkin_sent_at_s:
                     self._renew_lease(partition)
 
     @property
@@ -206,10 +206,12 @@ class CheckIn(Component):
 
         The result is false unless the connection to the peer is permanently open.
         """
-        return self._transport.is_persistent(peer) and self._has_accepted_checkin(peer)
+        return self._transport.is_persistent(peer) and self._has_confirmed_checkin(peer)
 
-    def _has_accepted_checkin(self, peer: NodeId) -> bool:
-        return peer in self._accepted_checkin_sent_at_s and peer not in self._peers_awaiting_checkin
+    def _has_confirmed_checkin(self, peer: NodeId) -> bool:
+        return (
+            peer in self._confirmed_checkin_sent_at_s and peer not in self._peers_awaiting_checkin
+        )
 
     async def run_once(self) -> Work:
         """Request the peer confirmations that are needed to obtain or renew partition leases."""
@@ -221,12 +223,12 @@ class CheckIn(Component):
             peer
             for partition in joining
             for peer in self._all_replicas[partition]
-            if peer not in self._accepted_checkin_sent_at_s
+            if peer not in self._confirmed_checkin_sent_at_s
         ]
         renewals = [
             peer
             for peer in self._lease_granting_peers
-            if self._accepted_checkin_sent_at_s.get(peer, inf) <= due_s
+            if self._confirmed_checkin_sent_at_s.get(peer, inf) <= due_s
         ]
         for peer in dict.fromkeys([*self.peers_awaiting_checkin, *not_contacted, *renewals]):
             if self._transport.connected(peer):
@@ -269,7 +271,7 @@ class CheckIn(Component):
             self._send_checkin(peer, peer_incarnations)
             return
         self._peers_awaiting_checkin.pop(peer, None)
-        self._accepted_checkin_sent_at_s[peer] = sent_s
+        self._confirmed_checkin_sent_at_s[peer] = sent_s
         for partition in self._same_region_replicas:
             if peer in self._all_replicas[partition]:
                 self._renew_lease(partition)
@@ -283,17 +285,17 @@ class CheckIn(Component):
         now_s, others = self._clock.elapsed_s(), self._same_region_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
         if joining and any(
-            self._may_still_accept_checkin(peer, now_s) for peer in self._all_replicas[partition]
+            self._may_still_confirm_checkin(peer, now_s) for peer in self._all_replicas[partition]
         ):
             return
         self._replica.leased_until_s[partition] = lease_expiry_s(
-            map(self._accepted_checkin_sent_at_s.get, others), self._lease_duration_s
+            map(self._confirmed_checkin_sent_at_s.get, others), self._lease_duration_s
         )
 
-    def _may_still_accept_checkin(self, peer: NodeId, now_s: float) -> bool:
+    def _may_still_confirm_checkin(self, peer: NodeId, now_s: float) -> bool:
         if self._transport.connected(peer):
-            return not self._has_accepted_checkin(peer)
-        return peer not in self._accepted_checkin_sent_at_s and now_s < self._startup_grace_until_s
+            return not self._has_confirmed_checkin(peer)
+        return peer not in self._confirmed_checkin_sent_at_s and now_s < self._startup_grace_until_s
 
     def _record_peer_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
         """Record how far a peer has purged the tombstones of each partition.

@@ -67,7 +67,7 @@ class DeferredConnectionPolicy:
             owners = (owner for partition in owned for owner in rings.owners(partition))
             kept = (
                 remote
-                for nodes in _liveness_source_candidates(rings, node)
+                for nodes in _liveness_reporter_candidates(rings, node)
                 for remote in nodes[:_CONNECTIONS_PER_REGION]
             )
             self._peers_needed_at_start = frozenset((*owners, *kept))
@@ -87,7 +87,7 @@ class Neighbours(Component):
         self.remote: tuple[NodeId, ...] = ()
         #: For each other region, the node that this node subscribes to, and the nodes that it
         #: reports as up.
-        self._liveness_source_by_region: dict[str, NodeId] = {}
+        self._liveness_reporter_by_region: dict[str, NodeId] = {}
         self._live_nodes_by_region: dict[str, frozenset[NodeId]] = {}
         self._liveness_subscribers: dict[NodeId, None] = {}
         self._notification_scheduled = False
@@ -114,7 +114,7 @@ class Neighbours(Component):
         local_peers = [
             peer for peer in region_of if region_of[peer] == self._region and peer in linked
         ]
-        candidates = _liveness_source_candidates(self._rings, self._node)
+        candidates = _liveness_reporter_candidates(self._rings, self._node)
         self.local = neighbours(self._node, local_peers)
         found = (next(filter(linked.__contains__, nodes), None) for nodes in candidates)
         self.remote = tuple(peer for peer in found if peer is not None)
@@ -154,8 +154,8 @@ class Neighbours(Component):
 
     def _subscribe_to_liveness(self, node: NodeId) -> None:
         region = self._rings.region_of[node]
-        if self._liveness_source_by_region.get(region) != node:
-            self._liveness_source_by_region[region] = node
+        if self._liveness_reporter_by_region.get(region) != node:
+            self._liveness_reporter_by_region[region] = node
             on_response = partial(self._on_subscription_response, node)
             self._transport.request(node, Op.FOLLOW, self._request_deadline_s(), [], 0, on_response)
 
@@ -163,15 +163,15 @@ class Neighbours(Component):
         region = self._rings.region_of[node]
         if not isinstance(outcome, Lost):
             self._record_live_nodes(node, outcome)
-        elif self._liveness_source_by_region.get(region) == node:
-            del self._liveness_source_by_region[region]
+        elif self._liveness_reporter_by_region.get(region) == node:
+            del self._liveness_reporter_by_region[region]
             self.needs_refresh = True
 
     def _record_live_nodes(self, node: NodeId, fields: Fields) -> None:
         (live,) = fields
         region_of = self._rings.region_of
         region = region_of[node]
-        if self._liveness_source_by_region.get(region) == node:
+        if self._liveness_reporter_by_region.get(region) == node:
             self._live_nodes_by_region[region] = frozenset(
                 peer for peer in map(NodeId, live) if region_of.get(peer) == region
             )
@@ -192,8 +192,8 @@ class Neighbours(Component):
     def _handle_liveness_subscription(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        (follower,) = fields
-        self._liveness_subscribers[NodeId(follower)] = None
+        (subscriber,) = fields
+        self._liveness_subscribers[NodeId(subscriber)] = None
         live = self._connected_nodes_in_region()
         connection.reply(request_id, [live], 16 * len(live))
 
@@ -202,7 +202,9 @@ class Neighbours(Component):
     ) -> None:
         sender, live = fields
         if sender not in self._rings.region_of:
-            raise ValueError(f"a report of live nodes must come from a node, not from {sender!r}")
+            raise ValueError(
+                f"{sender!r} is not a node of this cluster, so it may not report which nodes are up"
+            )
         self._record_live_nodes(NodeId(sender), [msgspec.convert(live, list[str])])
         connection.reply(request_id, [], 0)
 
@@ -218,9 +220,9 @@ class Neighbours(Component):
         self._liveness_subscribers = dict.fromkeys(
             filter(self._transport.linked, self._liveness_subscribers)
         )
-        for follower in self._liveness_subscribers:
+        for subscriber in self._liveness_subscribers:
             self._transport.request(
-                follower,
+                subscriber,
                 Op.SEEN,
                 self._request_deadline_s(),
                 [live],
@@ -248,8 +250,8 @@ class Neighbours(Component):
         region, suspicion_id = fields
         if region not in self._rings.by_region or not isinstance(suspicion_id, bytes):
             raise ValueError(
-                "invalid report of an unresponsive region: the region must be known and the id "
-                f"must be bytes, got region {region!r:.40} and id {suspicion_id!r:.40}"
+                "invalid report of an unresponsive region: expected a known region name and a "
+                f"report id of type bytes, got {region!r:.40} and {suspicion_id!r:.40}"
             )
         if suspicion_id not in self._recent_suspicion_ids:
             self.suspect_region(region, suspicion_id)
@@ -263,8 +265,8 @@ class Neighbours(Component):
                 self._notification_scheduled = True
                 asyncio.get_running_loop().call_later(_NOTIFY_DELAY_S, self._notify_subscribers)
             return
-        if self._liveness_source_by_region.get(region) == peer:
-            del self._liveness_source_by_region[region]
+        if self._liveness_reporter_by_region.get(region) == peer:
+            del self._liveness_reporter_by_region[region]
         if region in self._live_nodes_by_region:
             nodes = self._rings.nodes_of(region)
             if not any(map(self._transport.linked, nodes)):
@@ -272,7 +274,7 @@ class Neighbours(Component):
                 self._report_live_nodes_to_transport()
 
 
-def _liveness_source_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
+def _liveness_reporter_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
     """Return, for each other region, the nodes that could report which nodes are up there.
 
     Each list is in order of preference: ``node`` subscribes to the first candidate that is

@@ -69,18 +69,18 @@ class RegionLinks(Component):
     ) -> None:
         peer, rows = fields
         states: dict[str, int] = {}
-        for region, declared in rows:
+        for region, counter in rows:
             if not (isinstance(region, str) and 0 < len(region) <= _REGION_NAME_LENGTH_MAX):
                 raise ValueError(
                     f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters, "
                     f"got {region!r:.40}"
                 )
-            if not (isinstance(declared, int) and 0 < declared <= REGION_STATE_MAX):
+            if not (isinstance(counter, int) and 0 < counter <= REGION_STATE_MAX):
                 raise ValueError(
-                    f"the state revision number of region {region!r} must be from 1 to "
-                    f"{REGION_STATE_MAX}, got {declared!r:.40}"
+                    f"the gone/active state counter of region {region!r} must be from 1 to "
+                    f"{REGION_STATE_MAX}, got {counter!r:.40}"
                 )
-            states[region] = declared
+            states[region] = counter
         self._region_states_by_peer[NodeId(peer)] = states
         self._merge_states(states, source=NodeId(peer))
         self._transport.apply_communication_policy()

@@ -30,11 +30,11 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: The time between two polls of the replicas, in shipping intervals.
-_SHIPPING_INTERVALS_PER_POLL: Final = 5
+_POLL_PERIOD_IN_SHIP_INTERVALS: Final = 5
 #: The most partitions in one request.
 _PARTITIONS_PER_REQUEST_MAX: Final = 512
 #: Outbox bytes dropped per call of ``run_once``.
-_DROPPED_BYTES_PER_RUN: Final = 64 * 1024
+_OUTBOX_BYTES_DROPPED_PER_RUN: Final = 64 * 1024
 
 
 class RegionRepair(OutboxReader):
@@ -44,12 +44,12 @@ class RegionRepair(OutboxReader):
 
     def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
         super().__init__(context)
-        self.interval_s = _SHIPPING_INTERVALS_PER_POLL * context.settings.regions.ship_interval_s
+        self.interval_s = _POLL_PERIOD_IN_SHIP_INTERVALS * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._ledger = ledger
         #: For each pending repair and replica, the replica's incarnation and its ledger's sequence
         #: number at the first poll (``kvnode.services.repair.ledger``).
-        self._sequence_at_first_poll: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
+        self._repair_sequence_at_first_poll: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
 
     async def run_once(self) -> Work:
         self._outbox.trim()
@@ -71,16 +71,16 @@ class RegionRepair(OutboxReader):
             for region in self._outbox.regions
             for repair in self._outbox.pending_repairs(region)
         }
-        self._sequence_at_first_poll = {
+        self._repair_sequence_at_first_poll = {
             key: baseline
-            for key, baseline in self._sequence_at_first_poll.items()
+            for key, baseline in self._repair_sequence_at_first_poll.items()
             if key[0] in pending
         }
         return Work.IDLE
 
     async def _drop_oldest_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""
-        entries = self._outbox.oldest_entries(_DROPPED_BYTES_PER_RUN)
+        entries = self._outbox.oldest_entries(_OUTBOX_BYTES_DROPPED_PER_RUN)
         # A record that only the outbox has must reach a replica first.
         only_copies = []
         for entry in entries:
@@ -145,7 +145,7 @@ class RegionRepair(OutboxReader):
         attempts after the given number count. That number comes from the replica's response to the
         first poll, so it is None in the first poll itself.
         """
-        baselines = self._sequence_at_first_poll
+        baselines = self._repair_sequence_at_first_poll
         return [
             [repair.partition, baselines.get((repair.number, owner), (b"", None))[1]]
             for repair in repairs
@@ -169,8 +169,11 @@ class RegionRepair(OutboxReader):
             return
         incarnation_id, sequence, done = response
         for repair, is_done in zip(repairs, done, strict=True):
-            known = self._sequence_at_first_poll.get((repair.number, owner))
+            known = self._repair_sequence_at_first_poll.get((repair.number, owner))
             if known is None or known[0] != incarnation_id:
-                self._sequence_at_first_poll[repair.number, owner] = (incarnation_id, sequence)
+                self._repair_sequence_at_first_poll[repair.number, owner] = (
+                    incarnation_id,
+                    sequence,
+                )
             if known is None or known[0] != incarnation_id or not is_done:
                 incomplete[repair.number] = None

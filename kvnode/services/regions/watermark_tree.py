@@ -43,8 +43,8 @@ from kvnode.topology.watching import is_large_cluster
 
 #: The time between two direct watermarks, and between two reports in the tree, in shipping
 #: intervals.
-_SHIPPING_INTERVALS_PER_WATERMARK: Final = 5
-_SHIPPING_INTERVALS_PER_REPORT: Final = 10
+_WATERMARK_PERIOD_IN_SHIP_INTERVALS: Final = 5
+_REPORT_PERIOD_IN_SHIP_INTERVALS: Final = 10
 #: The most children of one node in the tree.
 CHILDREN_MAX: Final = 8
 #: A report expires after this many intervals, because its sender may have a new parent.
@@ -115,7 +115,7 @@ class WatermarkTree(Component):
         self._checked_in_peers = checked_in_peers
         self._observe_clock = observe_clock
         self.interval_s = (
-            _SHIPPING_INTERVALS_PER_WATERMARK * context.settings.regions.ship_interval_s
+            _WATERMARK_PERIOD_IN_SHIP_INTERVALS * context.settings.regions.ship_interval_s
         )
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
@@ -133,7 +133,7 @@ class WatermarkTree(Component):
         if not is_large_cluster(len(self._rings.region_of)):
             await self._send_watermarks_directly()
             return Work.IDLE
-        self.interval_s = _SHIPPING_INTERVALS_PER_REPORT * self._settings.regions.ship_interval_s
+        self.interval_s = _REPORT_PERIOD_IN_SHIP_INTERVALS * self._settings.regions.ship_interval_s
         own: tuple[MinWatermark, ...] = ()
         neighbours = self._neighbours()
         # See rule 1. A node without neighbours has not been confirmed by anyone.

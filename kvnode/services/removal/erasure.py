@@ -53,7 +53,7 @@ def erasure_check_interval_s(settings: LifecycleSettings) -> float:
     )
 
 
-def count_ranges_in_next_step(
+def count_ranges_to_rewrite_together(
     ranges: Sequence[KeyRange], size_bytes: Callable[[bytes, bytes], int]
 ) -> int:
     """Return how many of the leading key ranges to rewrite in one step (rule 3).
@@ -86,7 +86,7 @@ class Erasure(Component):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         lifecycle = context.settings.lifecycle
-        self._residue = context.replica.residue
+        self._erasure_marks = context.replica.residue
         self._erasure_deadline_s = lifecycle.erasure_deadline_s
         self._check_interval_s = erasure_check_interval_s(lifecycle)
         self.interval_s = self._check_interval_s
@@ -104,7 +104,7 @@ class Erasure(Component):
 
         The value is 0 if nothing is waiting.
         """
-        oldest_ms = self._residue.oldest_ms()
+        oldest_ms = self._erasure_marks.oldest_ms()
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
 
@@ -114,7 +114,7 @@ class Erasure(Component):
         if not self._ranges_to_rewrite:
             if not self._is_rewrite_pass_due(now_s):
                 return Work.IDLE
-            self._ranges_to_rewrite = self._key_ranges_of_slots(self._residue.slots())
+            self._ranges_to_rewrite = self._key_ranges_of_slots(self._erasure_marks.slots())
             self._pass_started_at_s, self._rewritten_bytes_at_pass_start = (
                 now_s,
                 self.rewritten_bytes,
@@ -144,7 +144,7 @@ class Erasure(Component):
         Returns the number of bytes written. Raises NotExpunged if the files could not be rewritten.
         """
         ranges = self._key_ranges_of_slots(
-            [slot for slot in NON_RECORD_SLOTS if self._residue.is_marked(slot)]
+            [slot for slot in NON_RECORD_SLOTS if self._erasure_marks.is_marked(slot)]
         )
         ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
         ranges.sort()
@@ -167,7 +167,7 @@ class Erasure(Component):
         return self.oldest_unerased_age_s >= share * self._erasure_deadline_s
 
     def _key_ranges_of_slots(self, slots: Sequence[bytes]) -> list[KeyRange]:
-        return [(slot, self._residue.slot_end_key(slot)) for slot in slots]
+        return [(slot, self._erasure_marks.slot_end_key(slot)) for slot in slots]
 
     async def _rewrite_next_ranges(self, ranges: list[KeyRange]) -> int:
         """Rewrite the files of the first few key ranges, and remove those ranges from the list.
@@ -175,7 +175,7 @@ class Erasure(Component):
         Returns the number of bytes written.
         """
         async with self._rewrite_lock:
-            length = count_ranges_in_next_step(ranges, self._replica.size_bytes)
+            length = count_ranges_to_rewrite_together(ranges, self._replica.size_bytes)
             slots = [start for start, _ in ranges[:length]]
             size_bytes = await self._replica.expunge(slots, ranges[length - 1][1])
         del ranges[:length]

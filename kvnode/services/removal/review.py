@@ -110,7 +110,7 @@ class CopyReview(Component):
                 pending.append((copy, record, self._fetch_from_region(copy)))
         for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
-            self._is_round_complete &= any(map(_is_found_or_absent, responses))
+            self._is_round_complete &= any(map(_is_conclusive_response, responses))
             for encoded in filter(None, map(record_from_response, responses)):
                 tombstone = _decode_or_empty(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
@@ -164,7 +164,7 @@ class CopyReview(Component):
         ]
 
 
-def _is_found_or_absent(response: Outcome) -> bool:
+def _is_conclusive_response(response: Outcome) -> bool:
     return not isinstance(response, Lost) and response[0] != FetchResult.UNKNOWN
 
 

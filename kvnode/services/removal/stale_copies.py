@@ -56,11 +56,11 @@ class StaleCopyResolver(Component):
         pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
         orphans_before = self._replica.quarantine.counts[State.ORPHAN]
         state_versions = [
-            self._purge_and_region_state_version(copy.document_id) for copy in unresolved
+            self._purge_and_region_state_counters(copy.document_id) for copy in unresolved
         ]
         for copy, outcomes, before in zip(unresolved, pending, state_versions, strict=True):
             responses = [await outcome for outcome in outcomes.values()]
-            if self._purge_and_region_state_version(copy.document_id) == before:
+            if self._purge_and_region_state_counters(copy.document_id) == before:
                 self._merge_or_mark_orphan(copy, responses)
         await self._replica.durable()
         if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:

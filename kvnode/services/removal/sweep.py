@@ -103,17 +103,17 @@ class Sweep(Component):
         return {EXPIRING: first_retained_bucket, DELETED: 0 if state.fenced else first_deleted}
 
     def _removable_buckets(
-        self, partition: int, first_retained_bucket: dict[Family, int]
+        self, partition: int, first_kept_buckets: dict[Family, int]
     ) -> list[Bucket]:
         forest = self._replica.records.forest
         return [
             Bucket(family, partition, number)
-            for family, first in first_retained_bucket.items()
+            for family, first in first_kept_buckets.items()
             for number in forest.bucket_numbers_before(family, partition, first)
         ]
 
     def _remove_from_bucket(
-        self, bucket: Bucket, first_retained_bucket: dict[Family, int], limit: int
+        self, bucket: Bucket, first_kept_buckets: dict[Family, int], limit: int
     ) -> int:
         """Remove up to ``limit`` records from a time bucket.
 
@@ -127,8 +127,8 @@ class Sweep(Component):
             removed += self._replica.remove_obsolete(
                 document_id,
                 bucket,
-                expiring=first_retained_bucket[EXPIRING],
-                deleted=first_retained_bucket[DELETED],
+                expiring=first_kept_buckets[EXPIRING],
+                deleted=first_kept_buckets[DELETED],
             )
             self.sample_removed_id(
                 bucket.family, document_id, self._replica.lifecycle.passed_on_all_clocks_ms()

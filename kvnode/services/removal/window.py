@@ -32,7 +32,7 @@ from kvnode.storage.keys import Bucket
 
 #: The longest time between two rounds, as a fraction of the erasure deadline.
 ROUND_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 4
-_INTERVAL_TO_SCAN_TIME_RATIO: Final = 20
+_ROUND_INTERVAL_TO_SCAN_DURATION_RATIO: Final = 20
 #: The limits of one call of ``run_once``. A call blocks clients, so it takes only about 1 ms.
 _RECORDS_PER_RUN: Final = 32
 _BUCKETS_PER_RUN: Final = 1000
@@ -107,7 +107,7 @@ class RecoveryWindow(Component):
         if self._lifecycle.recovery_window_ms is not None:
             round_interval_s = min(
                 round_interval_s,
-                _INTERVAL_TO_SCAN_TIME_RATIO * (self._clock.monotonic_s() - started_s),
+                _ROUND_INTERVAL_TO_SCAN_DURATION_RATIO * (self._clock.monotonic_s() - started_s),
             )
         # With a wrong clock there is no confirmed time, so the round did nothing and is repeated.
         self._next_round_at_s = started_s + (round_interval_s if cutoff_ms > 0 else 0)

@@ -50,7 +50,7 @@ class RepairRound(msgspec.Struct):
     started_ms: int = 0
     backoff: Backoff = msgspec.field(default_factory=Backoff)
     #: When the last complete round started, in Unix milliseconds, or 0 if there was none.
-    last_complete_started_ms: int = 0
+    last_complete_round_start_ms: int = 0
 
     def is_due(self, now_s: float) -> bool:
         return bool(self.shared_partitions) and self.due_s <= now_s
@@ -218,7 +218,7 @@ class AntiEntropy(Component):
                 failed_attempts < _ATTEMPTS_MAX
                 for failed_attempts in round_.failed_attempts.values()
             ):
-                round_.last_complete_started_ms = round_.started_ms
+                round_.last_complete_round_start_ms = round_.started_ms
 
     async def _run_session(
         self, peer: NodeId, round_: RepairRound, partitions: Sequence[int]
@@ -234,7 +234,9 @@ class AntiEntropy(Component):
             round_.backoff.record_failure(self._clock.monotonic_s())
             self._log.info("antientropy.postponed", peer=peer, reason=str(lost))
         self._record_stats(peer, session.stats)
-        self._ledger.finish_attempt(attempt, session.repaired_partitions, session.fenced_on_peer)
+        self._ledger.finish_attempt(
+            attempt, session.repaired_partitions, session.partitions_fenced_on_peer
+        )
         return session
 
     def _record_stats(self, peer: NodeId, stats: RepairStats) -> None:

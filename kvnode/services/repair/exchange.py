@@ -46,8 +46,8 @@ from kvnode.rpc.operations import FetchResult, Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import deliver
 from kvnode.services.repair.tree_reader import (
-    LISTING_RECORD_BYTES_MAX,
     PAGE_ENTRIES,
+    RECORD_BYTES_READ_PER_PAGE_MAX,
     Segment,
     TreeReader,
     segment_to_wire,
@@ -146,7 +146,7 @@ class RepairSession(Component):
         self.stats = RepairStats()
         #: The partitions that matched or were fully repaired.
         self.repaired_partitions: list[int] = []
-        self.fenced_on_peer: list[int] = []
+        self.partitions_fenced_on_peer: list[int] = []
         #: The time bucket up to which both sides had purged tombstones when the current partition's
         #: repair started, or None before the first repair.
         self._purged_up_to_bucket: int | None = None
@@ -161,7 +161,7 @@ class RepairSession(Component):
         """Compare and repair partitions. Raises RepairAborted if the session can't continue.
 
         The results are left in ``repaired_partitions``, ``unfinished_partitions``,
-        ``fenced_on_peer`` and ``stats``.
+        ``partitions_fenced_on_peer`` and ``stats``.
         """
         try:
             rows = []
@@ -177,7 +177,7 @@ class RepairSession(Component):
             for row in differing:
                 partition, equal = self._compare_root(row, first_expiring)
                 succeeded = equal or await self._repair_partition(partition, first_expiring)
-                if not succeeded or partition in self.fenced_on_peer:
+                if not succeeded or partition in self.partitions_fenced_on_peer:
                     del complete[partition]
             self.stats.compared += len(complete)
             self.repaired_partitions = list(complete)
@@ -194,7 +194,7 @@ class RepairSession(Component):
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)
         if peer_fenced:
-            self.fenced_on_peer.append(partition)
+            self.partitions_fenced_on_peer.append(partition)
         self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
         same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to
         return partition, same_purge and root == self._reader.root_digest(partition, first_expiring)
@@ -204,7 +204,7 @@ class RepairSession(Component):
         push = not self._replica.fenced[partition]
         # A node that no longer owns the partition still pushes its records
         # (``kvnode.services.layout.transfer``).
-        pull = partition not in self.fenced_on_peer and self._replica.owns(partition)
+        pull = partition not in self.partitions_fenced_on_peer and self._replica.owns(partition)
         if not (push or pull):
             return False
         if self._purged_up_to_bucket is not None and self._is_rate_limit_reached():
@@ -213,7 +213,7 @@ class RepairSession(Component):
         self._purged_up_to_bucket = self._replica.lifecycle.purge_state(partition).purged_up_to
         segments = deque(await self._differing_segments(partition, first_expiring))
         difference, succeeded = RecordDifferences(), True
-        async with aclosing(self._iter_page_pairs(segments)) as pages:
+        async with aclosing(self._iter_local_and_peer_pages(segments)) as pages:
             async for ours, theirs in pages:
                 difference.add(ours, theirs, push=push, pull=pull)
                 if not difference.is_full:
@@ -228,7 +228,7 @@ class RepairSession(Component):
             self.unfinished_partitions.append(partition)
         return succeeded
 
-    async def _iter_page_pairs(
+    async def _iter_local_and_peer_pages(
         self, segments: deque[Segment]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
         """Yield (local records, peer's digests) for the given Merkle tree ranges, page by page."""
@@ -315,7 +315,7 @@ class RepairSession(Component):
         # Reads see only durable state, and the partition may be unfenced right after this.
         if difference.to_quarantine:
             await self._replica.durable()
-        stop_bytes = self.stats.size_bytes + LISTING_RECORD_BYTES_MAX
+        stop_bytes = self.stats.size_bytes + RECORD_BYTES_READ_PER_PAGE_MAX
         while difference.pull:
             if self.stats.size_bytes > stop_bytes and self._is_rate_limit_reached():
                 return False

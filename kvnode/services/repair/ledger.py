@@ -66,7 +66,7 @@ class RepairLedger(Component):
         #: For each peer, the partitions for which a repair has been requested.
         self._requested_partitions: dict[NodeId, dict[int, None]] = {}
         #: The sequence number at the time when partitions were last fenced.
-        self._sequence_when_fenced = 0
+        self._repair_sequence_at_last_fencing = 0
         #: For each fenced partition, the replicas contacted since it was fenced. The value is
         #: whether the repair was complete, which it is not if that replica is fenced too.
         self._rebuild_sources: dict[int, dict[NodeId, bool]] = {}
@@ -214,7 +214,7 @@ class RepairLedger(Component):
         peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
-                if attempt.number > self._sequence_when_fenced:
+                if attempt.number > self._repair_sequence_at_last_fencing:
                     self._rebuild_sources.setdefault(partition, {})[peer] = partition in complete
                     self._unfence_if_rebuilt(partition)
             elif partition in complete:
@@ -238,7 +238,7 @@ class RepairLedger(Component):
         for partition in partitions:
             self._replica.set_fenced(partition, True)
             self._rebuild_sources.pop(partition, None)
-        self._sequence_when_fenced = self.sequence
+        self._repair_sequence_at_last_fencing = self.sequence
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
         """Resume serving a fenced partition once it is rebuilt from enough replicas (rule 5)."""

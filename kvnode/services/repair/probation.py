@@ -24,7 +24,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
 #: The margin allows for clocks that run at slightly different rates.
-IN_FLIGHT_TAKES_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
+IN_FLIGHT_READ_ONCE_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
 
 
 class ProbationReview(Component):
@@ -51,7 +51,7 @@ class ProbationReview(Component):
             if not replica.owns(partition):
                 # If the partition returns to this node, it is fenced and starts another probation.
                 replica.probation.end(partition)
-            elif not replica.fenced[partition] and now_s >= since_s + IN_FLIGHT_TAKES_WAIT_S:
+            elif not replica.fenced[partition] and now_s >= since_s + IN_FLIGHT_READ_ONCE_WAIT_S:
                 known = self._partitions_awaiting_repair.get(partition)
                 after_sequence = (
                     known[1] if known is not None and known[0] == since_s else self._ledger.sequence

@@ -202,10 +202,10 @@ class Scrub(Component):
     async def _replace_corrupt_record(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        state_version = self._purge_and_region_state_version(document_id)
+        state_version = self._purge_and_region_state_counters(document_id)
         for owner, pending in self._fetch_from_replicas(document_id).items():
             response = await pending
-            if self._purge_and_region_state_version(document_id) != state_version:
+            if self._purge_and_region_state_counters(document_id) != state_version:
                 break
             encoded = record_from_response(response)
             if encoded is None:

@@ -45,7 +45,7 @@ Segment = Span | Bucket
 #: The most entries in one page. Such a response is below a tenth of the frame size limit.
 PAGE_ENTRIES: Final = 2000
 #: The most record bytes read for one page (rule 4).
-LISTING_RECORD_BYTES_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
+RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
 #: The most Merkle tree nodes that a peer may request at once.
 SPANS_MAX: Final = 4096
 
@@ -179,7 +179,7 @@ class TreeReader:
                 break
             found[document_id] = encoded
             size_bytes += len(encoded)
-            if len(found) == PAGE_ENTRIES or size_bytes >= LISTING_RECORD_BYTES_MAX:
+            if len(found) == PAGE_ENTRIES or size_bytes >= RECORD_BYTES_READ_PER_PAGE_MAX:
                 return found, document_id
         return found, None
 

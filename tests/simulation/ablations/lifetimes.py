@@ -119,7 +119,7 @@ def leases_never_expire(answered_s, lease_s):
 
 @instead(
     CheckIn,
-    "_may_still_accept_checkin",
+    "_may_still_confirm_checkin",
     "a majority of its replicas do not have it",
     first_failing(_KNOWS_MORE),
 )

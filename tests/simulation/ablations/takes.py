@@ -119,7 +119,7 @@ def probation_ends_without_repairs(self, partition, after):
 )
 def probation_shorter_than_a_take(patch):
     """Repairs count towards ending probation even if a take may still be in flight."""
-    patch.setattr(probation, "IN_FLIGHT_TAKES_WAIT_S", 0.0)
+    patch.setattr(probation, "IN_FLIGHT_READ_ONCE_WAIT_S", 0.0)
 
 
 @instead(

@@ -5,6 +5,7 @@
     traces.py          which requests are traced       cors.py           web pages of other origins
     api.py             routes a request                bulk.py           many operations at once
     objects.py         raw content at /objects/KEY     localreads.py     the fast path of reads
+    creates.py         POST /documents
     routing.py         tells clients which partitions this node serves
     headers.py         headers and the query string    conditions.py     preconditions
     credentials.py     bearer tokens, client addresses providerkeys.py   keys of other issuers

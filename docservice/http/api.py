@@ -14,20 +14,16 @@ Rules
    then on, the request sees only the documents of the token's tenant.
 """
 
-from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
 
 from docservice.consistency import Quorums
-from docservice.documents import Created, DocumentService
+from docservice.documents import DocumentService
 from docservice.http.bodies import (
     BULK_BYTES_MAX,
-    SMALL_CREATE_BODY_BYTES_MAX,
     BodyReader,
-    create_body_bytes_max,
-    new_document,
 )
 from docservice.http.bulk import (
     BulkRequest,
@@ -36,14 +32,11 @@ from docservice.http.bulk import (
     require_document_id,
 )
 from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
+from docservice.http.creates import CreateApi
 from docservice.http.headers import (
-    ACCEPT,
     IDEMPOTENCY_KEY,
     ORIGIN,
-    PREFER,
     SESSION,
-    TIMEOUT_MS,
-    idempotency_key,
     log_fields,
     parse_consistency,
     parse_session,
@@ -52,9 +45,8 @@ from docservice.http.headers import (
     require_json_accepted,
     require_json_body,
     timeout_ms,
-    wants_representation,
 )
-from docservice.http.objects import CONTENT_COPIES_IN_MEMORY, ObjectApi
+from docservice.http.objects import ObjectApi
 from docservice.http.pages import Pages
 from docservice.http.problems import method_not_allowed, rejection
 from docservice.http.replies import (
@@ -73,7 +65,7 @@ from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.ports import Clock
 from kvnode.security.tokens import Scope
-from kvnode.store import ReadOptions, WriteOptions
+from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
 from kvnode.work import await_callback
@@ -86,8 +78,6 @@ _QUERY_CACHE_SIZE: Final = 256
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
 CallerOrError = Caller | Exception | None
-#: A callback that receives the response, or None if the client has disconnected.
-_OnReply = Callable[[Reply | None], None]
 
 
 class MissedLocalRead(msgspec.Struct):
@@ -98,18 +88,6 @@ class MissedLocalRead(msgspec.Struct):
 
     options: ReadOptions
     deadline_s: float
-
-
-class _CreateCall(msgspec.Struct):
-    """The parsed headers and other state of a POST /documents, passed between its callbacks."""
-
-    request: Request
-    caller: Caller
-    session: Session
-    key: str | None
-    options: WriteOptions
-    effective_timeout_ms: int
-    done: _OnReply
 
 
 class DocumentApi:
@@ -132,7 +110,9 @@ class DocumentApi:
         #: Parses a query string.
         self.quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
         self._object_api = ObjectApi(service, replies, self.quorums, clock)
-        self._create_body_bytes_max = create_body_bytes_max(content_bytes_max)
+        self.creates = CreateApi(
+            service, replies, self._routing_hints, self.quorums, self.timeout_ms_max, clock
+        )
 
     async def respond(
         self,
@@ -148,7 +128,7 @@ class DocumentApi:
         method, headers, session, cors = request.method, request.headers, None, replies.cors
         if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
             # Only a traced create takes this path, because its span needs a coroutine.
-            return await await_callback(partial(self.create, exchange, caller, query))
+            return await await_callback(partial(self.creates.respond, exchange, caller, query))
         try:
             if isinstance(caller, Caller):
                 sessions = self._service.sessions
@@ -173,16 +153,8 @@ class DocumentApi:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = replies.error(error, headers, session)
-        return self.complete(reply, route, request, caller)
-
-    def complete(self, reply: Reply, route: str, request: Request, caller: CallerOrError) -> Reply:
-        """Label a response with its route, add CORS headers, and charge its size to the quota."""
-        reply.route, cors = route, self.replies.cors
-        if cors is not None and not reply.code:
-            reply.head += cors.lines(request.headers).encode()
-        if isinstance(caller, Caller) and caller.account is not None and request.method != "HEAD":
-            caller.account.charge(len(reply.body))
-        return reply
+        account = caller.account if isinstance(caller, Caller) else None
+        return replies.complete(reply, route, request, account)
 
     async def _read_or_delete(
         self,
@@ -285,82 +257,6 @@ class DocumentApi:
         reply = replies.document(document_id, found, session, by_key=True)
         return replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY else reply
 
-    def create(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
-        """Serve POST /documents, and pass the response to ``done``.
-
-        This is written with callbacks, which cost less CPU than a coroutine.
-        """
-        request, session = exchange.request, None
-        headers, body, effective_timeout_ms = request.headers, request.body, self.timeout_ms_max
-        try:
-            sessions = self._service.sessions
-            session = parse_session(headers, sessions) if SESSION in headers else Session()
-            require_json_body(headers)
-            if ACCEPT in headers:
-                require_json_accepted(headers)
-            key = idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None
-            options = self.quorums(query).write
-            if TIMEOUT_MS in headers:
-                effective_timeout_ms = timeout_ms(headers, effective_timeout_ms)
-        except Exception as error:  # noqa: BLE001 (see rule 2)
-            reply = self.replies.error(error, headers, session)
-            done(self.complete(reply, DOCUMENTS, request, caller))
-            return
-        call = _CreateCall(request, caller, session, key, options, effective_timeout_ms, done)
-        if isinstance(body, bytes) and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
-            self._on_body(call, body)
-        else:
-            exchange.read_body(
-                self._create_body_bytes_max,
-                partial(self._on_body, call),
-                _estimate_create_memory_bytes,
-            )
-
-    def _on_body(self, call: _CreateCall, body: bytes | Exception) -> None:
-        if not isinstance(body, bytes):
-            self._on_created(call, "", body)
-            return
-        caller, key = call.caller, call.key
-        if caller.account is not None:
-            caller.account.charge(len(body))
-        try:
-            fields, request_id = (
-                self._body_reader.create(body),
-                self.replies.new_create_request_id(),
-            )
-            if fields.idempotency_key:
-                key = _reconcile_keys(key, fields.idempotency_key)
-            new = new_document(fields, key)
-        except Exception as error:  # noqa: BLE001 (see rule 2)
-            self._on_created(call, "", error)
-            return
-        caller.documents.create(
-            new,
-            call.options,
-            self._now_s() + call.effective_timeout_ms / 1000,
-            call.session,
-            partial(log_fields, call.request.headers, request_id),
-            partial(self._on_created, call, request_id),
-        )
-
-    def _on_created(self, call: _CreateCall, request_id: str, result: Created | Exception) -> None:
-        headers, replies = call.request.headers, self.replies
-        if isinstance(result, Created):
-            try:
-                representation = PREFER in headers and wants_representation(headers)
-                reply = replies.created(result, call.session, request_id, representation)
-                if call.key is not None:
-                    tenant = call.caller.documents.tenant
-                    reply.head += self._routing_hints.line(result.document_id, tenant)
-            except Exception as error:  # noqa: BLE001 (see rule 2)
-                reply = replies.error(error, headers, call.session)
-        elif isinstance(result, ClientGone):
-            call.done(None)
-            return
-        else:
-            reply = replies.error(result, headers, call.session)
-        call.done(self.complete(reply, DOCUMENTS, call.request, call.caller))
-
     async def _bulk(
         self, exchange: Exchange, caller: Caller, session: Session, query: str
     ) -> Reply:
@@ -395,20 +291,3 @@ class DocumentApi:
 
     def _parse_query(self, query: str) -> Quorums:
         return self._service.documents.quorums(**parse_consistency(query) if query else {})
-
-
-def _reconcile_keys(in_header: str | None, in_body: str) -> str:
-    if in_header not in (None, in_body):
-        raise RequestRefused(
-            "invalid-header",
-            "Idempotency-Key differs from idempotency_key in the body; send only one",
-        )
-    return in_body
-
-
-def _estimate_create_memory_bytes(length: int) -> int:
-    """Estimate the memory to reserve for a create whose body has ``length`` bytes.
-
-    This covers the body, its content, the record and the RPC messages. Small creates reserve none.
-    """
-    return CONTENT_COPIES_IN_MEMORY * length if length > SMALL_CREATE_BODY_BYTES_MAX else 0

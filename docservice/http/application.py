@@ -67,6 +67,7 @@ class DocumentApplication:
         self._replies = replies
         self._proxies = Proxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
+        self._respond_to_create = self._api.creates.respond
         self._tracer, self._traces = tracer, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
@@ -98,7 +99,7 @@ class DocumentApplication:
                 if outcome is not None:
                     return outcome
             elif method == "POST" and route is DOCUMENTS:
-                return partial(self._api.create, exchange, caller, query)
+                return partial(self._respond_to_create, exchange, caller, query)
         return self._api.respond(exchange, route, path, query, caller)
 
     def _is_preflight(self, request: Request) -> bool:

@@ -159,7 +159,7 @@ class LocalReads:
             if self._read_histograms is not None:
                 self._read_histograms[_QUORUM_WITH_ONE_PEER].add(self._now_s() - started_s)
             reply = Reply(200, head, body, True)
-            done(self._api.complete(reply, route, exchange.request, caller))
+            done(self._api.replies.complete(reply, route, exchange.request, caller.account))
 
         self._local_replica.confirm(partition, stored_id, header, options, deadline_s, on_confirmed)
 

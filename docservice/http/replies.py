@@ -21,8 +21,8 @@ from docservice.http.cors import Cors
 from docservice.http.credentials import challenge
 from docservice.http.headers import trace_id
 from docservice.http.problems import MEDIA_TYPE, Problem, problem_of
-from docservice.http.server.messages import Headers, RequestRefused, Response
-from docservice.quotas import QuotaExceeded
+from docservice.http.server.messages import Headers, Request, RequestRefused, Response
+from docservice.quotas import Account, QuotaExceeded
 from docservice.session import Session, Tokens
 from kvnode import native
 from kvnode.attributes import decode_attributes
@@ -109,7 +109,7 @@ class ReplyWriter:
         log: Log,
         cors: Cors | None = None,
     ) -> None:
-        #: This class adds CORS headers to errors, and ``DocumentApi`` to all other responses.
+        #: ``error`` adds CORS headers to errors, and ``complete`` to all other responses.
         self.cors = cors
         self._tokens = tokens
         self._entropy = entropy
@@ -288,6 +288,17 @@ class ReplyWriter:
         return Reply(
             problem.status, head.encode(), body, code=problem.code, trace_id=problem.trace_id
         )
+
+    def complete(
+        self, reply: Reply, route: str, request: Request, account: Account | None
+    ) -> Reply:
+        """Label a response with its route, add CORS headers, and charge its size to the quota."""
+        reply.route = route
+        if self.cors is not None and not reply.code:
+            reply.head += self.cors.lines(request.headers).encode()
+        if account is not None and request.method != "HEAD":
+            account.charge(len(reply.body))
+        return reply
 
     def _retry_after(self, problem: Problem, seconds: int) -> str:
         if seconds:

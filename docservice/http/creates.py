@@ -1,0 +1,183 @@
+"""Serves POST /documents, under the rules of ``docservice.http.api``.
+
+A create passes through callbacks, which cost less CPU than a coroutine: ``CreateApi.respond``
+checks the headers, ``on_body`` passes the document to the service, and ``on_result`` responds.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from docservice.consistency import Quorums
+from docservice.documents import Created
+from docservice.http.bodies import (
+    SMALL_CREATE_BODY_BYTES_MAX,
+    BodyReader,
+    create_body_bytes_max,
+    new_document,
+)
+from docservice.http.headers import (
+    ACCEPT,
+    IDEMPOTENCY_KEY,
+    PREFER,
+    SESSION,
+    TIMEOUT_MS,
+    idempotency_key,
+    log_fields,
+    parse_session,
+    require_json_accepted,
+    require_json_body,
+    timeout_ms,
+    wants_representation,
+)
+from docservice.http.objects import CONTENT_COPIES_IN_MEMORY
+from docservice.http.replies import DOCUMENTS, Reply, ReplyWriter
+from docservice.http.routing import RoutingHints
+from docservice.http.server.messages import ClientGone, Exchange, Request, RequestRefused
+from docservice.service import Caller, Service
+from docservice.session import Session
+from kvnode.ports import Clock
+from kvnode.store import WriteOptions
+
+#: A callback that receives the response, or None if the client has disconnected.
+_OnReply = Callable[[Reply | None], None]
+
+
+class CreateApi:
+    """Serves POST /documents, and holds the state that all such requests share.
+
+    Args:
+        quorums: Parses a query string.
+    """
+
+    def __init__(
+        self,
+        service: Service,
+        replies: ReplyWriter,
+        routing_hints: RoutingHints,
+        quorums: Callable[[str], Quorums],
+        timeout_ms_max: int,
+        clock: Clock,
+    ) -> None:
+        self.replies: Final = replies
+        self.routing_hints: Final = routing_hints
+        self.body_reader: Final = BodyReader()
+        self.now_s: Final = clock.monotonic_s
+        self._service = service
+        self._quorums = quorums
+        self._default_write_options = quorums("").write
+        self._timeout_ms_max = timeout_ms_max
+        self._body_bytes_max = create_body_bytes_max(service.documents.content_bytes_max)
+
+    def respond(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
+        """Create the document in a request, and pass the response to ``done``."""
+        request, replies, session = exchange.request, self.replies, None
+        headers, body = request.headers, request.body
+        try:
+            session = (
+                parse_session(headers, self._service.sessions) if SESSION in headers else Session()
+            )
+            require_json_body(headers)
+            if ACCEPT in headers:
+                require_json_accepted(headers)
+            call = _CreateCall(
+                self,
+                request,
+                caller,
+                session,
+                idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None,
+                self._quorums(query).write if query else self._default_write_options,
+                timeout_ms(headers, self._timeout_ms_max)
+                if TIMEOUT_MS in headers
+                else self._timeout_ms_max,
+                replies.new_create_request_id(),
+                done,
+            )
+        except Exception as error:  # noqa: BLE001 (every exception becomes a response)
+            reply = replies.error(error, headers, session)
+            done(replies.complete(reply, DOCUMENTS, request, caller.account))
+            return
+        if type(body) is bytes and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
+            call.on_body(body)
+        else:
+            exchange.read_body(self._body_bytes_max, call.on_body, _estimate_create_memory_bytes)
+
+
+class _CreateCall(msgspec.Struct):
+    """One POST /documents whose headers are valid.
+
+    Its methods serve as the callbacks, because a bound method is cheaper than a ``partial``.
+    """
+
+    api: CreateApi
+    request: Request
+    caller: Caller
+    session: Session
+    key_in_header: str | None
+    options: WriteOptions
+    timeout_ms: int
+    request_id: str
+    done: _OnReply
+
+    def on_body(self, body: bytes | Exception) -> None:
+        """Decode the complete body, and pass its document to the service."""
+        if not isinstance(body, bytes):
+            self.on_result(body)
+            return
+        api, caller, key = self.api, self.caller, self.key_in_header
+        if caller.account is not None:
+            caller.account.charge(len(body))
+        try:
+            fields = api.body_reader.create(body)
+            if fields.idempotency_key:
+                key = _reconcile_keys(key, fields.idempotency_key)
+            new = new_document(fields, key)
+        except Exception as error:  # noqa: BLE001 (every exception becomes a response)
+            self.on_result(error)
+            return
+        deadline_s = api.now_s() + self.timeout_ms / 1000
+        caller.documents.create(
+            new, self.options, deadline_s, self.session, self.log_fields, self.on_result
+        )
+
+    def on_result(self, result: Created | Exception) -> None:
+        """Respond with the created document's metadata, or with an error."""
+        request, replies = self.request, self.api.replies
+        headers = request.headers
+        if isinstance(result, Created):
+            try:
+                representation = PREFER in headers and wants_representation(headers)
+                reply = replies.created(result, self.session, self.request_id, representation)
+                if self.key_in_header is not None:
+                    tenant = self.caller.documents.tenant
+                    reply.head += self.api.routing_hints.line(result.document_id, tenant)
+            except Exception as error:  # noqa: BLE001 (every exception becomes a response)
+                reply = replies.error(error, headers, self.session)
+        elif isinstance(result, ClientGone):
+            self.done(None)
+            return
+        else:
+            reply = replies.error(result, headers, self.session)
+        self.done(replies.complete(reply, DOCUMENTS, request, self.caller.account))
+
+    def log_fields(self) -> dict[str, str | None]:
+        """Return the fields that identify this request in the log."""
+        return log_fields(self.request.headers, self.request_id)
+
+
+def _reconcile_keys(in_header: str | None, in_body: str) -> str:
+    if in_header not in (None, in_body):
+        raise RequestRefused(
+            "invalid-header",
+            "Idempotency-Key differs from idempotency_key in the body; send only one",
+        )
+    return in_body
+
+
+def _estimate_create_memory_bytes(length: int) -> int:
+    """Estimate the memory to reserve for a create whose body has ``length`` bytes.
+
+    This covers the body, its content, the record and the RPC messages. Small creates reserve none.
+    """
+    return CONTENT_COPIES_IN_MEMORY * length if length > SMALL_CREATE_BODY_BYTES_MAX else 0

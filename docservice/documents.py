@@ -33,6 +33,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -64,6 +65,7 @@ from kvnode.record import (
     region_tag,
 )
 from kvnode.store import (
+    AckCounts,
     DocumentStore,
     Done,
     EncodedRecords,
@@ -93,6 +95,7 @@ from kvnode.work import run_concurrently
 
 #: A document to create, with the session and the origin of its request.
 _CreateItem = tuple[NewDocument, Session, Origin]
+_new_document_of_item: Final = itemgetter(0)
 
 #: The tenant of clients without a token, and of documents that predate tenants.
 DEFAULT_TENANT: Final = ""
@@ -160,7 +163,7 @@ class ContentTooLarge(StoreError):
         super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
 
 
-class Created(msgspec.Struct, frozen=True, gc=False):
+class Created(msgspec.Struct, frozen=True):
     """The result of a successful create.
 
     ``replayed`` is true if an earlier request with the same key had already created the document.
@@ -168,7 +171,7 @@ class Created(msgspec.Struct, frozen=True, gc=False):
 
     document_id: DocumentId
     create: Create
-    stored: Stored
+    stored: AckCounts
     replayed: bool
 
 
@@ -290,7 +293,7 @@ class DocumentService:
         if not is_short_text(new):
             new = with_canonical_content(new)
         creation = new, session, origin
-        if isinstance(new.content, str):
+        if type(new.content) is str:
             self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
         elif len(new.content) <= V1_CONTENT_BYTES_MAX:
             self._store.batch(
@@ -348,26 +351,22 @@ class DocumentService:
         The documents must have passed through ``with_canonical_content``, and have the same record
         version.
         """
-        wanted, accepted, rejections = [], [], []
-        for index, creation in enumerate(creations):
-            rejection = self._early_rejection(creation[0], creation[1])
-            if rejection is None:
-                wanted.append(creation[0])
-                accepted.append(creation)
-            else:
-                rejections.append((index, rejection))
+        rejections = {}
+        # Short text without a key is never rejected early.
+        if options.keyed or not isinstance(creations[0][0].content, str):
+            rejections = {
+                index: rejection
+                for index, (new, session, _) in enumerate(creations)
+                if (rejection := self._early_rejection(new, session)) is not None
+            }
+        if rejections:
+            creations = [item for index, item in enumerate(creations) if index not in rejections]
         results: list[Created | StoreError] = []
-        if wanted:
-            flat, built = self._build_ids_and_records(wanted)
+        if creations:
+            flat, built = self._build_ids_and_records([*map(_new_document_of_item, creations)])
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
-            events = self._events
-            if isinstance(stored, UniformResults):
-                stored = stored.of([create for _, create in built])
-                if events is not None and events.skip_if_rate_limited(len(built)):
-                    events = None
-            finish = partial(self._finish_create, events, self._wall_ms())
-            results = list(map(finish, accepted, built, stored))
-        for index, rejection in rejections:
+            results = self._finish_creates(creations, built, stored)
+        for index, rejection in rejections.items():
             results.insert(index, rejection)
         return results
 
@@ -405,28 +404,31 @@ class DocumentService:
             self.mask,
         )
 
-    def _finish_create(
+    def _finish_creates(
         self,
-        events: DocumentEvents | None,
-        now_ms: int,
-        creation: _CreateItem,
-        built: tuple[DocumentId, Create],
-        result: Result,
-    ) -> Created | StoreError:
-        """Convert a write's result to ``Created``, update the session, and log the create."""
-        (_, session, origin), (document_id, wanted) = creation, built
-        if not isinstance(result, Stored):
-            if isinstance(result, KeyDeleted):
+        creations: list[_CreateItem],
+        built: list[tuple[DocumentId, Create]],
+        stored: Sequence[Result],
+    ) -> list[Created | StoreError]:
+        """Convert a batch's write results to ``Created``, update the sessions, and log creates."""
+        events, now_ms = self._events, self._wall_ms()
+        results: list[Created | StoreError]
+        if isinstance(stored, UniformResults):
+            results = [Created(document_id, create, stored, False) for document_id, create in built]
+            if events is not None and events.skip_if_rate_limited(len(built)):
+                events = None
+        else:
+            results = list(map(_to_create_result, built, stored))
+        for (_, session, origin), (document_id, _), result in zip(
+            creations, built, results, strict=True
+        ):
+            if isinstance(result, Created):
+                self._record_in_session(session, document_id, result.create, now_ms)
+                if events is not None and not result.replayed:
+                    events.created(self.tenant, document_id, result.create, result.stored, origin)
+            elif isinstance(result, KeyDeleted):
                 session.note(document_id, self._deleted_entry(None))
-            return result
-        # If the key was used before, this is the original document.
-        create = result.record.create
-        assert create is not None
-        self._record_in_session(session, document_id, create, now_ms)
-        replayed = result.replayed or create.created_at_ms != wanted.created_at_ms
-        if events is not None and not replayed:
-            events.created(self.tenant, document_id, result, origin)
-        return Created(document_id, create, result, replayed)
+        return results
 
     async def rewrite_to_quorum(
         self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
@@ -649,6 +651,17 @@ class DocumentService:
     def _may_be_purged(self, known: SessionEntry) -> bool:
         """Whether a session entry is so old that its document may already have been purged."""
         return self._clock.wall_ms() > known.until_ms + self._clock_skew_ms
+
+
+def _to_create_result(built: tuple[DocumentId, Create], result: Result) -> Created | StoreError:
+    """Convert the result of writing a new document to ``Created``, unless it is an error."""
+    if not isinstance(result, Stored):
+        return result
+    # If the key was used before, the stored create is the original document.
+    (document_id, submitted), create = built, result.record.create
+    assert create is not None
+    replayed = result.replayed or create.created_at_ms != submitted.created_at_ms
+    return Created(document_id, create, result, replayed)
 
 
 def _with_keyed_flag(options: WriteOptions) -> WriteOptions:

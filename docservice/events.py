@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock
 from kvnode.record import NEVER_MS, Create
-from kvnode.store import Stored
+from kvnode.store import AckCounts, Stored
 from kvnode.topology.ids import format_document_id
 
 #: Returns log fields that identify a request. It is called only if a line is written, and fields
@@ -42,14 +42,14 @@ class DocumentEvents:
         """
         return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 
-    def created(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
+    def created(
+        self, tenant: str, document_id: bytes, create: Create, acks: AckCounts, origin: Origin
+    ) -> None:
         """Log an acknowledged create."""
         unlogged = self._create_log_sampler.admit(self._now_s())
         if unlogged is not None:
-            fields = _common_log_fields(tenant, document_id, stored, origin, unlogged)
-            self._log.info(
-                "document.created", **fields, **_size_and_expiry_fields(stored.record.create)
-            )
+            fields = _common_log_fields(tenant, document_id, acks, origin, unlogged)
+            self._log.info("document.created", **fields, **_size_and_expiry_fields(create))
 
     def deleted(
         self,
@@ -70,19 +70,18 @@ class DocumentEvents:
 
 
 def _common_log_fields(
-    tenant: str, document_id: bytes, stored: Stored, origin: Origin, unlogged: int
+    tenant: str, document_id: bytes, acks: AckCounts, origin: Origin, unlogged: int
 ) -> dict[str, object]:
     optional = {**origin(), "tenant": tenant, "unlogged": unlogged}
     return {
         "document": format_document_id(document_id),
-        "acks": stored.acked,
-        "hints": stored.hints,
+        "acks": acks.acked,
+        "hints": acks.hints,
         **{name: value for name, value in optional.items() if value},
     }
 
 
-def _size_and_expiry_fields(create: Create | None) -> dict[str, int]:
-    assert create is not None
+def _size_and_expiry_fields(create: Create) -> dict[str, int]:
     if create.expires_at_ms == NEVER_MS:
         return {"size_bytes": len(create.content)}
     return {"size_bytes": len(create.content), "expires_at_ms": create.expires_at_ms}

@@ -152,12 +152,9 @@ class UniformResults(Sequence[Stored]):
     def __getitem__(self, index: int) -> Stored:  # type: ignore[override]
         return Stored(self._records[index][1], self.acked, self.required, self.copies, self.hints)
 
-    def of(self, creates: Sequence[Create]) -> list[Stored]:
-        """Build a ``Stored`` for each of ``creates``, which avoids decoding the batch's records."""
-        acked, required, copies = self.acked, self.required, self.copies
-        return [Stored(Record(create), acked, required, copies, 0) for create in creates]
 
-
+#: A result that has the acknowledgement counts ``acked``, ``required``, ``copies`` and ``hints``.
+AckCounts = Stored | UniformResults
 #: The outcome of one write in a batch. An error is returned here instead of being raised.
 Result = Stored | StoreError
 #: A function that reads a document as ``DocumentStore.read`` does, perhaps from fewer nodes.

@@ -34,7 +34,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce
 from hashlib import blake2b
-from itertools import chain
+from itertools import starmap
 from operator import xor
 from typing import Final
 
@@ -203,10 +203,13 @@ class HashForest:
     def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[Bucket, int]]]:
         """Return the new digests of the leaves and buckets that changed since the last call."""
         self._apply_pending_headers()
-        leaves = [(tail, self._leaves[tail]) for tail in self._changed_leaves]
-        buckets = [(bucket, self._buckets.get(bucket, 0)) for bucket in self._changed_buckets]
-        self._changed_leaves.clear()
-        self._changed_buckets.clear()
+        # This runs for every commit, so it loops in C, and skips buckets if none have changed.
+        tails, buckets = self._changed_leaves, []
+        leaves = [*zip(tails, map(self._leaves.__getitem__, tails), strict=True)]
+        tails.clear()
+        if self._changed_buckets:
+            buckets = [(bucket, self._buckets.get(bucket, 0)) for bucket in self._changed_buckets]
+            self._changed_buckets.clear()
         return leaves, buckets
 
     def pack_leaves(self, first: int, count: int) -> bytes:
@@ -358,12 +361,10 @@ class LeafLog:
         ):
             self._write_snapshot(forest)
             return
-        packed = struct.pack(f">{'HQ' * len(changed)}", *chain.from_iterable(changed))
-        self._used_slots[self._last_batch_number % SLOTS] = None
-        self._engine.put(
-            leaf_change_key(self._last_batch_number % SLOTS),
-            _BATCH_NUMBER_ROW.pack(self._last_batch_number) + packed,
-        )
+        number = self._last_batch_number
+        packed = b"".join(starmap(_LEAF_CHANGE_ROW.pack, changed))
+        self._used_slots[number % SLOTS] = None
+        self._engine.put(leaf_change_key(number % SLOTS), _BATCH_NUMBER_ROW.pack(number) + packed)
 
     def _write_snapshot(self, forest: HashForest) -> None:
         self._snapshot_number, self._changes_since_snapshot = self._last_batch_number, 0

@@ -108,7 +108,7 @@ async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees
         return await store_read(document_id, options, deadline_s)
 
     def confirm(_partition, _document_id, _header, options, deadline_s, done):
-        calls.append((replace(options, started="the request"), deadline_s))
+        calls.append((replace(options, sent_confirmation="the request"), deadline_s))
         served.clock.ahead_s += 0.5
         served.store.read = read
         asyncio.get_running_loop().call_soon(done, calls[0][0])

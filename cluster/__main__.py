@@ -182,7 +182,11 @@ def stele(
     context: typer.Context,
     cluster: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Cluster directory. May precede or follow the command."),
+        typer.Option(
+            metavar="DIR",
+            help="Directory of the cluster to use (default: var). You can also put this option "
+            "after the command.",
+        ),
     ] = None,
     _: Annotated[
         bool,

@@ -58,7 +58,7 @@ OPERATOR_FILE: Final = "operator.stele"
 #: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
 _REPLACED_DIRECTORY_PREFIX: Final = "replaced-"
-_MANAGED_ENTRIES: Final = (
+_NAMES_CREATED_BY_STELE: Final = (
     *(_CLUSTER_FILE, _UNFINISHED_CLUSTER_FILE, _REWRITTEN_CLUSTER_FILE, _SECRET_FILE),
     *("nodes", "log", "run"),
 )
@@ -158,7 +158,7 @@ class ClusterDirectory:
     def edge_config_file(self) -> Path:
         return self.root / "run" / "edge.json"
 
-    def command_line_path(self, name: str) -> Path:
+    def identifying_path(self, name: str) -> Path:
         """Return the path that appears in a process's command line, and so identifies the process.
 
         For a node this is its data directory, and for the load balancer its configuration file.
@@ -253,7 +253,7 @@ class ClusterDirectory:
         assert not self.has_cluster()
         unfinished = self.root / _UNFINISHED_CLUSTER_FILE
         present = [] if unfinished.exists() else [path.name for path in _list_entries(self.root)]
-        if present and set(present) <= set(_MANAGED_ENTRIES):
+        if present and set(present) <= set(_NAMES_CREATED_BY_STELE):
             raise UsageError(
                 f"{self.root} has {' and '.join(present)} but no {_CLUSTER_FILE}. Restore that "
                 "file, or delete the directory if you do not need its documents."
@@ -263,7 +263,7 @@ class ClusterDirectory:
                 f"{self.root} is not empty and holds no cluster. Pass an empty or new directory "
                 "with --var DIR."
             )
-        for name in _MANAGED_ENTRIES:
+        for name in _NAMES_CREATED_BY_STELE:
             _remove(self.root / name)
         write_synced(unfinished, render_cluster_file(settings))
         for name in ("nodes", "log", "run"):
@@ -299,7 +299,7 @@ class ClusterDirectory:
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         kept = [path.resolve() for path in paths if path.is_symlink() and path.exists()]
         # The cluster file goes last, so that an interrupted removal can be repeated.
-        for name in reversed(_MANAGED_ENTRIES):
+        for name in reversed(_NAMES_CREATED_BY_STELE):
             _remove(self.root / name)
         # The directory stays if it has other files or is a mount point.
         with suppress(OSError):

@@ -79,7 +79,7 @@ class NodeUsage(NamedTuple):
     rebuild_s: float
 
     @property
-    def limit_fractions(self) -> dict[str, float]:
+    def utilisation_by_resource(self) -> dict[str, float]:
         """The usage of each limited resource as a fraction of its limit, highest first."""
         fractions = {
             "CPU": self.cores / CPU_UTILISATION_MAX,
@@ -91,7 +91,7 @@ class NodeUsage(NamedTuple):
 
     @property
     def is_within_limits(self) -> bool:
-        return max(self.limit_fractions.values()) <= 1
+        return max(self.utilisation_by_resource.values()) <= 1
 
 
 class Plan(NamedTuple):
@@ -107,7 +107,7 @@ class Plan(NamedTuple):
 def plan(workload: Workload) -> Plan:
     """Return the smallest deployment for a workload: fewest clusters, then fewest nodes."""
     nodes_max = NODES_MAX // workload.regions
-    highest_share = max(node_usage(workload, nodes_max).limit_fractions.values())
+    highest_share = max(node_usage(workload, nodes_max).utilisation_by_resource.values())
     # Sharding does not divide the idle load, so a few more clusters may be needed.
     for clusters in count(max(1, int(highest_share))):
         part = workload.per_cluster(clusters)

@@ -529,7 +529,9 @@ async def compare(
     """
     manifest, differences = backup.manifest, Differences()
     if reason := describe_cluster_mismatch(backup.storage, manifest, nodes.cluster_info):
-        raise BackupError(f"{reason}. Choose the cluster that was backed up with --cluster.")
+        raise BackupError(
+            f"{reason}. Use --cluster to select the cluster that this backup was taken from."
+        )
     index = Index(backup.storage, manifest.layers)
     known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_MS
 

@@ -34,7 +34,7 @@ def storage_at(location: Location) -> Storage:
         if error.name not in _S3_PACKAGES:
             raise
         raise BackupError(
-            f"{location} needs the s3 extra, which is not installed. Run `pip install '.[s3]'` in "
-            "a checkout of Stele."
+            f"{location} needs S3 support (the s3 extra), which is not installed. Run `pip "
+            "install '.[s3]'` in a checkout of Stele."
         ) from error
     return S3(bucket, prefix)

@@ -128,8 +128,8 @@ def describe_cluster_mismatch(
     ):
         return ""
     return (
-        f"{storage} has a backup of cluster {manifest.cluster_id}, whose id, secret or "
-        f"partitioning differs from this cluster's ({cluster_info.cluster_id})"
+        f"{storage} has a backup of cluster {manifest.cluster_id}, which does not match this "
+        f"cluster ({cluster_info.cluster_id}): the id, secret or partitioning differs"
     )
 
 
@@ -175,7 +175,10 @@ def read_manifest(location: Location) -> Manifest | None:
         )
     for file in manifest.files():
         if file.name.startswith("/") or ".." in Path(file.name).parts:
-            raise BackupError(f"{path} names a file outside the backup: {file.name!r}.")
+            raise BackupError(
+                f"{path} names a file outside the backup: {file.name!r}. The manifest is corrupt "
+                "or was edited; use another copy of the backup."
+            )
     return manifest
 
 

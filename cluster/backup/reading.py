@@ -215,7 +215,10 @@ def _extract_member(members: tarfile.TarFile, member: tarfile.TarInfo, directory
     # Before Python 3.11.4, ``tarfile`` follows names and links out of the target directory.
     name = member.name.lstrip("/")
     if ".." in Path(name).parts:
-        raise BackupError(f"the input has a path outside the backup: {member.name!r}.")
+        raise BackupError(
+            f"the tar archive has a path outside the backup: {member.name!r}. Use an archive that "
+            "Stele wrote."
+        )
     source = members.extractfile(member) if member.isreg() else None
     if source is not None:
         path = directory / name

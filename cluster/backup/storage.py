@@ -152,7 +152,7 @@ class Directory(Storage):
             except OSError as error:
                 raise BackupError(
                     f"{self} can't be locked ({error.strerror}); mount the share with locking "
-                    "enabled, or back up to a local disk and copy that."
+                    "enabled, or back up to a local disk and copy the backup afterwards."
                 ) from error
             yield
         finally:

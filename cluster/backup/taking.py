@@ -59,7 +59,7 @@ _READ_ATTEMPTS: Final = 2
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _LOCK_WAIT_S: Final = 300.0
 #: The files that an interrupted first run may leave, including runs of older releases.
-_LEFTOVER_SUFFIXES: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
+_INTERRUPTED_RUN_FILE_SUFFIXES: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
 
 
 class RunResult(msgspec.Struct, frozen=True):
@@ -175,9 +175,13 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Mani
     if manifest is None:
         names = storage.top_level_names()
         if any(
-            not name.startswith(".") and not name.endswith(_LEFTOVER_SUFFIXES) for name in names
+            not name.startswith(".") and not name.endswith(_INTERRUPTED_RUN_FILE_SUFFIXES)
+            for name in names
         ):
-            raise BackupError(f"{storage} is not empty and has no backup; choose a new location.")
+            raise BackupError(
+                f"{storage} is not empty, and its files are not a backup; choose an empty or new "
+                "location."
+            )
         return Manifest(
             1,
             cluster_info.cluster_id,

@@ -49,7 +49,8 @@ def backup(
         list[str],
         typer.Argument(
             metavar="[verify] TARGET",
-            help="A directory, s3://BUCKET/PREFIX, or - to write a tar file to standard output.",
+            help="Location of the backup: a directory or s3://BUCKET/PREFIX. Use - to write a "
+            "tar file to standard output.",
         ),
     ],
     deletions: Annotated[bool, typer.Option("--deletions", hidden=True)] = False,  # noqa: ARG001
@@ -62,9 +63,9 @@ def backup(
 ) -> None:
     """Back up a running cluster, or verify a backup.
 
-    Backups are incremental. The first backup to a TARGET copies all documents. Later backups add
-    the changes, and remove the content of erased and expired documents. After an interruption, run
-    the same command to continue.
+    Backups are incremental. The first backup to a TARGET copies all documents. Later backups to the
+    same TARGET add only the changes. They also remove erased and expired content from it. After an
+    interruption, run the same command to continue.
 
     `stele backup verify TARGET` checks the backup's checksums.
     """
@@ -116,7 +117,10 @@ def _back_up_to_stdout(settings: ClusterSettings, console: Console) -> tuple[Sto
             stream.finish()
             return stream, result
     except BrokenPipeError as error:
-        raise CommandError("the pipe was closed before the backup was complete.") from error
+        raise CommandError(
+            "the pipe was closed before the backup was complete. Check the program that reads "
+            "it, and run the backup again."
+        ) from error
 
 
 @contextmanager

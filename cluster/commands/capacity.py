@@ -38,7 +38,7 @@ def capacity(
     plan = sizing.plan(sizing.Workload(reads, writes, documents, regions, copies, size))
     use, shares, nodes = (
         plan.usage,
-        plan.usage.limit_fractions,
+        plan.usage.utilisation_by_resource,
         plan.clusters * plan.nodes * regions,
     )
     value = {

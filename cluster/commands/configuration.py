@@ -130,8 +130,8 @@ def configure_edge(
         key_path = str(Path(certificate).with_suffix(".key"))
         if secure.key not in (certificate, key_path):
             raise UsageError(
-                f"HAProxy expects the key in {key_path}. Copy it there, and pass that path as "
-                "--key."
+                f"HAProxy expects the key in {key_path}, next to the certificate. Copy the "
+                "private key there, and pass that path as --key."
             )
     text = haproxy_configuration(settings, secure)
     call.write({"configuration": text}, text)

@@ -42,7 +42,7 @@ KeyOption = Annotated[
     str | None,
     typer.Option(
         metavar="KEY",
-        help="Select the document by its key instead of its id.",
+        help="Select the document by its key (as in `stele put --key`) instead of its id.",
         callback=decode_key_as_utf_8,
     ),
 ]
@@ -124,8 +124,10 @@ def rm(
 ) -> None:
     """Delete documents.
 
-    It is not an error if a document is unknown or already deleted. A deleted key cannot be used for
-    a new document for 30 days (by default), even if it had no document before.
+    It is not an error if a document is unknown or already deleted.
+
+    A deleted document's key cannot be reused for 30 days (by default). --key blocks the key for
+    that time even if no document has it.
     """
     _check_id_or_key(documents, key)
     with explain_client_errors("it is safe to repeat the command"):

@@ -31,7 +31,9 @@ def erase(
     key: Annotated[
         str | None,
         typer.Option(
-            "--key", metavar="KEY", help="Select the document by its key instead of its id."
+            "--key",
+            metavar="KEY",
+            help="Select the document by its key (as in `stele put --key`) instead of its id.",
         ),
     ] = None,
     tenant: TenantOption = "",
@@ -44,8 +46,8 @@ def erase(
 ) -> None:
     """Erase a document from every node's files now, and print a receipt.
 
-    This cannot be undone. It also works for a document that is already deleted or has expired. Each
-    backup keeps the content until you next run `stele backup` for it.
+    This cannot be undone. It also works for a document that is already deleted or has expired. An
+    existing backup keeps the content until you update that backup with `stele backup`.
 
     Exits with code 1 if some node has not confirmed the erasure. It is safe to run the command
     again.
@@ -108,7 +110,7 @@ def _describe_remaining_steps(node: NodeReceipt) -> list[str]:
                 f"{node.node} is unreachable ({node.reason}). Repeat this command when it is up."
             ]
         case "failed":
-            return [f"{node.node} failed: {node.reason}. Then repeat this command."]
+            return [f"{node.node} failed: {node.reason}. Fix that, then repeat this command."]
         case "running":
             return [f"{node.node} is still rewriting files. Repeat with a longer --timeout-s."]
     return [
@@ -120,8 +122,12 @@ def _describe_remaining_steps(node: NodeReceipt) -> list[str]:
 
 def _describe_backup_retention(receipt: Receipt) -> str:
     latest = receipt.last_backup_at
-    known = f"The latest is from {latest}." if latest else "The cluster has no record of any."
-    return f"Backups keep the document until the next `stele backup` to each of them. {known}"
+    known = (
+        f"The latest backup is from {latest}."
+        if latest
+        else "The cluster has no record of any backup."
+    )
+    return f"Backups keep the document until you update each of them with `stele backup`. {known}"
 
 
 def _format_receipt(receipt: Receipt, pending: Sequence[str]) -> list[Printable]:

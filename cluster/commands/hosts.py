@@ -58,7 +58,10 @@ CertificateNamesOption = Annotated[
     ),
 ]
 PerHostOption = Annotated[
-    int, typer.Option("--per-host", help="Nodes per host. Each node uses about one core.")
+    int,
+    typer.Option(
+        "--per-host", help="Number of nodes to run on each host. Each node uses about one core."
+    ),
 ]
 
 
@@ -83,8 +86,8 @@ def new(
     port_base: Annotated[
         int,
         typer.Option(
-            help="HTTP port for clients. Nodes also use this port + 1000 for RPC, and + 2000 for "
-            "the admin API and metrics."
+            help="HTTP port for clients. Two more ports are derived from it: 1000 higher for "
+            "traffic between nodes, and 2000 higher for the admin API and metrics."
         ),
     ] = PORT_BASE_DEFAULT,
     config: ConfigOption = None,
@@ -103,18 +106,20 @@ def new(
         typer.Option(
             "--same-ca",
             help="With --like, also reuse the old cluster's certificate authority, so that old "
-            "and new nodes trust each other. Never use this option when you test a restore.",
+            "and new nodes trust each other. Never use this option to test a restore, because "
+            "the test nodes could then connect to the real cluster.",
         ),
     ] = False,
     name: CertificateNamesOption = None,
 ) -> None:
     """Create the configuration files and certificates for a secure cluster.
 
-    The command writes a certificate authority, one node file for each host, and an operator file
-    with your admin credentials. It does not start any nodes.
+    The command creates a certificate authority. For each host it writes a node file, which has that
+    host's settings and credentials. It also writes operator.stele, which has your admin
+    credentials. It does not start any nodes.
 
-    With --from, it converts a local cluster. The nodes keep their names, settings and documents.
-    They stay on this host unless you pass --node.
+    With --from, it converts an existing local cluster into a secure one. The nodes keep their
+    names, settings and documents. They stay on this host unless you pass --node.
     """
     specs = [parse_host_spec(spec) for spec in node or ()]
     if same_ca and like is None:
@@ -149,9 +154,8 @@ def new(
     if like is not None:
         restore = ClusterDirectory(directory).command("stele restore BACKUP").strip("`")
         lines.append(
-            "\nThe old cluster's tokens are valid here too, and its revocations are in its "
-            "backup.\n"
-            f"Restore that backup before you let clients in:\n\n  {restore}"
+            "\nThe old cluster's tokens are valid here too, even revoked ones until its backup "
+            f"is restored.\nRestore that backup before you let clients in:\n\n  {restore}"
         )
     call.finish({"directory": str(directory), "files": entries}, *lines)
 
@@ -287,12 +291,14 @@ def renew(
     This works even if the certificates have expired. If you name no NODE, the command renews the
     certificates of all nodes and your own operator certificate.
 
-    The certificates keep their additional host names, unless you pass new ones with --name. Exits
-    with code 1 if a node could not be reached.
+    Host names that you added earlier with --name stay in the certificates. To replace them, pass
+    --name again. Exits with code 1 if a node could not be reached.
     """
     cluster_files = ClusterFiles(call.var)
     if nodes and name:
-        raise UsageError("--name applies to all nodes. Omit the NODE arguments.")
+        raise UsageError(
+            "--name applies to all nodes, so it cannot be combined with NODE arguments. Omit them."
+        )
     if nodes and region:
         raise UsageError("--region cannot be combined with NODE arguments. Omit one of them.")
     if region and region not in (regions := call.var.settings().region_names):

@@ -208,8 +208,8 @@ def show_trace(
         list[str] | None,
         typer.Option(
             "--at",
-            help="Also fetch traces from a document service that runs separately from the nodes. "
-            "Give the address of its operations port.",
+            help="Also fetch traces from a standalone API server (`python -m docservice`). Give "
+            "that server's host and its --ops-port.",
             metavar="HOST:PORT",
         ),
     ] = None,

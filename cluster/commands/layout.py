@@ -123,7 +123,8 @@ def stage(
 ) -> None:
     """Prepare to add, remove or reweight nodes, without moving data yet.
 
-    The change is added to any that are already staged. Start them all with `stele layout commit`.
+    This command only records (stages) the change. You can stage several changes, and then start
+    them together with `stele layout commit`.
     """
     weights, new_weight = _parse_weights(weight or [])
     if new_weight is not None and not add:
@@ -213,7 +214,7 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
     if region in changes.gone_regions(settings):
         region_node_ids = " ".join(node.id for node in settings.region_nodes(region))
         raise CommandError(
-            f"region {region} was declared gone, so there is no data to hand over. Remove its "
+            f"region {region} was declared gone, so its nodes have no data to move. Remove its "
             f"nodes with `stele forget {region_node_ids}`."
         )
     view = jobs.current_layout(settings, region)

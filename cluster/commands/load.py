@@ -77,7 +77,7 @@ WithIdsOption = Annotated[
     bool,
     typer.Option(
         "--with-ids",
-        help="Load files that were exported with --with-ids, and preserve the documents' ids and "
+        help="Load the output of `stele export --with-ids`, and preserve the documents' ids and "
         "timestamps.",
     ),
 ]
@@ -107,7 +107,8 @@ def load(
         typer.Option(
             min=1,
             max=CONTENT_BYTES_MAX,
-            help="Reject documents larger than this (default: the cluster's size limit).",
+            help="Reject documents larger than this many bytes (default: the cluster's size "
+            "limit).",
         ),
     ] = None,
     keep_equal: Annotated[
@@ -141,8 +142,8 @@ def load(
 
     A JSON file holds an array of objects, or one object per line. Each object has the field
     "content", and optionally "idempotency_key" (or "key") and "ttl_seconds" (or "ttl"). A CSV or
-    TSV file has columns with these names. In a fortune file, documents are separated by lines that
-    contain only %.
+    TSV file has columns with these names. In a file for the Unix program fortune, documents are
+    separated by lines that contain only %.
 
     With --format text or --format binary, each file is one document. With --format lines, each line
     is one document.

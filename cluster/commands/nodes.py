@@ -33,8 +33,8 @@ def up(
     port_base: Annotated[
         int | None,
         typer.Option(
-            help="Number from which all ports are derived, when creating a cluster (default: "
-            "8000, which puts the first node on port 8101)."
+            help="Base for all port numbers, when creating a cluster (default: 8000). With the "
+            "default, the first node listens on port 8101."
         ),
     ] = None,
     regions: Annotated[
@@ -139,7 +139,7 @@ def stop(
 ) -> None:
     """Stop the named nodes of a local cluster gracefully.
 
-    The load balancer stops sending requests to each node before it shuts down.
+    Each node is taken out of the load balancer's rotation first, and then shut down.
     """
     _require_local(call, "stop", nodes)
     launch.stop(call.var, nodes, call.console, kill=kill)

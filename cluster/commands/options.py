@@ -118,7 +118,7 @@ ClusterDirectoryOption = Annotated[
         "--var",
         "--cluster",
         envvar=["STELE_CLUSTER", "STELE_VAR"],
-        help="The cluster's directory, or an operator file such as operator.stele.",
+        help="The cluster to use: its directory, or your credentials file for it (operator.stele).",
         metavar="DIR",
         callback=_resolve_cluster_option,
     ),
@@ -214,7 +214,11 @@ NodeArgument = Annotated[
 ]
 OptionalNodesArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[NODE...]", help="Node ids, such as a2.", autocompletion=complete_node),
+    typer.Argument(
+        metavar="[NODE...]",
+        help="Node ids, such as a2 (default: all).",
+        autocompletion=complete_node,
+    ),
 ]
 ShowAllOption = Annotated[
     bool,

@@ -106,7 +106,9 @@ def show_backup_age(
     max_age_h: Annotated[
         float | None,
         typer.Option(
-            "--max-age", metavar="HOURS", help="Exit with code 1 if the backup is older than this."
+            "--max-age",
+            metavar="HOURS",
+            help="Exit with code 1 if the backup is older than this many hours.",
         ),
     ] = None,
 ) -> None:

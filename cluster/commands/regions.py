@@ -51,9 +51,9 @@ def declare_gone(
         )
         raise CommandError(
             f"{still_running}region {region} would lose all documents that it has not replicated "
-            "yet. Its nodes stop serving once they learn of the declaration; until then their "
-            "clients may still read documents that other regions have deleted. To proceed, run "
-            f"`stele region gone --yes {region}`."
+            "yet. Its nodes stop serving once they learn that it was declared gone. Until then, "
+            "their clients may still read documents that other regions have deleted. To proceed, "
+            f"run `stele region gone --yes {region}`."
         )
     responses = _announce_region_state(settings, region, gone=True)
     unaware = [*dict.fromkeys([*_wait_for_gossip(settings, responses), *responses.errors])]

@@ -44,9 +44,9 @@ def replace(
 ) -> None:
     """Rebuild nodes from their peers after a disk has failed or may be corrupt.
 
-    Stop the node first, unless you pass --in-place. It is started with an empty database, and its
-    old files are kept in a subdirectory. If you name all nodes of a region, they are rebuilt from
-    another region.
+    Stop the node first, unless you pass --in-place. The command restarts it with an empty database,
+    and keeps its old files in a subdirectory. If you name all nodes of a region, they are rebuilt
+    from another region.
 
     If a whole host is lost, pass NODE=HOST, such as a2=10.0.0.9. The command then creates the node
     file for the replacement host, which may have the same address as the old one.
@@ -205,14 +205,14 @@ def recover(
     ] = None,
     tenant: TenantOption = "",
 ) -> None:
-    """Recover a deleted document as a new document, and print the new id.
+    """Copy a deleted document's content into a new document, and print the new id.
 
-    This works until the deleted content is erased, which the setting lifecycle.recovery_window_s
-    controls.
+    This works only until the deleted content is erased. The setting lifecycle.recovery_window_s
+    specifies how long that content is kept.
 
-    Without an ID, the command recovers whole databases instead, and then starts the cluster. Use it
-    if an older release mistook a database for corrupt after a power cut, and replaced it with an
-    empty one.
+    Without an ID, the command recovers whole databases instead, and then starts the cluster. You
+    need this only after a power cut under an older release, which could mistake a database for
+    corrupt and replace it with an empty one.
     """
     if document is None:
         _recover_databases(call)

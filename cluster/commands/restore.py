@@ -63,7 +63,8 @@ def restore(
         str,
         typer.Argument(
             metavar="SOURCE",
-            help="A directory, s3://BUCKET/PREFIX, a tar file, or - for standard input.",
+            help="Location of the backup: a directory, s3://BUCKET/PREFIX or a tar file. Use - "
+            "to read a tar file from standard input.",
             parser=location,
         ),
     ],
@@ -74,8 +75,8 @@ def restore(
         bool,
         typer.Option(
             "--new-identity",
-            help="Restore even if this cluster has a different secret than the one that was "
-            "backed up. Clients will then not find documents that belong to tenants.",
+            help="Restore even if this cluster's secret differs from that of the backed-up "
+            "cluster. Tenants will then be unable to read their restored documents.",
         ),
     ] = False,
     retry_for_s: Annotated[
@@ -163,8 +164,8 @@ def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
     if record_version > cluster_info.record_version:
         raise CommandError(
             "nothing was restored, because this cluster's format is too old for some of the "
-            "documents (erased, binary or large ones, or ones with attributes). Upgrade every "
-            "node, run `stele upgrade finalize`, and try again."
+            "documents. It cannot store documents that are erased, binary or large, or that have "
+            "attributes. Upgrade every node, run `stele upgrade finalize`, and try again."
         )
 
 
@@ -245,7 +246,7 @@ def send_documents(
             asyncio.run(restorer.run(*phases))
         except RestoreError as error:
             raise CommandError(
-                f"{error}; restored documents are kept, and the command can be repeated."
+                f"{error}; restored documents are kept, so run the same command to continue."
             ) from error
     return restorer.total
 

@@ -67,13 +67,14 @@ def unit(
 ) -> None:
     """Print a systemd unit that runs the nodes of this host.
 
-    If the data directory is currently a mount point, the service will refuse to start while that
-    disk is not mounted.
+    If the data directory is a mount point when you run this command, the unit requires that mount.
+    The nodes then never start without their disk.
     """
     if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
         raise UsageError(
             f"{file} must be an absolute path in a directory named stele, such as "
-            f"{DEFAULT_NODE_FILE}, because the service takes ownership of that directory."
+            f"{DEFAULT_NODE_FILE}. The service takes ownership of the file's directory, so that "
+            "directory must not be shared."
         )
     disks = [
         path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()

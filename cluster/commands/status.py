@@ -341,8 +341,8 @@ def _format_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
 def show_doctor(call: Invocation) -> None:
     """Diagnose problems and suggest a fix for each.
 
-    Exits with code 1 if any finding is a warning or critical. docs/troubleshooting.md explains
-    every finding.
+    Exits with code 1 if a problem has the severity warning or critical. docs/troubleshooting.md
+    explains every problem that this command can report.
     """
     findings = _sync_files_and_survey(call, full=True).findings
     if not call.is_json:

@@ -39,7 +39,7 @@ def new_operator(call: Invocation, name: OperatorArgument) -> None:
 def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
     """Revoke an operator's access.
 
-    This revokes every operator file that has been created for NAME up to now.
+    All existing credentials files for NAME stop working.
     """
     access = _send_access_request(call, routes.revoke(operator_revocation_name(name)))
     call.finish(access, f"the files of operator {name} are now revoked")

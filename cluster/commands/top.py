@@ -29,7 +29,10 @@ from kvnode.views.rates import sum_traffic
 
 def show_top(
     call: Invocation,
-    once: Annotated[bool, typer.Option("--once", help="Measure one interval and exit.")] = False,
+    once: Annotated[
+        bool,
+        typer.Option("--once", help="Measure for --interval seconds, print the result, and exit."),
+    ] = False,
     interval_s: Annotated[
         float, typer.Option("--interval", min=0.1, help="Seconds between updates.")
     ] = 1.0,

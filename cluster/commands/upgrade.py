@@ -40,9 +40,9 @@ def status(call: Invocation) -> None:
 def finalize(call: Invocation) -> None:
     """Switch to the newest data format after all nodes are upgraded. This cannot be undone.
 
-    The newest format is required for erasure, read-once documents (`stele take`), attributes, and
-    binary or large content. After the switch, the previous release can no longer open the nodes'
-    data or join the cluster.
+    The newest format is required for erasure, read-once documents (`stele take`), document
+    attributes such as a media type, and binary or large content. After the switch, the previous
+    release can no longer open the nodes' data or join the cluster.
 
     If a node is down or still runs an older release, the command changes nothing and exits with
     code 1.

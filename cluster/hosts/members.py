@@ -75,7 +75,8 @@ def add_local_nodes(
                     raise CommandError(f"{node.id} is already a member of region {node.region}.")
                 continue
             processes.check_ports_free(
-                node_ports([node]), "choose another name, which has other ports"
+                node_ports([node]),
+                "choose another node name, because the ports are derived from the name",
             )
             settings = replace(settings, node=(*settings.node, node))
             var.rewrite(settings)

@@ -97,8 +97,9 @@ def parse_host_spec(argument: str) -> HostSpec:
     host = _parse_address(argument, options.get("advertise", address))
     if is_ip_address(host) and ipaddress.ip_address(host).is_unspecified:
         raise UsageError(
-            f"{argument}: peers cannot connect to {host}. Add the address at which they reach the "
-            f"node, such as {name}={address},advertise=10.0.0.1."
+            f"{argument}: peers cannot connect to {host}, because it is a wildcard address. Add "
+            "the address at which they reach the node, such as "
+            f"{name}={address},advertise=10.0.0.1."
         )
     if listen == host:
         # On the host itself, its name often resolves to a loopback address.
@@ -150,7 +151,9 @@ def plan(
     if not 1 <= per_host <= NODES_PER_HOST_MAX:
         raise UsageError(f"--per-host {per_host}: a host runs 1 to {NODES_PER_HOST_MAX} nodes.")
     if not 1 <= port_base <= _PORT_BASE_MAX:
-        raise UsageError(f"--port-base {port_base}: it must be from 1 to {_PORT_BASE_MAX}.")
+        raise UsageError(
+            f"--port-base {port_base}: the port base must be from 1 to {_PORT_BASE_MAX}."
+        )
     used: Counter[str] = Counter()
     hosts: list[Host] = []
     for spec in specs:

@@ -25,7 +25,7 @@ DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 #: Alternative field names, as used in dumps of other key-value stores.
 FIELD_ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
 #: Some stores use "ttl" for the expiry time. As a duration, this would be more than 31 years.
-_SUSPECTED_UNIX_TIME_MIN: Final = 10**9
+_TTL_LOOKS_LIKE_UNIX_TIME_MIN: Final = 10**9
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
@@ -198,7 +198,7 @@ class Columns(NamedTuple):
         attributes: dict[str, Any] | None = None,
     ) -> Document | Rejection:
         """Build a document or a rejection from the values in these columns."""
-        if self.ttl in FIELD_ALIASES and (parse_ttl(ttl) or 0) >= _SUSPECTED_UNIX_TIME_MIN:
+        if self.ttl in FIELD_ALIASES and (parse_ttl(ttl) or 0) >= _TTL_LOOKS_LIKE_UNIX_TIME_MIN:
             return Rejection(
                 position,
                 f"{self.ttl} is {format_value(ttl)}, which looks like a Unix time; convert it to "

@@ -49,7 +49,7 @@ from kvnode.config.encodings import Unreadable
 COMMENT_PREFIXES: Final = (b"#", b"//")
 _TOO_LONG_MESSAGE: Final = "longer than {:,} bytes, more than the cluster accepts"
 #: To find the end of an object that is too long, up to this multiple of the limit is read.
-_LOOKAHEAD_FACTOR: Final = 4
+_OVERSIZED_OBJECT_READ_FACTOR: Final = 4
 _EXCERPT_CHARS: Final = 20
 #: The limit on ignored fields that are reported per file. Every object could have new ones.
 _REPORTED_FIELDS_MAX: Final = 100
@@ -116,7 +116,10 @@ def read_objects(
         if start < len(text):
             if text[start] != "{":
                 excerpt = format_value(text[start : start + _EXCERPT_CHARS])
-                raise Unreadable(f"expected an object, but found {excerpt}", line)
+                raise Unreadable(
+                    f"expected an object, but found {excerpt}; each document must be a JSON object",
+                    line,
+                )
             try:
                 value, offset = _decode_value(text, start)
             except (ValueError, RecursionError) as error:
@@ -131,7 +134,9 @@ def read_objects(
                 line += count_line_breaks(text[start:offset])
                 continue
         # The rest of the object may be in the next piece.
-        piece = next(pieces, "") if len(text) - start <= _LOOKAHEAD_FACTOR * limit else ""
+        piece = (
+            next(pieces, "") if len(text) - start <= _OVERSIZED_OBJECT_READ_FACTOR * limit else ""
+        )
         if not piece:
             break
         text, offset = text[start:] + piece, 0

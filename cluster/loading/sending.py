@@ -38,7 +38,7 @@ from docservice.client import Options
 #: The number of concurrent requests. More would only queue in the nodes.
 _CONCURRENT_REQUESTS: Final = 4
 #: The number of documents per request.
-_BATCH_DOCUMENTS: Final = 200
+_DOCUMENTS_PER_BATCH: Final = 200
 #: A batch also ends once its content reaches this size.
 _BATCH_BYTES: Final = 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
@@ -251,7 +251,7 @@ def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
     for document in documents:
         batch.append(document)
         size += len(document.data)
-        if len(batch) == _BATCH_DOCUMENTS or size >= _BATCH_BYTES:
+        if len(batch) == _DOCUMENTS_PER_BATCH or size >= _BATCH_BYTES:
             yield batch
             batch, size = [], 0
     if batch:

@@ -112,8 +112,7 @@ def find_header(
         available = ", ".join(name or "(no name)" for name in best.names[:8])
         raise Unreadable(
             f"there is no column {content_name}; the columns are {available}. Pass --column NAME "
-            "to choose "
-            f'one, or add a header line "{content_name}" if the first line is a document'
+            f'to choose one. If the file has no header row, add a header line "{content_name}"'
         )
     _check_column_names(best, has_column_option=column is not None)
     return best

@@ -330,8 +330,9 @@ def check_started_from_directory(var: ClusterDirectory, nodes: Iterable[NodeSett
     if foreign:
         run = "runs, but was" if len(foreign) == 1 else "run, but were"
         raise CommandError(
-            f"{', '.join(foreign)} {run} not started from {var.root}, so nothing was changed. "
-            "Run the command in the directory or on the machine that has the databases."
+            f"{', '.join(foreign)} {run} not started from {var.root}, so nothing was changed. Run "
+            "the command on the machine that has the databases, and pass their cluster directory "
+            "with --var DIR."
         )
 
 

@@ -189,7 +189,7 @@ def find(var: ClusterDirectory, name: str) -> Process | None:
 
     Raises ProcessInaccessible.
     """
-    path = var.command_line_path(name)
+    path = var.identifying_path(name)
     for pid in (lock_holder(path / "LOCK"), read_pid_file(var, name)):
         if pid is not None and os.fsencode(path) in command_line(pid):
             return Process(pid, path)
@@ -271,7 +271,7 @@ def python_command(module: str, *arguments: str) -> list[str]:
 
 
 def _node_arguments(var: ClusterDirectory, node: str) -> list[str]:
-    return ["--node", node, "--directory", str(var.command_line_path(node))]
+    return ["--node", node, "--directory", str(var.identifying_path(node))]
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:

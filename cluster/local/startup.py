@@ -168,7 +168,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
             recorded_pid = processes.read_pid_file(var, name)
             process = (
-                Process(recorded_pid, var.command_line_path(name))
+                Process(recorded_pid, var.identifying_path(name))
                 if recorded_pid
                 else processes.find(var, name)
             )

@@ -225,7 +225,10 @@ def supervise(var: ClusterDirectory, *, runs_when_idle: bool) -> int:
             try:
                 fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
-                raise UsageError(f"{lock.name} is locked by another supervisor.") from error
+                raise UsageError(
+                    f"{lock.name} is locked by another supervisor, which already runs this "
+                    "cluster. Stop the cluster first with `stele down`."
+                ) from error
 
         return asyncio.run(
             Supervisor(

@@ -132,9 +132,13 @@ def _paths(common_codes: Sequence[str]) -> _JsonObject:
                 "If-Match", "The document must have one of these ETags; `*` matches any."
             ),
             _header_parameter("If-Unmodified-Since", _IF_UNMODIFIED_DESCRIPTION),
-            _header_parameter("If-None-Match", "ETags that the client has already."),
             _header_parameter(
-                "If-Modified-Since", "Return the document only if it was created later."
+                "If-None-Match",
+                "ETags of the client's cached copies. If one matches, the response is 304.",
+            ),
+            _header_parameter(
+                "If-Modified-Since",
+                "Return the document only if it was created after this HTTP date.",
             ),
         ],
         {
@@ -222,7 +226,8 @@ def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
                 "Stele-TTL", "TTL in seconds (0 = no expiry).", type="integer", minimum=0
             ),
             _header_parameter(
-                "If-None-Match", "`*`: fail if the key has a document, even the same."
+                "If-None-Match",
+                "With `*`, fail if the key already has a document, even one with the same content.",
             ),
         ],
         {
@@ -250,7 +255,12 @@ def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
     get = _operation(
         "getObject",
         "Read the content under a key",
-        [_header_parameter("If-None-Match", "ETags that the client has already.")],
+        [
+            _header_parameter(
+                "If-None-Match",
+                "ETags of the client's cached copies. If one matches, the response is 304.",
+            )
+        ],
         {
             "200": _response("The content.", headers) | content,
             "304": _response("If-None-Match names its ETag.", headers),
@@ -366,14 +376,18 @@ _HEADERS: Final[Mapping[str, _JsonObject]] = {
         "The document's path.", "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
     ),
     "Content-Location": _response_header(
-        "The path of the document that has the key.",
+        "The document's path by id, when the request selected it by key.",
         "/documents/01890a5d-ac96-874b-bcce-b302099a8057",
     ),
-    "ETag": _response_header("The checksum, quoted.", f'"{"0" * 64}"'),
-    "Cache-Control": _response_header("Revalidate before use.", "private, no-cache"),
-    "Idempotency-Replayed": _response_header("The key had been used before.", "true"),
+    "ETag": _response_header("The document's checksum, in quotation marks.", f'"{"0" * 64}"'),
+    "Cache-Control": _response_header(
+        "Tells caches to check with the server before they reuse the response.", "private, no-cache"
+    ),
+    "Idempotency-Replayed": _response_header(
+        "An earlier request with this idempotency key already created the document.", "true"
+    ),
     "X-Request-Id": _response_header(
-        "Identifies this response, also in the log.", "89e0de94b33f-1"
+        "An id for this request, which also appears in the node's log.", "89e0de94b33f-1"
     ),
     "traceparent": _response_header(
         "For a traced request: the trace id and the server's span (W3C Trace Context).",
@@ -386,7 +400,9 @@ _HEADERS: Final[Mapping[str, _JsonObject]] = {
         "XgF7KbHVyMYzqSgZfU8nVKX2",
     ),
     "Stele-Acks": _response_header(
-        "Replicas that acknowledged / were required; replication factor; hints among them.",
+        "For example, `2/1; n=3; hints=0` means that 2 nodes acknowledged the write, and 1 was "
+        "required. The replication factor is 3. None of the 2 was a fallback node that stored a "
+        "hint.",
         "2/2; n=3; hints=0",
     ),
 }
@@ -423,8 +439,9 @@ _PARAMETERS: Final[Mapping[str, _JsonObject]] = {
     ),
     "idempotencyKey": _header_parameter(
         "Idempotency-Key",
-        "1 to 255 printable ASCII characters, quoted or not. A create repeated with "
-        "its key creates no second document. Send any other key as idempotency_key in the body.",
+        "Repeating a create with the same key does not create a duplicate. The header takes 1 to "
+        "255 printable ASCII characters, quoted or not. Send a key with other characters as "
+        "idempotency_key in the body.",
     ),
 }
 _COMMON_PARAMETERS: Final = [
@@ -438,12 +455,14 @@ _ID_PARAMETER: Final = _query_parameter(
 }
 _KEY_PARAMETER: Final = _query_parameter(
     "key",
-    "The idempotency key of the create: up to 255 bytes in UTF-8, without quotation marks.",
+    "The idempotency key that the document was created with: up to 255 bytes in UTF-8, without "
+    "quotation marks.",
     {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX},
 ) | {"required": True}
 _ERASE_PARAMETER: Final = _query_parameter(
     "erase",
-    "Drop the content at once, even if the document is already deleted.",
+    "Also erase the content, so that it cannot be recovered. Works even if the document is "
+    "already deleted.",
     {"type": "boolean"},
 )
 _PREFER_PARAMETER: Final = _header_parameter(
@@ -457,5 +476,5 @@ _BEARER_SCHEME: Final = {
     "create, read and delete, for the documents of one tenant.",
 }
 _IF_UNMODIFIED_DESCRIPTION: Final = (
-    "An HTTP date; the document must not be newer. Ignored with If-Match."
+    "Fail if the document was created after this HTTP date. Ignored if If-Match is present."
 )

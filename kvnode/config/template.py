@@ -117,8 +117,8 @@ DESCRIPTIONS: Final = {
         "tombstone_retention_s."
     ),
     "lifecycle.erasure_deadline_s": (
-        "Erased and expired content leaves all files of a running node within this time. A shorter "
-        "deadline costs more compaction."
+        "A running node removes erased and expired content from all its files within this time. "
+        "A shorter deadline costs more compaction."
     ),
     "lifecycle.purge_bucket_s": (
         "Expired documents and old tombstones are purged in time buckets of this length. Cannot be "
@@ -128,8 +128,8 @@ DESCRIPTIONS: Final = {
         "How often a node checks for expired documents and old tombstones to remove."
     ),
     "lifecycle.clock_skew_max_s": (
-        "Maximum clock skew between nodes. A node whose clock is further from most others takes "
-        "itself out of service."
+        "Maximum clock skew between nodes. A node takes itself out of service if its clock "
+        "differs from most others by more than this."
     ),
     "regions.outbox_bytes_max": (
         "Size limit of a node's queue of writes for other regions. Beyond it, the oldest writes "
@@ -171,9 +171,9 @@ DESCRIPTIONS: Final = {
         "faster, but a replica that has missed a DEL returns the value until it is repaired."
     ),
     "redis.write_consistency": (
-        '"each_quorum": SET waits for a majority of the replicas in every region. "quorum": only '
-        "in its own region, so two regions may both accept a value for one key, and the later "
-        "value is lost. SET NX, GETDEL and DEL always need every region."
+        '"each_quorum": SET waits for a majority of the replicas in every region. "quorum": SET '
+        "waits only for a majority in its own region, so two regions may both accept a value for "
+        "one key, and the later value is lost. SET NX, GETDEL and DEL always need every region."
     ),
     "trace.sample_ratio": (
         "Fraction of requests to trace, from 0 to 1. A request's traceparent header overrides it."
@@ -186,20 +186,21 @@ DESCRIPTIONS: Final = {
         "trace is kept longer."
     ),
     "trace.otlp_endpoint": (
-        'Traces are sent to this OpenTelemetry collector, as "http://127.0.0.1:4318". Needs the '
-        "package extra otel. If empty, traces stay in the nodes' memory."
+        'URL of an OpenTelemetry collector for traces, such as "http://127.0.0.1:4318". Stele '
+        "must be installed with the otel extra. If empty, traces stay in the nodes' memory."
     ),
     "trace.otlp_queue_max": (
         "Limit on the spans that wait for export; further spans are dropped and counted."
     ),
     "log.documents_per_s": (
-        "Limit on log lines per second, each for creates, deletes and key conflicts. Further "
-        "events are only counted."
+        "Limit on log lines per second. Creates, deletes and key conflicts each have this limit. "
+        "Further events are only counted."
     ),
     "edge.host": "Address of the load balancer. Must be loopback unless the cluster is secure.",
     "edge.port": (
-        "Port of the load balancer (0 = none). The following ports each prefer one region, in the "
-        "order of the nodes in the cluster file."
+        "Port of the load balancer (0 = none). It also listens on one port per region (this port "
+        "+ 1, + 2, and so on), which prefers that region's nodes. Regions are counted in the "
+        "order of the cluster file."
     ),
     "edge.admin_port": "Port for the load balancer's own statistics.",
     "edge.drain_s": (

@@ -1,7 +1,7 @@
 """Create empty databases for nodes.
 
-This command can also recover a database that was wrongly replaced as corrupt after a power cut (see
---find-aside and --take-back).
+After a power cut, an older release could mistake a node's database for corrupt and replace it with
+an empty one. --find-aside lists such databases, and --take-back recovers them.
 """
 
 # This is a separate command because it needs only a small part of a node, and a new cluster creates
@@ -28,7 +28,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         "--cluster-file",
         type=Path,
         required=True,
-        help="Path of the cluster file or the node's own file.",
+        help="The cluster file, or a node file from `stele cluster new`.",
     )
     parser.add_argument(
         "--node",
@@ -51,21 +51,22 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         action="store_const",
         const=_list_recoverable_databases,
         dest="act",
-        help="List, as JSON, the old databases that were wrongly replaced as corrupt. "
-        "--take-back can recover them. No database is created.",
+        help="Do not create a database. Instead, print a JSON list of the node's old databases "
+        "that were mistaken for corrupt. --take-back can recover them.",
     )
     mode.add_argument(
         "--take-back",
         action="store_const",
         const=_recover_databases,
         dest="act",
-        help="Recover the databases that were wrongly replaced as corrupt, by merging their data "
-        "into the current database. The node must be stopped.",
+        help="Recover the node's old databases that were mistaken for corrupt. Their data is "
+        "merged into the current database. The node must be stopped.",
     )
     mode.add_argument(
         "--replace",
         action="store_true",
-        help="Replace a lost database. The node is rebuilt from its peers before it serves reads.",
+        help="Create an empty database in place of a lost one. The node is rebuilt from its "
+        "peers before it serves reads.",
     )
     arguments = parser.parse_args(argv)
     if len(arguments.nodes) != len(arguments.directories):

@@ -323,7 +323,7 @@ async def test_rejects_directory_that_is_locked_or_has_foreign_files(cluster):
         for name in ("lost+found", "System Volume Information", "@eaDir", "#recycle"):
             (directory / name).mkdir()
         (directory / "holiday.jpeg").touch()
-        with pytest.raises(BackupError, match="is not empty and has no backup"):
+        with pytest.raises(BackupError, match="its files are not a backup"):
             await backed_up(cluster, directory)
         (directory / "holiday.jpeg").unlink()
         first = asyncio.ensure_future(backed_up(cluster, directory))

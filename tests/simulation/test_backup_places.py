@@ -99,7 +99,7 @@ def test_comparing_a_backup_with_a_different_cluster_is_rejected():
 
         async def another(cluster):
             with pytest.raises(
-                BackupError, match=r"of cluster .* Choose the cluster that was backed up"
+                BackupError, match=r"of cluster .* Use --cluster to select the cluster"
             ):
                 await compare(SimNodes(cluster), open_backup(Path(place)))
 

@@ -279,7 +279,7 @@ def test_generated_systemd_unit_matches_the_one_in_deploy(capsys):
     """People read that file before they install anything."""
     assert (ROOT / "deploy" / "stele.service").read_text() == unit_text("/opt/stele/bin/stele")
     assert "ExecStart=" in stele(capsys, "unit")[0]
-    assert "takes ownership of that" in stele(capsys, "unit", "/home/ann/a1.stele", exit_code=2)[1]
+    assert "takes ownership of the" in stele(capsys, "unit", "/home/ann/a1.stele", exit_code=2)[1]
 
 
 def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatch, capsys):

@@ -170,7 +170,7 @@ def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, starte
 
 def test_newly_spawned_process_counts_as_alive(var):
     """Else a command that looks at once takes it for one that has ended at its start."""
-    place = var.command_line_path("a1")
+    place = var.identifying_path("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
         with processes.spawn(command, var.log_file("a1")) as child:
@@ -186,7 +186,7 @@ def test_node_counts_as_alive_while_it_reexecutes_itself(var):
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
         "print('ended', flush=True)"
     )
-    place = var.command_line_path("a1")
+    place = var.identifying_path("a1")
     command = [sys.executable, "-S", "-E", "-c", anew, "20", str(place)]
     with processes.spawn(command, var.log_file("a1")) as child:
         process = processes.Process(child.pid, place)

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from docservice.process import Process
-from kvnode.admin.health import INSECURE, Check, Weight, failure_texts
+from kvnode.admin.health import INSECURE_WARNING, Check, CheckSeverity, failure_texts
 from kvnode.admin.listener import Route
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceViews
 from kvnode.client import ClusterClient
@@ -53,7 +53,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
     """Return the listen address. Raises ConfigError for a non-loopback address without TLS."""
-    host = str(arguments.host or credentials.listen or "127.0.0.1")
+    host = str(arguments.host or credentials.listen_host or "127.0.0.1")
     if not (credentials.certificates or credentials.settings.insecure or is_loopback(host)):
         msg = (
             f"--host {host}: without TLS only loopback addresses are allowed. Use 127.0.0.1, "
@@ -93,13 +93,19 @@ def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -
         certificates.warning_text(process.clock.wall_ms() / 1000) if certificates else ""
     )
     return [
-        Check("draining", Weight.UNREADY, "draining" * is_draining),
-        Check("quorum", Weight.UNREADY, "" if is_ready else "most of the ring is unreachable"),
-        Check("time", Weight.UNREADY, client.clock_guard.wrong_clock_message),
-        Check("capacity", Weight.WARNING, process.capacity.warning_text),
-        Check("certificate", Weight.WARNING, certificate_warning),
-        Check("provider", Weight.WARNING, certificates.provider_warning() if certificates else ""),
-        Check("openness", Weight.WARNING, INSECURE if settings.insecure else ""),
+        Check("draining", CheckSeverity.UNREADY, "draining" * is_draining),
+        Check(
+            "quorum", CheckSeverity.UNREADY, "" if is_ready else "most of the ring is unreachable"
+        ),
+        Check("time", CheckSeverity.UNREADY, client.clock_guard.wrong_clock_message),
+        Check("capacity", CheckSeverity.WARNING, process.capacity.warning_text),
+        Check("certificate", CheckSeverity.WARNING, certificate_warning),
+        Check(
+            "provider",
+            CheckSeverity.WARNING,
+            certificates.provider_warning() if certificates else "",
+        ),
+        Check("openness", CheckSeverity.WARNING, INSECURE_WARNING if settings.insecure else ""),
     ]
 
 
@@ -117,12 +123,12 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         return _health_checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:
-        reasons = failure_texts(checks(), Weight.UNREADY)
+        reasons = failure_texts(checks(), CheckSeverity.UNREADY)
         return {
             "region": region,
             "ready": not reasons,
             "reasons": reasons,
-            "warnings": failure_texts(checks(), Weight.WARNING),
+            "warnings": failure_texts(checks(), CheckSeverity.WARNING),
             "capacity": msgspec.to_builtins(process.capacity.view()),
         }
 

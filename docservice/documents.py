@@ -232,7 +232,9 @@ class DocumentService:
         self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
         self._build_records = select_record_builder()
         self._local_replica = own if native.core is not None else None
-        self._local_read_histogram = counts.own_region["read"][1] if counts is not None else None
+        self._local_read_histogram = (
+            counts.local_quorum_histograms["read"][1] if counts is not None else None
+        )
         self._native_read_live: Any = None
         self._native_record_in_session: Any = None
         if native.core is not None:

@@ -19,11 +19,11 @@ from docservice.redis.metrics import RedisMetrics
 from docservice.redis.serving import serve_redis
 from docservice.service import Service
 from kvnode.admin.health import Check
-from kvnode.admin.listener import AdminListener, Operations, Route
+from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.admin.metrics.families import MetricCollector, counter
 from kvnode.admin.metrics.process import process_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics, HttpMetrics
-from kvnode.admin.operators import Operators
+from kvnode.admin.operators import OperatorAuthenticator
 from kvnode.admin.otlp import exporting
 from kvnode.admin.traces import TraceViews
 from kvnode.capacity.capacity import Capacity
@@ -108,7 +108,8 @@ class Process:
         drain: Callable[[], None],
         stop: Callable[[], None],
         jobs: Jobs | None = None,
-        pages: Callable[[Operators | None], Callable[[web.Application], None]] | None = None,
+        pages: Callable[[OperatorAuthenticator | None], Callable[[web.Application], None]]
+        | None = None,
         directory: Path | None = None,
         counts: CoordinatorMetrics | None = None,
         own: OwnDisk | None = None,
@@ -137,7 +138,9 @@ class Process:
                     certificates.provider_warning = lambda: provider.warning
                 verifier = Verifier(self.secret, settings.cluster_id, provider)
                 authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
-                operators = Operators(settings, self.secret, verifier, access, self.clock)
+                operators = OperatorAuthenticator(
+                    settings, self.secret, verifier, access, self.clock
+                )
             service = Service(
                 store,
                 settings,
@@ -164,7 +167,7 @@ class Process:
             )
             await self._serve_redis(service, listener, host)
             host_names = frozenset((host, *(node.host for node in settings.node)))
-            operations = Operations(
+            operations = AdminListenerConfig(
                 cluster_id=settings.cluster_id,
                 registry=self.registry,
                 checks=checks,
@@ -174,7 +177,7 @@ class Process:
                 traces=traces,
                 operators=operators,
                 tls=certificates.contexts.operations if certificates else None,
-                hosts=host_names if settings.insecure else None,
+                allowed_hosts=host_names if settings.insecure else None,
                 add_pages=pages(operators) if pages else None,
             )
             admin = await AdminListener(operations).start(host, ports[1], listener.note_refused)

@@ -130,8 +130,8 @@ class TenantStore:
         counts = self._metrics
         assert counts is not None
         if options is None or options.each_region:
-            return counts.each_region[name]
-        return counts.own_region[name][options.quorum]
+            return counts.each_quorum_histograms[name]
+        return counts.local_quorum_histograms[name][options.quorum]
 
     async def _await_with_spans(
         self, name: str, ids: Sequence[bytes], options: _Options, call: Awaitable[T]

@@ -14,7 +14,7 @@ from pathlib import Path
 from docservice.process import Process
 from kvnode.admin.actions import routes
 from kvnode.admin.console.pages import Console
-from kvnode.admin.health import check
+from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
@@ -239,7 +239,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         arguments.cluster_file, arguments.node, arguments.secret_file, program.log
     )
     process = Process(program, given.settings, given.secret, given.certificates, tables=True)
-    node, home = _new_node(arguments, process, given.listen), arguments.cluster_file.parent
+    node, home = _new_node(arguments, process, given.listen_host), arguments.cluster_file.parent
     settings = node.settings
     try:
         await _start(node, arguments.directory, program.log)
@@ -260,7 +260,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             region=node.region,
             host=node.listen,
             ports=(node.own.http_port, node.own.ops_port),
-            checks=partial(check, node),
+            checks=partial(run_checks, node),
             routes=routes(node, given.settings),
             home=home,
             drain=node.background.drain.mark_stopping,

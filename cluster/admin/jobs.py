@@ -51,8 +51,10 @@ def newest_view(views: Sequence[LayoutView]) -> LayoutView:
 
     Reports from nodes that are not members of the region are used only if no member responded.
     """
-    members = [view for view in views if view.node in view.own.ids]
-    return max(members or views, key=lambda view: (view.own.epoch, len(view.own.members)))
+    members = [view for view in views if view.node in view.own_layout.ids]
+    return max(
+        members or views, key=lambda view: (view.own_layout.epoch, len(view.own_layout.members))
+    )
 
 
 def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
@@ -72,7 +74,7 @@ def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
 
 def layout_change_initiator(settings: ClusterSettings, region: str) -> NodeSettings:
     """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
-    return find_node(settings, current_layout(settings, region).begins_at)
+    return find_node(settings, current_layout(settings, region).initiating_node)
 
 
 def follow_layout_change(
@@ -87,7 +89,7 @@ def follow_layout_change(
     def poll_progress() -> JobProgress | None:
         views = layout_views(settings, region)
         view = newest_view(views)
-        if view.own.is_stable and view.own.epoch > after:
+        if view.own_layout.is_stable and view.own_layout.epoch > after:
             return None
         total = max(view.moves_total for view in views)
         return f"region {region}: {describe_phase(view)}", replicas_moved(views), total

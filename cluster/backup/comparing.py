@@ -52,9 +52,9 @@ from kvnode.topology.ids import format_document_id, partition_of
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
-    IDS_MAX,
+    IDS_PER_REQUEST_MAX,
     LASTING,
-    HintedRequest,
+    HintedWritesRequest,
     Line,
     PageRequest,
     RecordsRequest,
@@ -131,8 +131,8 @@ class Comparison:
         hinted = await self._fetch_hinted_records()
         trees = {}
         for node, node_trees in (await self._fetch_trees(leaves=True)).items():
-            trees[node] = [tree for tree in node_trees if tree.serves]
-            if any(tree.doubted for tree in node_trees):
+            trees[node] = [tree for tree in node_trees if tree.is_serving]
+            if any(tree.is_fenced for tree in node_trees):
                 self.errors_by_node[node] = "its replicas are suspect and are being repaired"
         self._drop_past_buckets([tree for node_trees in trees.values() for tree in node_trees])
         await self._read_new_partitions(trees)
@@ -210,9 +210,11 @@ class Comparison:
         hinted: defaultdict[str, list[Row]] = defaultdict(list)
         for node, trees in (await self._fetch_trees(leaves=False)).items():
             for tree in trees:
-                if tree.hinted:
+                if tree.has_hints:
                     with self._catch_node_failure(node):
-                        async for page in self._fetch_pages(node, HintedRequest(tree.partition)):
+                        async for page in self._fetch_pages(
+                            node, HintedWritesRequest(tree.partition)
+                        ):
                             hinted[node] += [
                                 row
                                 for row in page
@@ -221,15 +223,17 @@ class Comparison:
         return hinted
 
     async def _fetch_pages(
-        self, node: str, request: HintedRequest | PageRequest
+        self, node: str, request: HintedWritesRequest | PageRequest
     ) -> AsyncIterator[list[Row]]:
         """Yield all pages of the response to a request. Raises NodeFailed."""
         while True:
             response = await self.nodes.query(node, request, Rows)
             yield response.rows
-            if isinstance(request, PageRequest) and response.places:
-                request = replace(request, places=response.places, after=response.after)
-            elif isinstance(request, HintedRequest) and response.after:
+            if isinstance(request, PageRequest) and response.remaining_ranges:
+                request = replace(
+                    request, tree_ranges=response.remaining_ranges, after=response.after
+                )
+            elif isinstance(request, HintedWritesRequest) and response.after:
                 request = replace(request, target=response.target, after=response.after)
             else:
                 return
@@ -239,7 +243,10 @@ class Comparison:
     def _drop_past_buckets(self, trees: Iterable[Tree]) -> None:
         """Remove from the index the time buckets that any replica has already dropped (rule 5)."""
         for tree in trees:
-            for family, first in ((EXPIRING, tree.first_expiring), (DELETED, tree.first_deleted)):
+            for family, first in (
+                (EXPIRING, tree.first_expiring_bucket),
+                (DELETED, tree.first_deleted_bucket),
+            ):
                 bucket = tree.partition, family
                 self._first_current_bucket[bucket] = max(first, self._first_current_bucket[bucket])
         for digests in self._digests_by_partition.values():
@@ -282,7 +289,7 @@ class Comparison:
             ]
             with self._catch_node_failure(node):
                 async for rows in self._fetch_pages(
-                    node, PageRequest(ranges, lines=True, record_version=VERSION)
+                    node, PageRequest(ranges, include_lines=True, record_version=VERSION)
                 ):
                     for row in rows:
                         self._add_record(row)
@@ -399,7 +406,7 @@ class Comparison:
         absent: set[bytes] = set()
         start = 0
         while start < len(differing_ids):
-            ids = differing_ids[start : start + IDS_MAX]
+            ids = differing_ids[start : start + IDS_PER_REQUEST_MAX]
             response = await self.nodes.query(node, RecordsRequest([*ids], alive_ms, VERSION), Rows)
             ids = ids[: len(ids) - response.skipped]
             start += len(ids)

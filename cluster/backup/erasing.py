@@ -133,12 +133,15 @@ class _ObsoleteContentRemover:
         for partition, rows in groupby(lines, key=itemgetter(0)):
             purged: set[bytes] = set()
             for _, line, _ in rows:
-                if not line.ends_at_ms:
+                if not line.removable_at_ms:
                     continue
-                is_deleted, bucket = line.deleted_at_ms is not None, line.ends_at_ms // bucket_ms
+                is_deleted, bucket = (
+                    line.deleted_at_ms is not None,
+                    line.removable_at_ms // bucket_ms,
+                )
                 if not self._is_expired_or_purged(partition, line):
                     # Tombstones are purged by the bucket, so there is nothing to do before it ends.
-                    due_ms = (bucket + 1) * bucket_ms if is_deleted else line.ends_at_ms
+                    due_ms = (bucket + 1) * bucket_ms if is_deleted else line.removable_at_ms
                     review_at_ms = earliest_nonzero_time(review_at_ms, due_ms)
                     continue
                 if line.content is not None:
@@ -172,9 +175,9 @@ class _ObsoleteContentRemover:
 
     def _is_expired_or_purged(self, partition: int, line: Line) -> bool:
         """Return whether a backed-up document has expired, or its tombstone was purged."""
-        if not 0 < line.ends_at_ms <= self._now_ms:
+        if not 0 < line.removable_at_ms <= self._now_ms:
             return False
-        bucket = line.ends_at_ms // self._manifest.bucket_ms
+        bucket = line.removable_at_ms // self._manifest.bucket_ms
         return line.deleted_at_ms is None or self._is_obsolete_bucket(
             TreeRange(partition, DELETED, bucket)
         )

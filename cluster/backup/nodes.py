@@ -50,13 +50,13 @@ class Nodes(AbstractContextManager["Nodes"]):
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
         responses = Responses(settings.node, fetch_backup_info)
-        access = merge_entries(*(info.access for info in responses.received.values()))
+        access = merge_entries(*(info.access_entries for info in responses.received.values()))
         reports = responses.received.values()
         #: The cluster's description. Its clock decides what has expired and is removed from the
         #: backup, so one node's wrong clock must not count.
         self.cluster_info = replace(
             next(iter(reports)),
-            access=access,
+            access_entries=access,
             now_ms=median_low(info.now_ms for info in reports),
             record_version=max(info.record_version for info in reports),
         )
@@ -92,7 +92,7 @@ class Nodes(AbstractContextManager["Nodes"]):
             raise RestoreError(f"{node} rejected the documents: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:
             reason = f"{node} does not respond ({error})"
-            return RestoreResult(missed=len(batch.lines), reason=reason)
+            return RestoreResult(failed=len(batch.lines), reason=reason)
 
     async def query(
         self, name: str, request: BackupRequest, response_type: type[_Response]

@@ -24,7 +24,7 @@ from cluster.backup.manifest import deletion_coverage_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
-from kvnode.views.backup import LINES_MAX, Batch, Line, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, Batch, Line, RestoreResult
 
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
 _BATCH_BYTES: Final = 256 * 1024
@@ -95,8 +95,8 @@ def batches(
         size = len(msgspec.json.encode(line))
         if size > _BATCH_BYTES and not line.encoding:
             # JSON escapes can make text six times as long, and Base64 only a third longer.
-            line = line.in_base64(line.data)
-        is_full = len(lines) == LINES_MAX or length + size > _BATCH_BYTES
+            line = line.with_base64_content(line.data)
+        is_full = len(lines) == LINES_PER_BATCH_MAX or length + size > _BATCH_BYTES
         if lines and (is_full or batch_key != last):
             yield last[0], Batch(lines, last[1])
             lines, length = [], 0
@@ -148,14 +148,14 @@ class Restorer:
             node = min(owners, key=lambda name: max(self._avoid_until_s.get(name, 0.0), started_s))
             response = await self.send(node, batch)
             now_s = time.monotonic()
-            if not response.missed:
+            if not response.failed:
                 self._last_progress_at_s = now_s
                 self.total.add(response)
                 self.report_progress(len(batch.lines))
                 # Throttle, to leave the nodes time for clients.
                 await asyncio.sleep((now_s - started_s) * (1 / self.duty_cycle - 1))
                 return
-            if response.is_full:
+            if response.is_disk_full:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")
             if now_s - self._last_progress_at_s > self.retry_for_s:
                 raise RestoreError(response.reason)

@@ -46,7 +46,12 @@ from cluster.backup.manifest import (
 from cluster.backup.nodes import Nodes
 from cluster.backup.storage import LAYER_SUFFIX, LAYER_SUFFIXES, BackupError, Locked, Storage
 from cluster.backup.writing import LayerWriter, PartitionGroup, layers_to_merge, merge
-from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, BackupInfo, merge_entries
+from kvnode.views.backup import (
+    TREES_PER_REQUEST_MAX,
+    V1_CONTENT_BYTES_MAX,
+    BackupInfo,
+    merge_entries,
+)
 
 #: The number of groups that are read concurrently.
 _CONCURRENT_GROUPS: Final = 4
@@ -90,7 +95,9 @@ async def take_backup(
     storage = storage_at(location)
     async with _locked(storage):
         before = _read_or_create_manifest(storage, nodes.cluster_info)
-        before = replace(before, access=merge_entries(before.access, nodes.cluster_info.access))
+        before = replace(
+            before, access=merge_entries(before.access, nodes.cluster_info.access_entries)
+        )
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)
         started_ms = min(now_ms(), nodes.cluster_info.now_ms)
@@ -126,7 +133,11 @@ async def _read_all_partitions(
     total = nodes.cluster_info.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
     records = _RECORDS_PER_GROUP * V1_CONTENT_BYTES_MAX // nodes.cluster_info.content_bytes_max
-    size = min(TREES_MAX, records // max(1, nodes.cluster_info.records), total // _GROUPS_MIN)
+    size = min(
+        TREES_PER_REQUEST_MAX,
+        records // max(1, nodes.cluster_info.records_per_partition),
+        total // _GROUPS_MIN,
+    )
     group_starts = deque(range(0, total, max(1, size)))
     running: deque[asyncio.Task[PartitionGroup]] = deque()
     try:

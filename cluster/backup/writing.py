@@ -85,7 +85,7 @@ class PartitionGroup:
         self._document_ids.add(line.id)
         self.line_count = len(self._document_ids)
         self.record_version = max(self.record_version, line.record_version)
-        self.review_at_ms = earliest_nonzero_time(self.review_at_ms, line.ends_at_ms)
+        self.review_at_ms = earliest_nonzero_time(self.review_at_ms, line.removable_at_ms)
         self._buffers[partition] += text + b"\n"
         self._buffered_bytes += len(text)
         if self._buffered_bytes >= _FRAME_BYTES:

@@ -29,7 +29,7 @@ def clocks(
     responses = Responses(nodes, api.get("/admin/clock", ClockView))
     views = responses.received
     # A node whose clock is wrong would reject the confirmation.
-    healthy = [node for node in nodes if node.id in views and not views[node.id].trouble]
+    healthy = [node for node in nodes if node.id in views and not views[node.id].problem]
     confirmed: dict[str, ClockView] = {}
     if confirm and healthy:
         confirmed = Responses(healthy, api.post("/admin/clock/confirm", ClockView)).received
@@ -45,10 +45,10 @@ def clocks(
 
 
 def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
-    if view.trouble:
-        return view.trouble
+    if view.problem:
+        return view.problem
     if not view.jump_s:
         return "ok"
     jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {duration(abs(view.jump_s))}"
-    when = "now" if is_confirmed else f"in {duration(view.confirmed_in_s)}"
+    when = "now" if is_confirmed else f"in {duration(view.seconds_until_confirmed)}"
     return f"{jump}; confirmed {when}"

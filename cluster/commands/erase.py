@@ -72,7 +72,9 @@ def _wait_for_nodes(
 ) -> Receipt:
     receipt = _send_erase_request(nodes, request)
     started_s = time.monotonic()
-    poll = EraseRequest(receipt.id, None, request.tenant, request.by, receipt.erased_at_ms)
+    poll = EraseRequest(
+        receipt.id, None, request.tenant, request.requested_by, receipt.erased_at_ms
+    )
     while (waited_s := time.monotonic() - started_s) < timeout_s:
         states = [node.state for node in receipt.nodes]
         if "running" not in states and (
@@ -116,7 +118,7 @@ def _describe_remaining_steps(node: NodeReceipt) -> list[str]:
     return [
         f"{node.node} has an old database, {path}, that may contain the document. "
         "Remove it when you no longer need it."
-        for path in node.set_aside
+        for path in node.old_database_directories
     ]
 
 

@@ -104,8 +104,10 @@ def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Prin
             lambda node: (node.id, ring.region, node.zone),
             {
                 "weight": lambda group: format_range(node.weight for node in group),
-                "partitions": lambda group: format_range(node.owned for node in group),
-                "share": lambda group: f"{sum(node.owned for node in group) / replicas:.1%}",
+                "partitions": lambda group: format_range(node.owned_partitions for node in group),
+                "share": lambda group: (
+                    f"{sum(node.owned_partitions for node in group) / replicas:.1%}"
+                ),
             },
             show_all=show_all,
             optional_columns=("weight",),
@@ -165,12 +167,12 @@ def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
     findings += [
         make_finding("owed", name, others=list(pending), count=sum(pending.values()))
         for name, view in responses.received.items()
-        if (pending := view.comparisons_owed)
+        if (pending := view.pending_repairs)
     ]
     call.finish(
         {"nodes": responses.received, "silent": list(responses.errors)},
         table if table.rows else "no hints are pending",
-        *(describe(finding).found for finding in group_findings(findings)),
+        *(describe(finding).summary for finding in group_findings(findings)),
         exit_code=bool(responses.errors),
     )
 
@@ -258,7 +260,7 @@ def show_trace(
 
 
 def _print_trace_advice(call: Invocation, result: TracesView, wanted: str) -> None:
-    for name in result.silent:
+    for name in result.unresponsive_nodes:
         print_stderr(f"{name} does not respond, so its spans are missing")
     if any(trace.name.startswith(_REMOTE_TRACE_PREFIX) for trace in result.traces):
         print_stderr(

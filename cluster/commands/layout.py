@@ -27,16 +27,16 @@ from cluster.hosts.plan import HostSpec
 from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import WEIGHT_MAX, ClusterSettings, NodeSettings
-from kvnode.views.doctor import LAYOUT_STUCK_S
+from kvnode.views.doctor import LAYOUT_STUCK_AFTER_S
 from kvnode.views.formatting import duration, format_list
 from kvnode.views.layout import (
     LayoutView,
     MemberShare,
     PlanView,
-    Staged,
+    StagedChanges,
     describe_phase,
-    load_relief_note,
     replicas_moved,
+    uneven_load_note,
     zone_warning,
 )
 from kvnode.views.nodes import JobView
@@ -75,7 +75,7 @@ def show_layout(
             name: jobs.layout_views(settings, name) for name in settings.region_names
         }
         best = {region: jobs.newest_view(views) for region, views in views_by_region.items()}
-        stalled_s = max(view.still_s for view in best.values())
+        stalled_s = max(view.stalled_s for view in best.values())
         if call.is_json:
             print_json(best, one_line=keep_watching)
             return
@@ -86,7 +86,7 @@ def show_layout(
         watch(print_once, _WATCH_INTERVAL_S)
         return
     print_once()
-    if stalled_s >= LAYOUT_STUCK_S:
+    if stalled_s >= LAYOUT_STUCK_AFTER_S:
         raise typer.Exit(EXIT_DEGRADED)
 
 
@@ -147,9 +147,12 @@ def stage(
         [*members, *(changes.plan_host(settings, spec).nodes[0] for spec in new)]
     )
     added = changes.add_local_nodes(call.var, new, call.console) if new else []
-    change = Staged(tuple(added), tuple(map(NodeId, remove or [])), weights)
+    change = StagedChanges(tuple(added), tuple(map(NodeId, remove or [])), weights)
     staged = send_admin_request(
-        jobs.layout_change_initiator(call.settings, target_region), "layout/stage", Staged, change
+        jobs.layout_change_initiator(call.settings, target_region),
+        "layout/stage",
+        StagedChanges,
+        change,
     )
     call.report(
         "staged; preview the change with `stele layout plan`, and start it with `stele layout "
@@ -166,14 +169,16 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
     extra_columns: dict[str, Callable[[Sequence[MemberShare]], str]] = {
         "gains": lambda group: f"{sum(member.gained for member in group):,}",
         "loses": lambda group: f"{sum(member.lost for member in group):,}",
-        "share": lambda group: f"{sum(member.at_end for member in group) / view.partitions:.0%}",
+        "share": lambda group: (
+            f"{sum(member.partitions_after for member in group) / view.partitions:.0%}"
+        ),
     }
     table = _partition_share_table(view.nodes, view.region, extra_columns, show_all=False)
     lines = [
         f"\nregion {view.region}, epoch {view.epoch}: would move {_describe_plan(view)}; share is "
         "the part of the region's documents that a node will hold"
     ]
-    if reason := load_relief_note(view):
+    if reason := uneven_load_note(view):
         lines.append(f"{reason}: `stele layout stage --add NODE --zone ZONE`")
     _warn_about_zones(call, view.nodes)
     call.finish(view, table, *lines)
@@ -198,7 +203,7 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
     Nodes that `stele layout stage --add` has started keep running, but do not join the cluster.
     """
     staged = send_admin_request(
-        _node_with_staged_change(call.settings, region), "layout/revert", Staged
+        _node_with_staged_change(call.settings, region), "layout/revert", StagedChanges
     )
     call.report("discarded the staged change")
     call.finish(staged)
@@ -218,17 +223,17 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
             f"nodes with `stele forget {region_node_ids}`."
         )
     view = jobs.current_layout(settings, region)
-    found_member = next((member for member in view.own.members if member.id == node), None)
+    found_member = next((member for member in view.own_layout.members if member.id == node), None)
     if found_member is not None:
         if found_member.leaving:
             call.report(f"{node} is already leaving region {region}")
         else:
-            staying = [member for member in view.own.members if member is not found_member]
+            staying = [member for member in view.own_layout.members if member is not found_member]
             first = jobs.layout_change_initiator(settings, region)
             _warn_about_zones(call, [replace(found_member, leaving=True), *staying])
             job = send_admin_request(first, f"nodes/{node}/leave", JobView)
             call.report(f"{node} is leaving region {region}: moving {job.total} replicas")
-        _follow_change(call, region, view.own.epoch, wait=wait)
+        _follow_change(call, region, view.own_layout.epoch, wait=wait)
     if wait or found_member is None:
         call.report(
             f"{node} holds no more data; run `stele stop {node}`, then `stele forget {node}`"
@@ -340,18 +345,18 @@ def _print_layout(
         view: The node report whose layout is printed.
         views: The reports of all responding nodes. Only one of them includes the staged change.
     """
-    own = view.own
+    own = view.own_layout
     call.console.print(_partition_share_table(own.members, view.region, {}, show_all=show_all))
     call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_phase(view)}")
     if not own.is_stable:
         call.report(f"{replicas_moved(views)} of {view.moves_total} replicas have been moved")
-    if view.held_back:
-        call.report(f"{view.node} has yet to hand over {', '.join(view.held_back)}")
-    if view.still_s >= LAYOUT_STUCK_S:
+    if view.pending_handover:
+        call.report(f"{view.node} has yet to hand over {', '.join(view.pending_handover)}")
+    if view.stalled_s >= LAYOUT_STUCK_AFTER_S:
         doctor = call.var.command("stele doctor")
-        print_stderr(f"no progress for {duration(view.still_s)}; run {doctor} for the reason")
+        print_stderr(f"no progress for {duration(view.stalled_s)}; run {doctor} for the reason")
     for node_view in views:
-        if node_view.node == view.begins_at and (staged := node_view.staged):
+        if node_view.node == view.initiating_node and (staged := node_view.staged):
             phrases = [f"{node.id} joins in zone {node.zone}" for node in staged.add]
             phrases += [f"{name} leaves" for name in staged.remove]
             phrases += [f"{name} gets weight {weight:g}" for name, weight in staged.weights.items()]
@@ -365,15 +370,15 @@ def _partition_share_table(
     *,
     show_all: bool,
 ) -> FittingTable:
-    changing = any(member.now != member.at_end for member in members)
+    changing = any(member.partitions_now != member.partitions_after for member in members)
     return node_table(
         members,
         lambda member: (member.id, region, member.zone),
         {
             "weight": lambda group: format_range(member.weight for member in group),
-            "partitions": lambda group: format_range(member.now for member in group),
+            "partitions": lambda group: format_range(member.partitions_now for member in group),
             "target": lambda group: (
-                format_range(member.at_end for member in group) if changing else ""
+                format_range(member.partitions_after for member in group) if changing else ""
             ),
             **extra_columns,
             "": _describe_joins_and_leaves,

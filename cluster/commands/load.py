@@ -28,7 +28,7 @@ from cluster.loading.formats import InputFormat, InputOptions
 from cluster.loading.sending import InputScan
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.record import CONTENT_BYTES_MAX
-from kvnode.views.formatting import LISTED_MAX
+from kvnode.views.formatting import LISTED_NAMES_MAX
 
 _SEPARATORS_BY_NAME: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
 #: The explanations that are printed next to the counts.
@@ -285,7 +285,7 @@ def _print_rejections(
     for rejection in rejections.first:
         # All lines of a file often fail for the same reason.
         by_reason[rejection.reason] += 1
-        if by_reason[rejection.reason] <= LISTED_MAX:
+        if by_reason[rejection.reason] <= LISTED_NAMES_MAX:
             print_line(f"{prefix} {rejection.position}: {rejection.reason}")
             more -= 1
     if more:

@@ -63,9 +63,13 @@ def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
     This uses the nodes' own reports, because they may run another installation than this command.
     """
     statuses = [view.status for view in views if view.status]
-    running = sum(status.compiled for status in statuses)
+    running = sum(status.uses_native_core for status in statuses)
     count = f"\n{running} of {len(statuses)} nodes run the native core"
-    return [count, *sorted({status.without_core for status in statuses} - {""})] if statuses else []
+    return (
+        [count, *sorted({status.native_core_problem for status in statuses} - {""})]
+        if statuses
+        else []
+    )
 
 
 def describe_endpoints(settings: ClusterSettings, edge: EdgeView | None) -> list[Printable]:

@@ -128,7 +128,7 @@ def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:
         views = Responses(notified_nodes, routes.regions).received.values()
-        unaware = list(dict.fromkeys(name for view in views for name in view.unaware))
+        unaware = list(dict.fromkeys(name for view in views for name in view.outdated_nodes))
         if not unaware or time.monotonic() > deadline_s:
             return unaware
         time.sleep(_POLL_INTERVAL_S)

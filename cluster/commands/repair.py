@@ -105,7 +105,7 @@ def repair(
 def _print_results(call: Invocation, findings: Sequence[Finding]) -> None:
     """Print each node's result, merging results that are the same."""
     for finding in group_findings(findings):
-        call.report(describe(finding).found)
+        call.report(describe(finding).summary)
 
 
 def drain(
@@ -162,11 +162,11 @@ def drain(
 
 
 def _describe_drain(job: JobView) -> str:
-    if job.writes:
-        return f"({job.writes:,} writes to hand over)"
+    if job.undelivered_writes:
+        return f"({job.undelivered_writes:,} writes to hand over)"
     if job.clients:
         return f"(requests still come from {format_list(job.clients)})"
-    return f"(last client request {job.quiet_s:.0f} s ago)"
+    return f"(last client request {job.since_last_request_s:.0f} s ago)"
 
 
 def trust(

@@ -10,6 +10,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Annotated, Any, Final
 
+import msgspec
 import typer
 
 from cluster.admin import routes
@@ -35,7 +36,7 @@ from cluster.loading.files import Source
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import Unreadable
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.backup import ENTRIES_MAX, BackupInfo, Entry, RestoreResult
+from kvnode.views.backup import ENTRIES_PER_REQUEST_MAX, BackupInfo, Entry, RestoreResult
 
 #: Standard input or output.
 STANDARD_STREAM: Final = Path("-")
@@ -124,7 +125,7 @@ def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: f
     items = (RestoreItem(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
     _print_result(call, total, started_s)
-    return EXIT_DEGRADED if total.held_back else 0
+    return EXIT_DEGRADED if total.possibly_deleted else 0
 
 
 @contextmanager
@@ -202,8 +203,8 @@ def _restore_revocations_and_quotas(
                 "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
             )
         return True
-    for start in range(0, len(access), ENTRIES_MAX):
-        entries = access[start : start + ENTRIES_MAX]
+    for start in range(0, len(access), ENTRIES_PER_REQUEST_MAX):
+        entries = access[start : start + ENTRIES_PER_REQUEST_MAX]
         try:
             first_response(settings.node, routes.restore_access(entries))
         except (Rejected, Unreachable) as error:
@@ -261,7 +262,8 @@ def _print_result(
         completeness: Extra fields for the JSON output.
     """
     seconds = time.monotonic() - started_s
-    counts = {name: getattr(total, name) for name in _COUNT_LABELS}
+    by_json_key = msgspec.to_builtins(total)
+    counts = {key: by_json_key[key] for key in _COUNT_LABELS}
     lines = [f"{count:>11,}  {_COUNT_LABELS[name]}" for name, count in counts.items() if count]
     value = {**counts, **completeness, "seconds": round(seconds, 3)}
     call.finish(value, *lines, f"in {seconds:.1f} s", *more)

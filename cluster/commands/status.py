@@ -55,9 +55,9 @@ _SHOWN_FINDINGS_MAX: Final = 10
 _SHOWN_REGION_PAIRS_MAX: Final = 6
 _STATE_COLOURS: Final = {
     NodeState.READY: "green",
-    NodeState.OUTSIDE: "dim",
+    NodeState.NOT_MEMBER: "dim",
     NodeState.NOT_READY: "yellow",
-    NodeState.SILENT: "red",
+    NodeState.UNRESPONSIVE: "red",
     NodeState.DOWN: "red",
 }
 
@@ -130,7 +130,7 @@ def survey_cluster(
         )
         findings = survey.collect_findings(call.var, settings, views, edge, extra_findings)
         return HealthSnapshot(views, edge, findings)
-    findings = diagnose_subset(views, [edge.trouble] if edge and edge.trouble else [])
+    findings = diagnose_subset(views, [edge.problem] if edge and edge.problem else [])
     return HealthSnapshot(views, edge, findings, [node.id for node in settings.node])
 
 
@@ -192,12 +192,12 @@ def format_status(
     if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
         return [*output, f"\nno node is running; start the cluster with {var.command('stele up')}"]
     ready = sum(view.state is NodeState.READY for view in views)
-    count = sum(view.state is not NodeState.OUTSIDE for view in views)
+    count = sum(view.state is not NodeState.NOT_MEMBER for view in views)
     doctor = f"; run {var.command('stele doctor')} for advice" * (
         snapshot.state is not ClusterState.OK
     )
     output.append(f"\n{snapshot.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
-    output += sorted({view.status.without_core for view in views if view.status} - {""})
+    output += sorted({view.status.native_core_problem for view in views if view.status} - {""})
     problems = group_findings(
         finding for finding in snapshot.findings if finding.severity is not Severity.NOTE
     )
@@ -219,8 +219,10 @@ def format_status(
     ]:
         output += ["", tables.regions(behind)]
     if edge := snapshot.edge:
-        activity = describe(edge.trouble).what if edge.trouble else "sends requests to"
-        output.append(f"{EDGE} {edge.url} {activity} {format_list(edge.rotation)}".rstrip())
+        activity = describe(edge.problem).symptom if edge.problem else "sends requests to"
+        output.append(
+            f"{EDGE} {edge.url} {activity} {format_list(edge.nodes_in_rotation)}".rstrip()
+        )
     return output
 
 
@@ -281,19 +283,23 @@ def _node_table(
 def _state_cell(group: Sequence[NodeView]) -> Text:
     if len(group) == 1:
         return Text(group[0].state.value, style=_STATE_COLOURS[group[0].state])
-    members = [view for view in group if view.state is not NodeState.OUTSIDE]
+    members = [view for view in group if view.state is not NodeState.NOT_MEMBER]
     ready = sum(view.state is NodeState.READY for view in members)
     return Text(f"{ready:,} ready", style="green" if ready == len(members) else "red")
 
 
 def _ring_cell(view: NodeView) -> str:
-    return f"{view.status.ring.owned / view.status.ring.partitions:.0%}" if view.status else "-"
+    return (
+        f"{view.status.ring.owned_partitions / view.status.ring.partitions:.0%}"
+        if view.status
+        else "-"
+    )
 
 
 def _members_cell(view: NodeView, shows_alive: bool) -> str:
     if suspected := suspected_peers(view):
         return format_list([f"{peer} {state}" for peer, state in suspected.items()])
-    is_known = shows_alive and view.status and view.state is not NodeState.OUTSIDE
+    is_known = shows_alive and view.status and view.state is not NodeState.NOT_MEMBER
     return f"{len(view.status.members)} alive" if is_known and view.status else ""
 
 
@@ -308,7 +314,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
             "http_url": http_api_url(view.node),
             "ops_url": api.url(view.node, view.node.ops_port),
             "pid": view.process.pid if view.process else None,
-            "advice": _format_advice(var, view.trouble)
+            "advice": _format_advice(var, view.problem)
             or ", ".join(view.status.warnings if view.status else ()),
             "status": view.status,
         }
@@ -318,8 +324,8 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "url": snapshot.edge.url,
         "state": snapshot.edge.state.value,
         "pid": snapshot.edge.process.pid if snapshot.edge.process else None,
-        "rotation": snapshot.edge.rotation,
-        "advice": _format_advice(var, snapshot.edge.trouble),
+        "rotation": snapshot.edge.nodes_in_rotation,
+        "advice": _format_advice(var, snapshot.edge.problem),
     }
     return {
         "var": str(var.root),
@@ -335,7 +341,11 @@ def _format_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
     description = describe(trouble, var)
-    return f"{description.what}; {description.do}" if description.do else description.what
+    return (
+        f"{description.symptom}; {description.advice}"
+        if description.advice
+        else description.symptom
+    )
 
 
 def show_doctor(call: Invocation) -> None:

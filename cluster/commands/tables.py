@@ -214,9 +214,9 @@ def print_findings(findings: Sequence[Finding], style: CommandStyle, console: Co
             describe(finding, style),
         )
         console.print(f"[{colour}]{severity:8}[/] ", end="", soft_wrap=True)
-        summary = _indented(f"{description.about}: {description.what}", console)
+        summary = _indented(f"{description.subject}: {description.symptom}", console)
         print_text(
-            console, f"{summary.removeprefix(_INDENT)}\n{_indented(description.do, console)}"
+            console, f"{summary.removeprefix(_INDENT)}\n{_indented(description.advice, console)}"
         )
     problems = sum(finding.severity is not Severity.NOTE for finding in merged)
     verdict = f"{problems} problem{'s need' if problems > 1 else ' needs'} attention"
@@ -236,8 +236,8 @@ def findings_json(findings: Sequence[Finding], style: CommandStyle) -> list[dict
         {
             **msgspec.to_builtins(finding),
             "about": ", ".join(finding.nodes),
-            "what": description.what,
-            "do": description.do,
+            "what": description.symptom,
+            "do": description.advice,
             "command": description.command,
         }
         for finding in findings

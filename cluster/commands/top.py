@@ -112,7 +112,7 @@ def _format_rate_cells(group: Sequence[PolledNode]) -> list[str]:
         return ["-"] * 9
     traffic = sum_traffic(polled.interval_traffic for polled in group if polled.interval_traffic)
     interval_s = sum(polled.interval_s for polled in measured) / len(measured)
-    *per_s, p50_s, p99_s = traffic.over(interval_s)
+    *per_s, p50_s, p99_s = traffic.to_rates(interval_s)
     statuses = [polled.snapshot.status for polled in measured if polled.snapshot]
     return [
         *(f"{rate:,.0f}" for rate in per_s),

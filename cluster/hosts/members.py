@@ -36,7 +36,7 @@ from kvnode.config.clusterfile import find_node, override_settings
 from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_NODES
-from kvnode.views.layout import LayoutView, PlanView, Staged
+from kvnode.views.layout import LayoutView, PlanView, StagedChanges
 from kvnode.views.nodes import AccessView, Address, JobView
 from kvnode.views.pasting import host_of
 
@@ -71,7 +71,7 @@ def add_local_nodes(
             nodes.append(node)
             if node in settings.node:
                 # Reject members, or one that has lost its disk would get an empty database.
-                if node.id in current_layout(settings, node.region).own.ids:
+                if node.id in current_layout(settings, node.region).own_layout.ids:
                     raise CommandError(f"{node.id} is already a member of region {node.region}.")
                 continue
             processes.check_ports_free(
@@ -115,15 +115,15 @@ def add_host(
     host = plan_host(settings, spec, per_host)
     region = host.nodes[0].region
     layout = current_layout(settings, region)
-    if host.nodes[0].id in layout.own.ids:
+    if host.nodes[0].id in layout.own_layout.ids:
         raise UsageError(
             f"{spec.name} is already a member of region {region}. To move it to another host, "
             f"run `stele replace {spec.name}=HOST`."
         )
     # Fail on a missing CA key before the change is staged.
     files.signing_key()
-    first = find_node(settings, layout.begins_at)
-    send_admin_request(first, "layout/stage", Staged, Staged(add=host.nodes))
+    first = find_node(settings, layout.initiating_node)
+    send_admin_request(first, "layout/stage", StagedChanges, StagedChanges(add=host.nodes))
     # A node with this name may have had another address, which the other hosts' files still have.
     _announce_addresses([first], host.nodes)
     added = tuple(node for node in host.nodes if node not in settings.node)
@@ -228,7 +228,7 @@ def _current_nodes(
 
     def fetch(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
         layout, access = routes.layout(node, timeout_s), routes.access(node, timeout_s)
-        return layout, access, routes.regions(node, timeout_s).gone
+        return layout, access, routes.regions(node, timeout_s).gone_regions
 
     layout, access, gone = first_response(responding, fetch)
     nodes = {node.id: node for node in settings.node}
@@ -304,7 +304,7 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
     regions = [region for region in settings.region_names if region not in gone]
     views = {region: _require_layout_views(settings, region) for region in regions}
     members = {
-        name for region_views in views.values() for name in newest_view(region_views).own.ids
+        name for region_views in views.values() for name in newest_view(region_views).own_layout.ids
     }
     for node in nodes:
         region_ids = [peer.id for peer in settings.region_nodes(node.region)]
@@ -320,9 +320,11 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
             )
         for view in views.get(node.region, ()):
             # Unstage the node, or the next commit would wait for it.
-            if view.node == view.begins_at and node in view.staged.add:
+            if view.node == view.initiating_node and node in view.staged.add:
                 first = find_node(settings, view.node)
-                send_admin_request(first, "layout/stage", Staged, Staged(remove=(node.node_id,)))
+                send_admin_request(
+                    first, "layout/stage", StagedChanges, StagedChanges(remove=(node.node_id,))
+                )
     return members
 
 
@@ -341,4 +343,4 @@ def gone_regions(settings: ClusterSettings) -> list[str]:
     if len(settings.region_names) == 1:
         return []
     views = Responses(settings.node, routes.regions).received.values()
-    return list(dict.fromkeys(region for view in views for region in view.gone))
+    return list(dict.fromkeys(region for view in views for region in view.gone_regions))

@@ -111,14 +111,14 @@ def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> EdgeView | No
     if process is None:
         if not var.edge_config_file.exists():
             return None
-        return EdgeView(url, NodeState.DOWN, trouble=make_finding("down", EDGE))
+        return EdgeView(url, NodeState.DOWN, problem=make_finding("down", EDGE))
     try:
         rotation = nodes_in_rotation(settings)
     except NoResponse as error:
         trouble = make_finding("hangs", EDGE, why=str(error), log=quote_path(var.log_file(EDGE)))
-        return EdgeView(url, NodeState.SILENT, process, trouble=trouble)
+        return EdgeView(url, NodeState.UNRESPONSIVE, process, problem=trouble)
     if not rotation:
-        return EdgeView(url, NodeState.NOT_READY, process, trouble=make_finding("edge-idle", EDGE))
+        return EdgeView(url, NodeState.NOT_READY, process, problem=make_finding("edge-idle", EDGE))
     return EdgeView(url, NodeState.READY, process, rotation)
 
 

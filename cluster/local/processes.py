@@ -36,7 +36,7 @@ from typing import Final
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local.logfiles import LogFile
-from kvnode.config.ports import PortUse
+from kvnode.config.ports import PortAssignment
 
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
 _FLOCK_STRUCT: Final = struct.Struct("hhqqi0q")
@@ -54,7 +54,7 @@ class ProcessInaccessible(CommandError):
     """A process cannot be inspected or signalled by this user from this machine."""
 
 
-def check_ports_free(listening: Iterable[PortUse], alternative: str) -> None:
+def check_ports_free(listening: Iterable[PortAssignment], alternative: str) -> None:
     """Raise CommandError if a port is in use. The message suggests ``alternative`` as a fix."""
     for host, port, listener in listening:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:

@@ -96,7 +96,7 @@ class StartingProcess:
             readiness = self.probe(_PROBE_TIMEOUT_S)
         except NoResponse:
             return
-        self.is_non_member = not readiness.takes_part
+        self.is_non_member = not readiness.is_active_member
         self.unready_reason = (
             None if readiness.ready else ", ".join(readiness.reasons) or "not ready"
         )

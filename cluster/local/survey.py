@@ -97,7 +97,7 @@ def _query_node(
             # The node belongs on this host, and has no process.
             trouble = make_finding("down", name)
         is_down = trouble.code in ("down", "taken")
-        state = NodeState.DOWN if is_down else NodeState.SILENT
+        state = NodeState.DOWN if is_down else NodeState.UNRESPONSIVE
         return NodeView(node, state, None, trouble, process)
     if process is not None and process.database_files_were_replaced():
         return NodeView(
@@ -118,10 +118,10 @@ def _refine_with_peer_reports(
         return view
     if region in gone:
         # The nodes of a region that was declared gone are not expected to respond.
-        return replace(view, state=NodeState.OUTSIDE, trouble=None)
+        return replace(view, state=NodeState.NOT_MEMBER, problem=None)
     if name not in members.get(region, [name]):
         return replace(
-            view, state=NodeState.OUTSIDE, trouble=make_finding("outside", name, region=region)
+            view, state=NodeState.NOT_MEMBER, problem=make_finding("outside", name, region=region)
         )
     others = [
         other.node.id
@@ -129,9 +129,9 @@ def _refine_with_peer_reports(
         for member in (other.status.members if other.status else ())
         if (member.id, member.state) == (name, "alive") and member.connected
     ]
-    if view.state is NodeState.SILENT and view.process is None and others:
+    if view.state is NodeState.UNRESPONSIVE and view.process is None and others:
         return replace(
-            view, trouble=make_finding("heard", name, others=others, host=view.node.host)
+            view, problem=make_finding("heard", name, others=others, host=view.node.host)
         )
     return view
 
@@ -168,7 +168,7 @@ def collect_findings(
     extra_findings: Sequence[Finding] = (),
 ) -> list[Finding]:
     """Return all findings, worst first: about nodes, links between them, and local disks."""
-    any_fenced = any(view.status and view.status.fenced for view in views)
+    any_fenced = any(view.status and view.status.fenced_partitions for view in views)
     owners = _replicas_by_region(settings, views) if any_fenced else None
     return diagnose(
         settings,
@@ -196,11 +196,11 @@ def _edge_findings(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator
     if edge is None:
         return
     ready = [view.node.id for view in views if view.state is NodeState.READY]
-    skipped = [name for name in ready if name not in edge.rotation]
-    if edge.trouble and edge.state in {NodeState.DOWN, NodeState.SILENT}:
-        yield edge.trouble
+    skipped = [name for name in ready if name not in edge.nodes_in_rotation]
+    if edge.problem and edge.state in {NodeState.DOWN, NodeState.UNRESPONSIVE}:
+        yield edge.problem
     elif skipped:
-        severity = Severity.WARNING if edge.rotation else Severity.CRITICAL
+        severity = Severity.WARNING if edge.nodes_in_rotation else Severity.CRITICAL
         yield make_finding("edge-skips", EDGE, severity=severity, others=skipped)
 
 

@@ -58,7 +58,7 @@ class LocalReads:
         self._traces, self._metrics = traces, metrics
         self._clock, self._now_s = clock, clock.monotonic_s
         self._read_histograms = (
-            None if service.counts is None else service.counts.own_region["read"]
+            None if service.counts is None else service.counts.local_quorum_histograms["read"]
         )
         self._native_responder = native.core.ReadResponder(
             service.sessions.key,

@@ -14,7 +14,7 @@ from kvnode.services.jobs import Job
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.backup import Batch
 from kvnode.views.erasure import EraseRequest
-from kvnode.views.layout import CommitRequest, Staged
+from kvnode.views.layout import CommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
 )
@@ -29,7 +29,7 @@ def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
     background, changes = node.background, node.layout_changes
 
     def report(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
-        return Route("GET", path, partial(build, node), takes_brief=brief)
+        return Route("GET", path, partial(build, node), supports_brief_response=brief)
 
     return [
         report("status", reports.status, brief=True),
@@ -62,7 +62,7 @@ def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
         Route("DELETE", "nodes/{node}/drain", partial(drain, node, back=True)),
         Route("POST", "nodes/{node}/leave", changes.leave),
         Route("POST", "nodes/{node}/replace", changes.replace),
-        Route("POST", "layout/stage", changes.stage, Staged),
+        Route("POST", "layout/stage", changes.stage, StagedChanges),
         Route("POST", "layout/plan", changes.plan),
         Route("POST", "layout/commit", changes.commit, CommitRequest),
         Route("POST", "layout/revert", changes.revert),

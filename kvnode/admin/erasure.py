@@ -46,13 +46,18 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     """
     document_id = _document_id(node, request)
     stored_id = node.stored_id(document_id, request.tenant)
-    guard, by = node.replica.clock_guard, operator or request.by
+    guard, by = node.replica.clock_guard, operator or request.requested_by
     now_ms = guard.latest_ms()
     if guard.is_wrong:
-        raise Refused(f"{node.own.id} cannot timestamp the erasure: {guard.wrong_clock_message}")
+        raise Refused(
+            f"{node.own.id} cannot timestamp the erasure, because {guard.wrong_clock_message}; "
+            "correct the clock"
+        )
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
     if not now_ms - _POLLING_WINDOW_MS <= erased_ms <= now_ms + guard.tolerance_ms:
-        raise Malformed(f"erased_at_ms {erased_ms} is not within the last day: omit it")
+        raise Malformed(
+            f"erased_at_ms {erased_ms} is not within the last day; omit it to start a new erasure"
+        )
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     id_text, record = format_document_id(document_id), Record(tombstone=tombstone)
     try:
@@ -80,18 +85,18 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
 
 def _document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not node.settings.secure:
-        raise Malformed("only secure clusters have tenants: omit the tenant")
+        raise Malformed("this cluster has no authentication, so it has no tenants; omit the tenant")
     if request.tenant and not is_valid_name(request.tenant):
         raise Malformed(f"{request.tenant!r} is not a valid tenant name")
     if (request.id is None) == (request.key is None):
-        raise Malformed("the request must have exactly one of the fields id and key")
+        raise Malformed("the request must specify either a document id or a key, but not both")
     if request.key is not None:
         if not 0 < len(request.key.encode()) <= _KEY_BYTES_MAX:
-            raise Malformed(f"a key must have 1 to {_KEY_BYTES_MAX} bytes")
+            raise Malformed(f"the key must be 1 to {_KEY_BYTES_MAX} bytes long")
         return uuid8_of_key(bytes.fromhex(node.settings.cluster_id), request.tenant, request.key)
     document_id = parse_document_id(request.id or "")
     if document_id is None:
-        raise Malformed(f"{request.id!r} is not a document id")
+        raise Malformed(f"{request.id!r} is not a document id; use a UUID with hyphens")
     return document_id
 
 

@@ -31,7 +31,7 @@ HEARTBEAT_S: Final = 5.0
 READER_STALL_TIMEOUT_S: Final = 10.0
 READERS_MAX: Final = 32
 _EVENTS_PER_WRITE: Final = 100
-Feed = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
+EventWriter = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
 class Event(NamedTuple):
@@ -70,7 +70,7 @@ class EventRing:
         """Return an event's id, which a reader sends to resume after it."""
         return f"{self._incarnation}-{event.number}"
 
-    def resume(self, last_id: str | None) -> tuple[int, int]:
+    def resume_position(self, last_id: str | None) -> tuple[int, int]:
         """Find the position from which to stream to a reader whose last event was ``last_id``.
 
         Returns the position, and the number of events that the reader missed because they were
@@ -84,7 +84,7 @@ class EventRing:
         position = max(received, self._evicted_count)
         return position, position - received
 
-    def after(self, position: int, limit: int) -> list[Event]:
+    def events_after(self, position: int, limit: int) -> list[Event]:
         """Return up to ``limit`` events after a position, oldest first.
 
         Raises TimeoutError if the reader is so slow that its next event was evicted.
@@ -95,14 +95,14 @@ class EventRing:
         return [self._events[index] for index in range(first, len(self._events))[:limit]]
 
 
-class Streams:
+class SseEndpoint:
     """Serves server-sent events to a limited number of readers.
 
     ``feed`` writes the events until the process stops, and raises TimeoutError if a reader is too
     slow.
     """
 
-    def __init__(self, feed: Feed, readers_max: int, headers: Mapping[str, str]) -> None:
+    def __init__(self, feed: EventWriter, readers_max: int, headers: Mapping[str, str]) -> None:
         self._write_events = feed
         self._readers_max = readers_max
         self._headers = {**headers, "Content-Type": "text/event-stream"}
@@ -128,7 +128,7 @@ class Streams:
         return response
 
 
-class EventStreams(Streams):
+class LogEventsEndpoint(SseEndpoint):
     """Serves ``GET /admin/events`` from an ``EventRing``."""
 
     def __init__(self, ring: EventRing) -> None:
@@ -141,12 +141,12 @@ class EventStreams(Streams):
 
     async def _stream_events(self, request: web.Request, response: web.StreamResponse) -> None:
         ring = self._ring
-        position, missed = ring.resume(request.headers.get("Last-Event-ID"))
+        position, missed = ring.resume_position(request.headers.get("Last-Event-ID"))
         pending = f"event: missed\ndata: {missed}\n\n" if missed else ""
         heartbeat_in_s, heartbeat = 0.0, ": live\n\n"
         try:
             while not self._is_stopping:
-                events = ring.after(position, _EVENTS_PER_WRITE)
+                events = ring.events_after(position, _EVENTS_PER_WRITE)
                 pending += "".join(
                     f"id: {ring.id_of(event)}\ndata: {event.line}\n\n" for event in events
                 )

@@ -17,37 +17,37 @@ from kvnode.replica.quarantine import State
 from kvnode.rpc.rejections import Refusal
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import Code
-from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_S
+from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, make_finding
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import Values
 
 #: The names of the checks that other modules look up.
-LAG: Final = "lag"
-MEMBERSHIP: Final = "membership"
+LAG_CHECK_NAME: Final = "lag"
+MEMBERSHIP_CHECK_NAME: Final = "membership"
 #: Event loop lag above this is reported, because it delays every request. The lag is an average
 #: over recent wake-ups, so a single short stall is not reported.
-LAG_WARNING_S: Final = 1.0
+EVENT_LOOP_LAG_WARNING_S: Final = 1.0
 #: A disk is reported as slow when a write takes this long on average. A healthy disk stays below
 #: 0.1 s.
 _SLOW_DISK_WRITE_S: Final = 0.3
 #: A purge is reported as stuck after waiting this long for a node.
-PURGE_STUCK_S: Final = 300.0
+PURGE_STUCK_AFTER_S: Final = 300.0
 #: Anti-entropy is reported as late after this many missed rounds, and at least this many seconds.
-_REPAIR_LATE_ROUNDS: Final = 3
-_REPAIR_LATE_MIN_S: Final = 60.0
+_REPAIR_OVERDUE_AFTER_ROUNDS: Final = 3
+_REPAIR_OVERDUE_MIN_S: Final = 60.0
 #: If gossip about a peer is this much newer than the lost connection, other nodes still reach it.
 _GOSSIP_MARGIN_S: Final = 1.0
 #: A shorter downtime of the whole cluster delays removals too little to report.
 _DOWNTIME_REPORT_MIN_S: Final = 3_600.0
-INSECURE: Final = describe(make_finding("openness", "")).what
+INSECURE_WARNING: Final = describe(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
 _CHECKS_ALLOWING_DEGRADED_SERVICE: Final = frozenset(
     {"quorum", "peers", "joining", "fences", "time"}
 )
-#: These checks have the weight NOTE, because they indicate no loss of redundancy or headroom.
+#: These checks have the severity NOTE, because they indicate no loss of redundancy or headroom.
 _INFORMATIONAL_CHECKS: Final = frozenset(
     {"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"}
 )
@@ -59,7 +59,7 @@ _DRAIN_REASONS: Final = {
 }
 
 
-class Weight(Enum):
+class CheckSeverity(Enum):
     """How a failing check affects the node."""
 
     #: Most requests would fail or return unreliable results, so the node is not ready.
@@ -74,13 +74,13 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of one health check."""
 
     name: str
-    weight: Weight
+    severity: CheckSeverity = msgspec.field(name="weight")
     #: The problem, phrased to follow the node's name; empty if the check passes.
-    trouble: str
+    problem: str = msgspec.field(name="trouble")
     findings: Sequence[Finding] = ()
 
 
-def check(node: Node) -> list[Check]:
+def run_checks(node: Node) -> list[Check]:
     """Run all health checks of a node."""
     joining = sum(
         node.placement.serves_reads[partition] for partition in node.checkin.joining_partitions
@@ -93,7 +93,7 @@ def check(node: Node) -> list[Check]:
     unready = {
         "draining": _DRAIN_REASONS[node.background.drain.stage],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
-        MEMBERSHIP: membership_problem(node),
+        MEMBERSHIP_CHECK_NAME: membership_problem(node),
         "time": node.replica.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
         "peers": _startup_problem(node),
@@ -106,9 +106,9 @@ def check(node: Node) -> list[Check]:
         "layout": _layout_problem(node),
     }
     return [
-        *(Check(name, Weight.UNREADY, text) for name, text in unready.items()),
-        *(Check(name, Weight.WARNING, text) for name, text in warnings.items()),
-        Check("links", Weight.NOTE, _link_problem(node)),
+        *(Check(name, CheckSeverity.UNREADY, text) for name, text in unready.items()),
+        *(Check(name, CheckSeverity.WARNING, text) for name, text in warnings.items()),
+        Check("links", CheckSeverity.NOTE, _link_problem(node)),
         *(_check_result(node, name, results) for name, results in findings(node).items()),
     ]
 
@@ -117,11 +117,11 @@ def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
     """Build the result of the health check ``name`` from the problems that it found."""
     messages = [(finding.nodes == [node.own.id], describe(finding)) for finding in results]
     texts = [
-        message.what if is_own else f"reports that {message.about} {message.what}"
+        message.symptom if is_own else f"reports that {message.subject} {message.symptom}"
         for is_own, message in messages
     ]
-    weight = Weight.NOTE if name in _INFORMATIONAL_CHECKS else Weight.WARNING
-    return Check(name, weight, ", and ".join(texts), results)
+    severity = CheckSeverity.NOTE if name in _INFORMATIONAL_CHECKS else CheckSeverity.WARNING
+    return Check(name, severity, ", and ".join(texts), results)
 
 
 def findings(node: Node) -> dict[str, list[Finding]]:
@@ -147,7 +147,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     return {
         "disk": finding_if("disk", replica.disk_low),
         "copy": finding_if("copy", copied_ms, at_ms=copied_ms),
-        LAG: finding_if(LAG, lag_s > LAG_WARNING_S, lag_s=lag_s),
+        LAG_CHECK_NAME: finding_if(LAG_CHECK_NAME, lag_s > EVENT_LOOP_LAG_WARNING_S, lag_s=lag_s),
         "provider": finding_if("provider", why, why=why),
         "openness": finding_if("openness", node.settings.insecure),
         "removals": finding_if("removals", contradicted, count=contradicted),
@@ -182,9 +182,9 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     }
 
 
-def failure_texts(checks: list[Check], weight: Weight) -> list[str]:
-    """Return the problem descriptions of the failing checks whose severity is ``weight``."""
-    return [result.trouble for result in checks if result.trouble and result.weight is weight]
+def failure_texts(checks: list[Check], severity: CheckSeverity) -> list[str]:
+    """Return the problem descriptions of the failing checks with the given severity."""
+    return [result.problem for result in checks if result.problem and result.severity is severity]
 
 
 def can_serve_degraded(checks: list[Check]) -> bool:
@@ -193,7 +193,9 @@ def can_serve_degraded(checks: list[Check]) -> bool:
     A load balancer uses such a node as a last resort, while no node is ready.
     """
     unready = {
-        result.name for result in checks if result.trouble and result.weight is Weight.UNREADY
+        result.name
+        for result in checks
+        if result.problem and result.severity is CheckSeverity.UNREADY
     }
     return unready <= _CHECKS_ALLOWING_DEGRADED_SERVICE
 
@@ -293,7 +295,7 @@ def _region_problem(node: Node) -> str:
 
 def _layout_problem(node: Node) -> str:
     still_s = node.layout_changes.stalled_s
-    if still_s < LAYOUT_STUCK_S:
+    if still_s < LAYOUT_STUCK_AFTER_S:
         return ""
     waits_for = node.layouts.waits_for()
     if node.own.node_id in waits_for:
@@ -320,14 +322,14 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
 
 
 def _purge_findings(node: Node) -> Iterator[Finding]:
-    """Report each node that has blocked the purging of tombstones for at least PURGE_STUCK_S."""
+    """Report each node that has blocked tombstone purging for at least PURGE_STUCK_AFTER_S."""
     since_ms: dict[tuple[NodeId, str], int] = {}
     for veto in node.background.purge.vetoes.values():
         blocker = veto.node, veto.reason
         since_ms[blocker] = min(veto.since_ms, since_ms.get(blocker, veto.since_ms))
     for (name, reason), at_ms in since_ms.items():
         for_s = (node.clock.wall_ms() - at_ms) / 1000
-        if for_s >= PURGE_STUCK_S:
+        if for_s >= PURGE_STUCK_AFTER_S:
             yield make_finding("purge", name, kind=reason, for_s=for_s)
 
 
@@ -344,7 +346,7 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
         )
         due_s = intervals_s.get(node.rings.region_of[peer], settings.regions.compare_interval_s)
         if since_s > max(
-            _REPAIR_LATE_MIN_S, _REPAIR_LATE_ROUNDS * due_s
+            _REPAIR_OVERDUE_MIN_S, _REPAIR_OVERDUE_AFTER_ROUNDS * due_s
         ) and node.transport.connected(peer):
             late[peer] = since_s
     if late:

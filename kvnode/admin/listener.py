@@ -36,9 +36,20 @@ from aiohttp.typedefs import Handler
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
-from kvnode.admin.events import EventRing, EventStreams
-from kvnode.admin.health import MEMBERSHIP, Check, Weight, can_serve_degraded, failure_texts
-from kvnode.admin.operators import COOKIE, SIGN_IN, AuthError, Operators
+from kvnode.admin.events import EventRing, LogEventsEndpoint
+from kvnode.admin.health import (
+    MEMBERSHIP_CHECK_NAME,
+    Check,
+    CheckSeverity,
+    can_serve_degraded,
+    failure_texts,
+)
+from kvnode.admin.operators import (
+    SESSION_COOKIE_NAME,
+    SIGN_IN_PATH,
+    AuthError,
+    OperatorAuthenticator,
+)
 from kvnode.admin.traces import TraceViews, require_document_id
 from kvnode.errors import Malformed, Refused
 from kvnode.native import WITHOUT_CORE
@@ -56,7 +67,7 @@ _HOST_CHECKED_PREFIXES: Final = ("/admin/", "/ui")
 _LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
 _PORT_SUFFIX: Final = re.compile(r":\d{1,5}\Z")
 #: The request key for the authenticated operator, in a secure cluster.
-OPERATOR: Final = web.RequestKey("operator", Grant)
+OPERATOR_REQUEST_KEY: Final = web.RequestKey("operator", Grant)
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 #: The extra response headers for each error status.
 _ERROR_HEADERS: Final = {
@@ -72,7 +83,7 @@ CONNECTIONS_HARD_MAX: Final = 64
 #: The size limit of a header line, which must fit a token.
 _HEADER_LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
 #: An idle keep-alive connection is closed after this time.
-IDLE_S: Final = 75.0
+KEEPALIVE_TIMEOUT_S: Final = 75.0
 _TOO_MANY_CONNECTIONS: Final = (
     b"too many connections to the operations port; close some, or retry later\n"
 )
@@ -95,16 +106,16 @@ class Route(NamedTuple):
     #: ``{document_id}`` is validated and parsed first.
     path: str
     #: The handler. It may raise Malformed (400) or Refused (409).
-    run: Callable[..., RouteResult | Awaitable[RouteResult]]
+    handler: Callable[..., RouteResult | Awaitable[RouteResult]]
     #: The type into which the JSON body is decoded for ``run``; ``bytes`` passes it unchanged.
-    body: Any = None
+    body_type: Any = None
     #: Whether ``run`` also gets the operator's name, which is empty without authentication.
-    takes_operator: bool = False
+    needs_operator_name: bool = False
     #: Whether the route accepts ``?brief`` (``kvnode.admin.reports``).
-    takes_brief: bool = False
+    supports_brief_response: bool = False
 
 
-class Operations(msgspec.Struct):
+class AdminListenerConfig(msgspec.Struct):
     """The routes, checks, metrics and credentials that a process serves on its operations port."""
 
     cluster_id: str
@@ -119,23 +130,23 @@ class Operations(msgspec.Struct):
     #: Adds the pages of ``kvnode.admin.console``.
     add_pages: Callable[[web.Application], None] | None = None
     #: The authenticator and the TLS context of a secure cluster. Set both or neither.
-    operators: Operators | None = None
+    operators: OperatorAuthenticator | None = None
     tls: ssl.SSLContext | None = None
     #: The nodes' host names, if the cluster sets ``insecure = true``; see rule 1.
-    hosts: frozenset[str] | None = None
+    allowed_hosts: frozenset[str] | None = None
 
 
 class AdminListener:
     """The HTTP server on a process's operations port. It runs from ``start`` to ``cleanup``."""
 
-    def __init__(self, operations: Operations) -> None:
+    def __init__(self, operations: AdminListenerConfig) -> None:
         self._operations = operations
         #: The connections with a request in flight.
         self._busy_connections: set[object] = set()
         self._server: asyncio.Server | SecureServer | None = None
-        streams = EventStreams(operations.events)
+        streams = LogEventsEndpoint(operations.events)
         app = web.Application(
-            middlewares=[self._screen_request, self._authenticate],
+            middlewares=[self._guard_request, self._authenticate],
             client_max_size=REQUEST_BYTES_MAX,
         )
         app.on_shutdown.append(streams.stop)
@@ -164,7 +175,7 @@ class AdminListener:
             app,
             access_log=None,
             shutdown_timeout=1.0,
-            keepalive_timeout=IDLE_S,
+            keepalive_timeout=KEEPALIVE_TIMEOUT_S,
             max_field_size=_HEADER_LINE_BYTES_MAX,
         )
 
@@ -219,7 +230,7 @@ class AdminListener:
     # Middleware
 
     @web.middleware
-    async def _screen_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Reject a request if it is cross-site or is meant for another cluster.
 
         This middleware also converts the handler's exceptions into HTTP error responses.
@@ -269,26 +280,29 @@ class AdminListener:
         if operators is None:
             why = self._host_error(request)
             return _error_response(403, why) if why else await handler(request)
-        if operators.is_open(request.path):
+        if operators.is_public(request.path):
             return await handler(request)
         authorization = request.headers.get(hdrs.AUTHORIZATION)
-        certificate, cookie = request.get_extra_info("peercert"), request.cookies.get(COOKIE)
+        certificate, cookie = (
+            request.get_extra_info("peercert"),
+            request.cookies.get(SESSION_COOKIE_NAME),
+        )
         address = request.remote or ""
         authenticate = partial(
-            operators.admit, request.path, certificate, authorization, cookie, address
+            operators.authenticate, request.path, certificate, authorization, cookie, address
         )
         try:
-            request[OPERATOR] = authenticate()
+            request[OPERATOR_REQUEST_KEY] = authenticate()
         except AuthError as error:
             if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
-                raise web.HTTPSeeOther(SIGN_IN) from error
+                raise web.HTTPSeeOther(SIGN_IN_PATH) from error
             return _error_response(error.status, str(error))
         with _abort_when_revoked(request, authenticate):
             return await handler(request)
 
     def _host_error(self, request: web.Request) -> str:
         """Return why a request's Host header is not allowed, or "" if it is allowed."""
-        hosts = self._operations.hosts
+        hosts = self._operations.allowed_hosts
         if not request.path.startswith(_HOST_CHECKED_PREFIXES) or _LOOPBACK.fullmatch(request.host):
             return ""
         if hosts is None:
@@ -308,7 +322,7 @@ class AdminListener:
         body = _readiness(checks)
         if "verbose" in request.query:
             body["checks"] = [
-                {"ok": not check.trouble, **msgspec.to_builtins(check)} for check in checks
+                {"ok": not check.problem, **msgspec.to_builtins(check)} for check in checks
             ]
         if body["ready"]:
             return web.json_response(body)
@@ -328,12 +342,14 @@ class AdminListener:
             require_document_id(text) if name == "document_id" else text
             for name, text in request.match_info.items()
         ]
-        if route.body is not None:
-            arguments.append(decode_body(await request.read(), route.body))
-        if route.takes_operator:
-            arguments.append(request[OPERATOR].name if OPERATOR in request else "")
-        brief = {"brief": "brief" in request.query} if route.takes_brief else {}
-        answer = route.run(*arguments, **brief)
+        if route.body_type is not None:
+            arguments.append(decode_body(await request.read(), route.body_type))
+        if route.needs_operator_name:
+            arguments.append(
+                request[OPERATOR_REQUEST_KEY].name if OPERATOR_REQUEST_KEY in request else ""
+            )
+        brief = {"brief": "brief" in request.query} if route.supports_brief_response else {}
+        answer = route.handler(*arguments, **brief)
         if isinstance(answer, Awaitable):
             answer = await answer
         if answer is None:
@@ -426,12 +442,12 @@ def _versioned_response(result: msgspec.Struct | dict[str, Any], status: int = 2
 
 
 def _readiness(checks: list[Check]) -> dict[str, Any]:
-    reasons = failure_texts(checks, Weight.UNREADY)
-    takes_part = not any(check.trouble for check in checks if check.name == MEMBERSHIP)
+    reasons = failure_texts(checks, CheckSeverity.UNREADY)
+    takes_part = not any(check.problem for check in checks if check.name == MEMBERSHIP_CHECK_NAME)
     return {
         "ready": not reasons,
         "reasons": reasons,
-        "warnings": failure_texts(checks, Weight.WARNING),
+        "warnings": failure_texts(checks, CheckSeverity.WARNING),
         "takes_part": takes_part,
     }
 

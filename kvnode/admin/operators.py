@@ -7,7 +7,8 @@ Rules
    balancers use them.
 2. A node's certificate grants access only to the status snapshot that consoles poll.
 3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
-   SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the token ends the session too.
+   SESSION_LIFETIME_S. The cookie is HttpOnly and SameSite=Strict. Revoking the token ends the
+   session too.
 4. An operator file holds an operator's client certificate. It is revoked like a token, under the
    name that ``operator_revocation_name`` returns.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
@@ -33,15 +34,17 @@ from kvnode.security.identity import (
 from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unverifiable, Verifier
 from kvnode.topology.settings import ClusterSettings
 
-SIGN_IN: Final = "/ui/sign-in"
+SIGN_IN_PATH: Final = "/ui/sign-in"
 #: Paths that need no credentials.
-_PUBLIC_PATHS: Final = frozenset({"/livez", "/readyz", SIGN_IN, "/ui/style.css", "/ui/icon.svg"})
+_PUBLIC_PATHS: Final = frozenset(
+    {"/livez", "/readyz", SIGN_IN_PATH, "/ui/style.css", "/ui/icon.svg"}
+)
 #: Paths that a node's certificate grants.
 _NODE_CERTIFICATE_PATHS: Final = frozenset({"/ui/glance"})
 _METRICS_PATH: Final = "/metrics"
 #: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
-COOKIE: Final = "__Host-stele-operator"
-SESSION_S: Final = 8 * 3600
+SESSION_COOKIE_NAME: Final = "__Host-stele-operator"
+SESSION_LIFETIME_S: Final = 8 * 3600
 #: The lifetime of the token for one document request of the console.
 _REQUEST_TOKEN_LIFETIME_S: Final = 60
 
@@ -68,7 +71,7 @@ class AuthError(Exception):
         self.is_transient = status in (429, 503)
 
 
-class Operators:
+class OperatorAuthenticator:
     """Authenticates operators. Browser sessions are signed with the cluster's ``secret``."""
 
     def __init__(
@@ -89,11 +92,11 @@ class Operators:
             _PUBLIC_PATHS | {_METRICS_PATH} if settings.auth.metrics_open else _PUBLIC_PATHS
         )
 
-    def is_open(self, path: str) -> bool:
+    def is_public(self, path: str) -> bool:
         """Whether a path is served without credentials."""
         return path in self._public_paths
 
-    def admit(
+    def authenticate(
         self,
         path: str,
         certificate: Mapping[str, Any] | None,
@@ -116,12 +119,12 @@ class Operators:
                 raise AuthError(
                     f"The Authorization header has no bearer token. {_CREDENTIALS_ADVICE}"
                 )
-            return self.check(token.strip(), address, path)
+            return self.verify_token(token.strip(), address, path)
         subject = subject_of(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
             name = operator_revocation_name(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
-                raise AuthError(f"The file of operator {subject.name} was revoked.", 403)
+                raise AuthError(f"The operator file for {subject.name} was revoked.", 403)
             if subject.kind == "operator" or path in _NODE_CERTIFICATE_PATHS:
                 now_s = self._now_s
                 return Grant(
@@ -130,10 +133,10 @@ class Operators:
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
             raise AuthError(f"{text} {_CREDENTIALS_ADVICE}", 403)
         if cookie is not None:
-            return self.check(cookie, address)
+            return self.verify_token(cookie, address)
         raise AuthError(f"Operator credentials are required. {_CREDENTIALS_ADVICE}")
 
-    def check(self, token: str, address: str, path: str = "") -> Grant:
+    def verify_token(self, token: str, address: str, path: str = "") -> Grant:
         """Verify that a token permits access to ``path``, and return the token's permissions.
 
         An empty ``path`` requires full operator access. Raises AuthError.
@@ -153,9 +156,9 @@ class Operators:
         if Scope.OPERATE in grant.scopes:
             return grant
         if path != _METRICS_PATH:
-            raise AuthError("The token lacks the scope operate.", 403)
+            raise AuthError("The token lacks the required scope: operate.", 403)
         if Scope.METRICS not in grant.scopes:
-            raise AuthError("The token lacks the scope metrics.", 403)
+            raise AuthError("The token lacks the required scope: metrics.", 403)
         return grant
 
     def _is_revoked(self, name: str, issued_s: int) -> bool:
@@ -170,7 +173,7 @@ class Operators:
         Returns the cookie's value and its lifetime in seconds. Raises AuthError if the token is not
         valid for operators.
         """
-        return self._sign_short_lived(self.check(token, address), SESSION_S)
+        return self._sign_short_lived(self.verify_token(token, address), SESSION_LIFETIME_S)
 
     def token_for_documents(self, operator: Grant, tenant: str) -> str:
         """Issue a short-lived token with which the console accesses a tenant's documents.

@@ -4,7 +4,7 @@ Rules
 -----
 1. A request only appends its finished spans to a queue. If the queue is full, the span is dropped
    and counted.
-2. Every INTERVAL_S the queue is sent in batches, one at a time, by a worker thread. The library
+2. Every EXPORT_INTERVAL_S a worker thread sends the queue, one batch at a time. The library
    retries for up to SEND_TIMEOUT_S if the collector requests it. A batch that fails is dropped and
    counted. Some versions of the library report failure by an exception, and some cannot encode
    every span, so no exception from the library stops the exporter.
@@ -25,8 +25,8 @@ from kvnode.log import Log
 from kvnode.topology.settings import TraceSettings
 from kvnode.tracing import Span, Tracer
 
-INTERVAL_S: Final = 1.0
-BATCH_SPANS: Final = 512
+EXPORT_INTERVAL_S: Final = 1.0
+SPANS_PER_BATCH: Final = 512
 SEND_TIMEOUT_S: Final = 5.0
 #: The minimum time between two warnings about dropped batches, in case the collector flaps.
 WARNING_INTERVAL_S: Final = 60.0
@@ -39,13 +39,13 @@ _LIBRARY_MISSING: Final = (
 )
 
 #: Sends a batch, blocking as long as necessary, and returns whether the collector accepted it.
-Send = Callable[[Sequence[Span]], bool]
+SendBatch = Callable[[Sequence[Span]], bool]
 
 
 class OtlpExporter:
     """Queues finished spans, and sends them to an OpenTelemetry collector in batches."""
 
-    def __init__(self, send: Send, *, queue_max: int, log: Log) -> None:
+    def __init__(self, send: SendBatch, *, queue_max: int, log: Log) -> None:
         self._send = send
         self._queue_max = queue_max
         self._log = log
@@ -75,13 +75,13 @@ class OtlpExporter:
     async def _run(self) -> None:
         while self.queue or not self._stopping.is_set():
             with suppress(TimeoutError):
-                async with asyncio.timeout(INTERVAL_S):
+                async with asyncio.timeout(EXPORT_INTERVAL_S):
                     await self._stopping.wait()
             while self.queue:
                 await self._send_batch()
 
     async def _send_batch(self) -> None:
-        batch = [self.queue.popleft() for _ in range(min(BATCH_SPANS, len(self.queue)))]
+        batch = [self.queue.popleft() for _ in range(min(SPANS_PER_BATCH, len(self.queue)))]
         loop = asyncio.get_running_loop()
         reason = "the collector"
         try:
@@ -120,7 +120,7 @@ async def exporting(
         await exporter.stop()
 
 
-def _create_sender(endpoint: str, node: str) -> Send:
+def _create_sender(endpoint: str, node: str) -> SendBatch:
     try:
         from opentelemetry import trace  # noqa: PLC0415
         from opentelemetry.exporter.otlp.proto.http import Compression, trace_exporter  # noqa: PLC0415

@@ -34,7 +34,7 @@ class _RecoveryRequest(msgspec.Struct):
     """The optional body of ``POST /admin/recover/ID``."""
 
     #: The requesting user, for the log. A secure cluster uses the authenticated name instead.
-    by: str = ""
+    requested_by: str = msgspec.field(default="", name="by")
 
 
 async def recover(
@@ -64,18 +64,19 @@ async def recover(
         single_result_or_raise(await node.coordinator.create(records, options, deadline_s))
     except KeyDeleted as error:
         raise Refused(
-            f"{id_text} was already recovered as {new_id_text}, which no longer exists"
+            f"{id_text} cannot be recovered again: it was already recovered as {new_id_text}, "
+            f"and that document no longer exists"
         ) from error
     except StoreError as error:
         raise Refused(
             f"the content was found, but storing it as a new document failed: {error}"
         ) from error
     tenant_field = {"tenant": tenant} if tenant else {}
-    by = operator or request.by
+    by = operator or request.requested_by
     node.log.info(
         "document.recovered", document=new_id_text, deleted=id_text, by=by, **tenant_field
     )
-    return RecoveredView(id=new_id_text, deleted=id_text)
+    return RecoveredView(id=new_id_text, deleted_id=id_text)
 
 
 async def _fetch_deleted_content(
@@ -91,7 +92,7 @@ async def _fetch_deleted_content(
     if record.tombstone is not None and record.tombstone.erased:
         raise Refused(f"{id_text} cannot be recovered: its content was erased")
     if record.create is None:
-        raise Refused(f"{id_text} was deleted, and no responding replica has its content")
+        raise Refused(f"{id_text} cannot be recovered: no responding replica has its content")
     if record.tombstone is None and record.status(now_ms) is Status.ACTIVE:
         raise Refused(f"{id_text} is not deleted")
     if Record(record.create).status(now_ms) is not Status.ACTIVE:

@@ -39,30 +39,30 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     """Report the node's readiness, findings, members, hints, layout and storage."""
     in_region = (node.own, *node.rings.layouts[node.region].members)
     settings_by_id = {member.node_id: member for member in in_region}
-    checks, region_view, records = health.check(node), regions(node), node.replica.records
-    reasons = health.failure_texts(checks, health.Weight.UNREADY)
-    problems = {check.name: check.trouble for check in checks}
+    checks, region_view, records = health.run_checks(node), regions(node), node.replica.records
+    reasons = health.failure_texts(checks, health.CheckSeverity.UNREADY)
+    problems = {check.name: check.problem for check in checks}
     refused = health.failed_handshakes(node)
     return nodes.NodeStatus(
         version=version("stele"),
-        compiled=not WITHOUT_CORE,
-        without_core=WITHOUT_CORE,
+        uses_native_core=not WITHOUT_CORE,
+        native_core_problem=WITHOUT_CORE,
         node=node.own.id,
         region=node.region,
         zone=node.own.zone,
         incarnation=node.gossip.membership.own().incarnation,
         ready=not reasons,
         reasons=reasons,
-        stage=node.background.drain.stage,
-        warnings=health.failure_texts(checks, health.Weight.WARNING),
-        refused={peer: refusal.reason for peer, refusal in refused.items()},
-        refused_codes={peer: refusal.code.value for peer, refusal in refused.items()},
-        returned=node.access_sync.reconnecting_replaced_hosts,
-        late=problems[health.LAG],
-        provider=problems["provider"],
+        drain_state=node.background.drain.stage,
+        warnings=health.failure_texts(checks, health.CheckSeverity.WARNING),
+        handshake_failures={peer: refusal.reason for peer, refusal in refused.items()},
+        handshake_failure_codes={peer: refusal.code.value for peer, refusal in refused.items()},
+        reconnecting_replaced_hosts=node.access_sync.reconnecting_replaced_hosts,
+        event_loop_lag_warning=problems[health.LAG_CHECK_NAME],
+        identity_provider_warning=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
-        fenced=[*node.background.ledger.fenced_partitions()],
-        apart={
+        fenced_partitions=[*node.background.ledger.fenced_partitions()],
+        disconnected_s_by_peer={
             peer: round(health.disconnected_s(node, peer), 3)
             for peer in node.all_peers()
             if not node.transport.connected(peer)
@@ -70,7 +70,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         ring=nodes.RingShare(
             epoch=node.placement.ring.epoch,
             partitions=node.placement.ring.partitions,
-            owned=len(node.rings.partitions_of(node.own.node_id)),
+            owned_partitions=len(node.rings.partitions_of(node.own.node_id)),
         ),
         members=[
             _member_view(node, settings_by_id[member.node], member)
@@ -83,11 +83,11 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             region: replace(link, connected=[]) if brief else link
             for region, link in region_view.regions.items()
         },
-        gone=region_view.gone,
-        unaware=region_view.unaware,
-        background_pace=round(node.background.budget.speed_factor, 3),
+        gone_regions=region_view.gone_regions,
+        outdated_nodes=region_view.outdated_nodes,
+        background_speed_factor=round(node.background.budget.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
-        copied_ms=node.replica.incarnations.copy_detected_ms,
+        disk_copy_detected_at_ms=node.replica.incarnations.copy_detected_ms,
         backup_age_s=(
             max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s
@@ -100,7 +100,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         storage=nodes.StorageState(
             disk_free_bytes=node.disk.free_bytes,
             disk_low=node.replica.disk_low,
-            commit_s=round(node.replica.commit_s, 4),
+            commit_latency_s=round(node.replica.commit_s, 4),
         ),
     )
 
@@ -113,8 +113,8 @@ def hints(node: Node) -> nodes.HintsView:
             target: nodes.PendingHints(
                 count=held.count,
                 bytes=held.size_bytes,
-                oldest_s=round((now_ms - (held.oldest_ms or now_ms)) / 1000, 3),
-                left_alone_s=round(node.background.handoff.backoff_remaining_s(target), 3),
+                oldest_age_s=round((now_ms - (held.oldest_ms or now_ms)) / 1000, 3),
+                retry_delay_s=round(node.background.handoff.backoff_remaining_s(target), 3),
             )
             for target, held in store.targets()
         },
@@ -122,7 +122,7 @@ def hints(node: Node) -> nodes.HintsView:
         delivered=store.delivered_count,
         superseded=store.superseded_count,
         dropped=dict(store.dropped_counts.items()),
-        comparisons_owed=dict(Counter(str(repair.target) for repair in store.pending_repairs())),
+        pending_repairs=dict(Counter(str(repair.target) for repair in store.pending_repairs())),
     )
 
 
@@ -142,24 +142,24 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         return round((now_ms - at_ms) / 1000, 3)
 
     return nodes.LifecycleView(
-        up_s=round(node.uptime_s, 3),
+        uptime_s=round(node.uptime_s, 3),
         records=node.replica.records.count,
         tombstones=node.replica.records.deleted_count,
         partitions_with_deleted=partitions_with(DELETED),
         partitions_with_expiring=partitions_with(EXPIRING),
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
-        verified=background.verification.verified_count,
-        contradicted=background.verification.surviving_copy_count,
-        vetoes=[
-            nodes.VetoView(partition, veto.node, veto.reason, age_s(veto.since_ms))
+        verified_removals=background.verification.verified_count,
+        surviving_copy_count=background.verification.surviving_copy_count,
+        blocked_purges=[
+            nodes.BlockedPurgeView(partition, veto.node, veto.reason, age_s(veto.since_ms))
             for partition, veto in list(vetoes.items())[:_LIST_ENTRIES_MAX]
         ],
-        vetoed_partitions=len(vetoes),
-        fenced=[*background.ledger.fenced_partitions()],
-        comparisons={
+        blocked_partition_count=len(vetoes),
+        fenced_partitions=[*background.ledger.fenced_partitions()],
+        repair_progress_by_peer={
             peer: nodes.RepairProgress(
-                last_complete_s=age_s(round_.last_complete_round_start_ms)
+                since_last_complete_s=age_s(round_.last_complete_round_start_ms)
                 if round_.last_complete_round_start_ms
                 else None,
                 partitions_left=len(round_.remaining_partitions),
@@ -181,8 +181,8 @@ def quarantine(node: Node) -> nodes.QuarantineView:
     """Report the node's quarantine, which holds stale copies of possibly deleted documents."""
     store = node.replica.quarantine
     return nodes.QuarantineView(
-        asked=store.counts[State.ASKED],
-        orphans=store.counts[State.ORPHAN],
+        pending_check_count=store.counts[State.ASKED],
+        orphan_count=store.counts[State.ORPHAN],
         copies=[
             {
                 "id": format_document_id(copy.document_id),
@@ -205,7 +205,7 @@ def backup(node: Node) -> BackupInfo:
         partitions=node.rings.partitions,
         bucket_ms=node.replica.lifecycle.bucket_ms,
         quorum=copies // 2 + 1,
-        records=node.replica.records.count
+        records_per_partition=node.replica.records.count
         // max(1, len(node.rings.partitions_of(node.own.node_id))),
         members={
             name: region
@@ -215,7 +215,7 @@ def backup(node: Node) -> BackupInfo:
         },
         secret_id=node.secret_id,
         now_ms=node.clock.wall_ms(),
-        access=node.access.entries_for_restore(),
+        access_entries=node.access.entries_for_restore(),
         record_version=2 if node.replica.format.allows_v2 else 1,
         content_bytes_max=node.settings.documents.content_bytes_max,
     )
@@ -252,7 +252,10 @@ def _region_ring(node: Node, region: str) -> nodes.RegionRing:
         copies=region_ring.copies,
         nodes=[
             nodes.NodeShare(
-                id=member.id, zone=member.zone, weight=member.weight, owned=owned[member.node_id]
+                id=member.id,
+                zone=member.zone,
+                weight=member.weight,
+                owned_partitions=owned[member.node_id],
             )
             for member in region_layout.members
         ],
@@ -286,19 +289,19 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         address=f"{member.host}:{member.rpc_port}",
         connected=node.own.node_id == name or node.transport.connected(name),
         state="alive" if node.is_up(name) else "unreachable",
-        apart_s=round(health.disconnected_s(node, name), 3),
+        disconnected_s=round(health.disconnected_s(node, name), 3),
         clock_ahead_s=None if skew is None else round(skew.ahead_s, 4),
         clock_error_s=None if skew is None else round(skew.error_s, 4),
     )
     if gossiped is None:
-        return replace(view, told_ms=node.watermarks.node_watermark_ms(name) or None)
+        return replace(view, watermark_ms=node.watermarks.node_watermark_ms(name) or None)
     return replace(
         view,
         state=gossiped.status.name.lower(),
         incarnation=gossiped.incarnation,
         heartbeat=gossiped.heartbeat,
         ring_epoch=gossiped.ring_epoch,
-        silent_s=round(node.gossip.membership.silent_s(name, node.clock.monotonic_s()), 3),
+        since_heartbeat_s=round(node.gossip.membership.silent_s(name, node.clock.monotonic_s()), 3),
     )
 
 
@@ -360,9 +363,9 @@ def regions(node: Node) -> nodes.RegionsView:
     return nodes.RegionsView(
         region=node.region,
         regions={region: _region_view(node, region) for region in others},
-        gone=region_states.gone_regions,
-        words=dict(sorted(region_states.state_counters.items())),
-        unaware=[*node.region_links.outdated_nodes],
+        gone_regions=region_states.gone_regions,
+        revision_by_region=dict(sorted(region_states.state_counters.items())),
+        outdated_nodes=[*node.region_links.outdated_nodes],
     )
 
 
@@ -375,13 +378,13 @@ def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
         cut_off_since_ms=node.reachability.cut_off_since_ms(region),
         watermark_ms=watermark_ms or None,
         lag_s=round((now_ms - watermark_ms) / 1000, 3) if watermark_ms else None,
-        slowest=node.watermarks.slowest_node(region),
-        waiting=outbox.backlog_count(region),
-        waiting_bytes=outbox.backlog_bytes(region),
-        fullness=round(outbox.backlog_fraction(region), 4),
-        comparisons_owed=len(outbox.pending_repairs(region)),
-        behind_s=round(max(0, now_ms - outbox.watermark_ms(region)) / 1000, 3),
-        shipped=shipping.shipped_count,
+        slowest_node=node.watermarks.slowest_node(region),
+        queued_writes=outbox.backlog_count(region),
+        queued_bytes=outbox.backlog_bytes(region),
+        outbox_fullness=round(outbox.backlog_fraction(region), 4),
+        pending_repairs=len(outbox.pending_repairs(region)),
+        outbound_lag_s=round(max(0, now_ms - outbox.watermark_ms(region)) / 1000, 3),
+        shipped_writes=shipping.shipped_count,
         shipped_bytes=shipping.shipped_bytes,
     )
 
@@ -398,16 +401,18 @@ def layout(node: Node, *, brief: bool = False) -> LayoutView:
     return LayoutView(
         node=node.own.id,
         region=node.region,
-        begins_at=layouts.own.ids[0],
-        outside=health.membership_problem(node),
+        initiating_node=layouts.own.ids[0],
+        membership_problem=health.membership_problem(node),
         regions=regions,
         moves_total=layout_changes.moves_total,
-        phase_s=round(layouts.phase_age_s, 3),
+        phase_elapsed_s=round(layouts.phase_age_s, 3),
         done=done,
         total=total,
-        waits_for={} if brief else {str(name): why for name, why in layouts.waits_for().items()},
-        held_back=transfer.pending_handover(),
-        unaware=[str(name) for name in layouts.outdated_nodes()],
-        still_s=round(layout_changes.stalled_s, 3),
+        wait_reason_by_node={}
+        if brief
+        else {str(name): why for name, why in layouts.waits_for().items()},
+        pending_handover=transfer.pending_handover(),
+        outdated_nodes=[str(name) for name in layouts.outdated_nodes()],
+        stalled_s=round(layout_changes.stalled_s, 3),
         staged=layout_changes.staged,
     )

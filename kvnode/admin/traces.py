@@ -36,7 +36,7 @@ class TraceViews(msgspec.Struct):
 
     tracer: Tracer
     #: Sends requests to peers, with a timeout of ``PEER_TIMEOUT_S``.
-    asker: Requester
+    requester: Requester
     #: Returns the nodes that may hold more spans of a trace.
     peers: Callable[[], Sequence[NodeId]]
 
@@ -47,9 +47,9 @@ class TraceViews(msgspec.Struct):
                 raise Malformed("unknown query parameter; use order, limit or document")
         order, limit = query.get("order", "newest"), query.get("limit", str(_LIMIT_DEFAULT))
         if order not in ("newest", "slowest"):
-            raise Malformed("order must be newest or slowest")
+            raise Malformed("the query parameter order must be newest or slowest")
         if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LIMIT_MAX):
-            raise Malformed(f"limit must be a number from 1 to {_LIMIT_MAX}")
+            raise Malformed(f"the query parameter limit must be a number from 1 to {_LIMIT_MAX}")
         unresponsive: list[NodeId] = []
         if "document" in query:
             matches, unresponsive = await self._document_traces(
@@ -94,7 +94,7 @@ class TraceViews(msgspec.Struct):
         self, peers: Sequence[NodeId], fields: Fields
     ) -> tuple[list[Span], list[NodeId]]:
         """Return the matching spans of this process and its peers, and the unresponsive peers."""
-        responses = await self.asker.send_all(peers, Op.TRACES, fields)
+        responses = await self.requester.send_all(peers, Op.TRACES, fields)
         unresponsive = [peer for peer, response in responses if isinstance(response, Lost)]
         spans = spans_for_request(self.tracer, fields)
         for _, response in responses:

@@ -132,13 +132,15 @@ class Capacity:
         return CapacityView(
             connections=self.connection_count(),
             connections_max=self.connections_max,
-            held_bytes=self.held_bytes,
-            held_bytes_max=self.held_bytes_max,
+            buffered_bytes=self.held_bytes,
+            buffered_bytes_max=self.held_bytes_max,
             memory_left_bytes=self._available_memory_bytes,
-            refused={resource.value: count for resource, count in self.refused_count.items()},
-            made_room=self.evicted_count,
-            trouble=self.warning_text,
-            short_of=[resource.value for resource in Resource if resource in troubles],
+            rejections_by_resource={
+                resource.value: count for resource, count in self.refused_count.items()
+            },
+            closed_idle_connections=self.evicted_count,
+            problem=self.warning_text,
+            exhausted_resources=[resource.value for resource in Resource if resource in troubles],
         )
 
     def _has_memory(self, size: int) -> bool:

@@ -27,7 +27,7 @@ from kvnode.topology.settings import (
 #: The tables that a node file or an operator file adds to a cluster file.
 CREDENTIALS_TABLES: Final = ("trust", "credentials")
 #: Matches the key that a validation message starts with.
-_LEADING_KEY: Final = re.compile(r"(?P<key>[a-z_]+\.[a-z_]+) = ")
+_LEADING_SETTING_PATTERN: Final = re.compile(r"(?P<key>[a-z_]+\.[a-z_]+) = ")
 
 
 def read_cluster_file(path: Path) -> ClusterSettings:
@@ -52,10 +52,11 @@ def apply_config_file(settings: ClusterSettings, config: Path) -> ClusterSetting
     """Return the settings with the overrides from a ``--config`` file applied."""
     text = read_text(config)
     overrides = parse_toml(text, config)
-    for key, origin in (("node", "NODES"), ("cluster_id", "the cluster file")):
+    for key in ("node", "cluster_id"):
         if key in overrides:
             raise ConfigError(
-                f"{config}: {key} cannot be set here, because it comes from {origin}. Remove it."
+                f"{config}: {key} cannot be set here, because it is generated when the cluster is "
+                "created. Remove it."
             )
     return override_settings(settings, overrides, str(config), text)
 
@@ -93,7 +94,7 @@ def _convert_and_validate(raw: dict[str, object], source: str, text: str = "") -
             f"{source}: {explain_validation_error(error, raw, ClusterSettings, text)}"
         ) from error
     for problem in find_problems(settings):
-        key_match = _LEADING_KEY.match(problem)
+        key_match = _LEADING_SETTING_PATTERN.match(problem)
         line = locate_key(text, key_match["key"].split(".")) if key_match else ""
         raise ConfigError(f"{source}: {line}{problem}")
     return settings

@@ -29,7 +29,7 @@ class ProcessCredentials(NamedTuple):
     #: None if the cluster does not use TLS.
     certificates: "Certificates | None" = None
     #: The listen address, if it differs from the advertised one.
-    listen: str = ""
+    listen_host: str = ""
 
 
 def read_credentials(
@@ -77,7 +77,7 @@ def _load_certificates(
         try:
             current = read_trust_bundle(path)
             if current is None:
-                raise ValueError(f"{path} no longer has credentials")
+                raise ValueError(f"{path} no longer contains credentials; restore it from a copy")
             # Text outside the PEM blocks may be in any encoding.
             texts = (file.read_text("ascii", "replace") for file in client_files)
             return PresentedCertificates(current.credentials_for(own.name), *texts)

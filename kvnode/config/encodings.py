@@ -67,7 +67,8 @@ def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int
         if requested is None:
             return UTF_8, 0
         raise Unreadable(
-            f"the file has no byte-order mark; pass --encoding {requested}-le or {requested}-be"
+            f"the file has no byte-order mark, so its byte order is unknown; "
+            f"pass --encoding {requested}-le or {requested}-be"
         )
     for encoding, nuls in (("utf-16-le", [1, 3]), ("utf-16-be", [0, 2])):
         first = [at for at, byte in enumerate(head[:4]) if byte == 0]

@@ -45,8 +45,9 @@ class TrustBundle(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=T
         ]
         if len(matching) != 1:
             known = ", ".join(credentials.name for credentials in self.credentials)
-            advice = f"There are none for {name}" if name else "Choose one with --node"
-            raise ConfigError(f"this file has credentials for {known}. {advice}.")
+            if name:
+                raise ConfigError(f"this file has no credentials for {name}, only for {known}.")
+            raise ConfigError(f"this file has credentials for {known}. Choose one with --node.")
         return matching[0]
 
 

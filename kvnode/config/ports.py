@@ -13,17 +13,19 @@ from kvnode.topology.settings import (
 
 PORT_MAX: Final = 65_535
 #: A host, a port, and a description of the listener.
-PortUse = tuple[str, int, str]
+PortAssignment = tuple[str, int, str]
 
 
-def node_ports(nodes: Iterable[NodeSettings]) -> Iterator[PortUse]:
+def node_ports(nodes: Iterable[NodeSettings]) -> Iterator[PortAssignment]:
     """Yield the HTTP, RPC and operations port of each node."""
     for node in nodes:
         for name in ("http_port", "rpc_port", "ops_port"):
             yield node.host, getattr(node, name), f"{name} of node {node.id}"
 
 
-def redis_ports(settings: ClusterSettings, nodes: Iterable[NodeSettings]) -> Iterator[PortUse]:
+def redis_ports(
+    settings: ClusterSettings, nodes: Iterable[NodeSettings]
+) -> Iterator[PortAssignment]:
     """Yield the Redis port of each node, if that protocol is enabled."""
     for node in nodes:
         port = settings.redis.port(node.http_port)
@@ -31,7 +33,7 @@ def redis_ports(settings: ClusterSettings, nodes: Iterable[NodeSettings]) -> Ite
             yield node.host, port, f"the Redis port of node {node.id}"
 
 
-def edge_ports(settings: ClusterSettings) -> Iterator[PortUse]:
+def edge_ports(settings: ClusterSettings) -> Iterator[PortAssignment]:
     """Yield the load balancer's ports, if it is enabled."""
     if settings.edge.port:
         for listener in listeners(settings):

@@ -18,7 +18,7 @@ from kvnode.views.formatting import duration, size
 
 _WIDTH: Final = 96
 #: From this value on, the comments also give seconds and bytes in a larger unit.
-_UNIT_HINT_MIN: Final = 120
+_LARGER_UNIT_THRESHOLD: Final = 120
 
 _FILE_HEADER = """\
 # The settings and nodes of a Stele cluster. Nodes read this file when they start, so restart them
@@ -29,15 +29,15 @@ _FILE_HEADER = """\
 cluster_id = {cluster_id}
 """
 
-_SECURE: Final = """
+_SECURE_TOML: Final = """
 # All connections use TLS, and clients and operators must authenticate.
 secure = true
 """
-_INSECURE: Final = """
+_INSECURE_TOML: Final = """
 # No authentication: anyone who can reach the nodes can read and delete every document.
 insecure = true
 """
-_INITIAL_FORMAT: Final = """
+_INITIAL_FORMAT_TOML: Final = """
 # The format that this cluster was created with. Do not edit: `stele upgrade finalize` raises the
 # format that is in use.
 initial_format = {}
@@ -246,12 +246,12 @@ def render_cluster_file(settings: ClusterSettings) -> str:
     defaults = msgspec.to_builtins(ClusterSettings(cluster_id=settings.cluster_id, node=()))
     parts = [_FILE_HEADER.format(cluster_id=_format_toml(settings.cluster_id))]
     if settings.secure:
-        parts.append(_SECURE)
+        parts.append(_SECURE_TOML)
     if settings.insecure:
-        parts.append(_INSECURE)
+        parts.append(_INSECURE_TOML)
     # Earlier releases reject the key.
     if settings.initial_format != defaults["initial_format"]:
-        parts.append(_INITIAL_FORMAT.format(settings.initial_format))
+        parts.append(_INITIAL_FORMAT_TOML.format(settings.initial_format))
     for table, values in msgspec.to_builtins(settings).items():
         if not isinstance(values, dict) or (table in _SECURE_TABLES and not settings.secure):
             continue
@@ -325,7 +325,7 @@ def _unit_hint(key: str, value: object) -> str:
 
     The text is appended to a setting's comment. It is empty if the value is small.
     """
-    if not isinstance(value, int | float) or value < _UNIT_HINT_MIN:
+    if not isinstance(value, int | float) or value < _LARGER_UNIT_THRESHOLD:
         return ""
     hint = size(value) if "bytes" in key else duration(value) if key.endswith("_s") else ""
     return f" ({hint})" if hint else ""

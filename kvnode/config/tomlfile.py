@@ -26,13 +26,15 @@ from msgspec import inspect
 from kvnode.config.encodings import Unreadable, detect_encoding
 from kvnode.errors import ConfigError
 
-_VALUE_LENGTH_MAX: Final = 60
-_HEADER: Final = re.compile(r"\s*(?P<kind>\[\[?)\s*(?P<name>[\w-]+)\s*\]")
-_KEY: Final = re.compile(r"\s*([\w.-]+)\s*=")
+_SHOWN_VALUE_LENGTH_MAX: Final = 60
+_TABLE_HEADER_PATTERN: Final = re.compile(r"\s*(?P<kind>\[\[?)\s*(?P<name>[\w-]+)\s*\]")
+_KEY_PATTERN: Final = re.compile(r"\s*([\w.-]+)\s*=")
 _ERROR_PATH: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
-_PATH_STEP: Final = re.compile(r"([^.\[\]]+)(?=[.\[]|$)|\[(\d+)\]")
-_FIELD: Final = re.compile(r"Object (contains unknown|missing required) field `(.*?)`")
-_PATTERNS: Final = {
+_PATH_SEGMENT_PATTERN: Final = re.compile(r"([^.\[\]]+)(?=[.\[]|$)|\[(\d+)\]")
+_FIELD_ERROR_PATTERN: Final = re.compile(
+    r"Object (contains unknown|missing required) field `(.*?)`"
+)
+_DESCRIPTION_BY_PATTERN: Final = {
     r"^[0-9a-f]{32}\Z": "32 lower-case hexadecimal digits",
     r"^[a-z0-9][a-z0-9-]{0,31}\Z": "1 to 32 lower-case letters, digits and inner hyphens",
     r"^(https?://\S+)?\Z": 'a URL as "http://host:port", or empty',
@@ -51,9 +53,11 @@ def read_text(path: Path) -> str:
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror}).") from error
     except Unreadable as error:
-        raise ConfigError(f"{path}: is not a text file: {error}.") from error
+        raise ConfigError(f"{path}: cannot be read as text: {error}.") from error
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: is not valid {error.encoding}; save it as UTF-8.") from error
+        raise ConfigError(
+            f"{path}: the file is not valid {error.encoding} text; save it as UTF-8."
+        ) from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -76,11 +80,11 @@ def parse_toml(text: str, source: object) -> dict[str, object]:
                 f"replace the {unicodedata.name(lookalikes[0], 'character').lower()} with its "
                 "ASCII equivalent"
             )
-        message = f"{source}: line {number}: is not valid TOML: {reason}; {advice}."
+        message = f"{source}: line {number}: invalid TOML: {reason}; {advice}."
         raise ConfigError(message) from error
     except (ValueError, RecursionError) as error:
         # A number is too long, or the nesting is too deep.
-        raise ConfigError(f"{source}: is not valid TOML: {error}; correct it there.") from error
+        raise ConfigError(f"{source}: invalid TOML: {error}.") from error
 
 
 def locate_key(text: str, path: Sequence[str | int]) -> str:
@@ -95,13 +99,13 @@ def locate_key(text: str, path: Sequence[str | int]) -> str:
     count: dict[str, int] = {}
     for number, line in enumerate(text.split("\n"), 1):
         here = table
-        if header := _HEADER.match(line):
+        if header := _TABLE_HEADER_PATTERN.match(line):
             name = header["name"]
             here = table = [name]
             if header["kind"] == "[[":
                 table.append(count.get(name, 0))
                 count[name] = count.get(name, 0) + 1
-        elif key := _KEY.match(line):
+        elif key := _KEY_PATTERN.match(line):
             here = [*table, *key[1].split(".")]
         if here == list(path) and (header or key):
             return f"line {number}: "
@@ -119,21 +123,21 @@ def explain_validation_error(
         root: A struct type.
         text: The file's text, for finding the line number.
     """
-    location, field = _ERROR_PATH.search(str(error)), _FIELD.match(str(error))
+    location, field = _ERROR_PATH.search(str(error)), _FIELD_ERROR_PATTERN.match(str(error))
     name = location["path"] if location else ""
-    path = [int(index) if index else key for key, index in _PATH_STEP.findall(name)]
+    path = [int(index) if index else key for key, index in _PATH_SEGMENT_PATTERN.findall(name)]
     if field is None:
         actual = json.dumps(reduce(operator.getitem, path, raw), default=str)  # type: ignore[arg-type]
-        if len(actual) > _VALUE_LENGTH_MAX:
-            actual = f"{actual[:_VALUE_LENGTH_MAX]}..."
-        allowed = _describe_type(_type_at(root, path))
+        if len(actual) > _SHOWN_VALUE_LENGTH_MAX:
+            actual = f"{actual[:_SHOWN_VALUE_LENGTH_MAX]}..."
+        allowed = _describe_type(_type_at_path(root, path))
         return f"{locate_key(text, path)}{name} must be {allowed}, not {actual}."
     problem, key = field.groups()
     where = f"{name or 'the top level'} has"
     if problem.startswith("missing"):
-        expected = _describe_type(_type_at(root, [*path, key]))
+        expected = _describe_type(_type_at_path(root, [*path, key]))
         return f"{locate_key(text, path)}{where} no {key}; add it: {expected}."
-    known = [member.encode_name for member in _type_at(root, path).fields]
+    known = [member.encode_name for member in _type_at_path(root, path).fields]
     all_keys = [
         f"{table.encode_name}.{member.encode_name}"
         for table in inspect.type_info(root).fields  # type: ignore[attr-defined]
@@ -153,7 +157,7 @@ def explain_validation_error(
     return f"{line}{where} an unknown key {key} ({hint}); correct or remove it."
 
 
-def _type_at(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any of msgspec's)
+def _type_at_path(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any of msgspec's)
     current: Any = inspect.type_info(root)
     for step in path:
         if isinstance(step, int):
@@ -178,7 +182,7 @@ def _describe_type(expected: inspect.Type) -> str:
         case inspect.StrType(pattern=None):
             description = "text"
         case inspect.StrType(pattern=str(pattern)):
-            description = _PATTERNS[pattern]
+            description = _DESCRIPTION_BY_PATTERN[pattern]
         case inspect.LiteralType(values=values):
             description = " or ".join(json.dumps(value) for value in values)
         case inspect.UnionType(types=types):
@@ -192,7 +196,7 @@ def _describe_type(expected: inspect.Type) -> str:
         case inspect.StructType():
             description = "a table"
         case _:
-            raise AssertionError(f"no description for {expected}")
+            raise AssertionError(f"_describe_type does not support the setting type {expected}")
     return description
 
 

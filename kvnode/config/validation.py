@@ -34,7 +34,7 @@ def find_problems(settings: ClusterSettings) -> Iterator[str]:
     if settings.node:
         yield from _node_problems(settings)
     yield from _security_problems(settings)
-    yield from _provider_problems(settings.auth)
+    yield from _identity_provider_problems(settings.auth)
     for proxy in settings.http.trusted_proxies:
         if not is_ip_network(proxy):
             yield (
@@ -123,7 +123,7 @@ def _security_problems(settings: ClusterSettings) -> Iterator[str]:
             )
 
 
-def _provider_problems(auth: AuthSettings) -> Iterator[str]:
+def _identity_provider_problems(auth: AuthSettings) -> Iterator[str]:
     if auth.jwks.startswith("http://"):
         yield (
             f'auth.jwks = "{auth.jwks}" is not encrypted, so an attacker could replace the keys; '

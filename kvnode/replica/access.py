@@ -40,7 +40,7 @@ from kvnode.storage.keys import ACCESS_PREFIX, scan_prefix
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import BACKUP_KEY, ENTRIES_MAX
+from kvnode.views.backup import BACKUP_KEY, ENTRIES_PER_REQUEST_MAX
 from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -52,7 +52,7 @@ ADDRESSES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
 ISSUED_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
-ENTRIES_PER_PAGE: Final = ENTRIES_MAX
+ENTRIES_PER_PAGE: Final = ENTRIES_PER_REQUEST_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
 _REVOCATION_KIND: Final = b"t"

@@ -56,7 +56,7 @@ from kvnode.security.listener import (
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Version
-from kvnode.views.rejections import TAKEN, UNKNOWN, Rejection, classify
+from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, Rejection, classify
 
 DIAL_TIMEOUT_S: Final = 2.0
 #: The idle time before TCP keepalives start. Firewalls drop connections that are idle for a few
@@ -413,7 +413,7 @@ class Transport:
             )
             return
         if node not in self._addresses:
-            connection.refuse(Refusal(f"{peer} {UNKNOWN}", Rejection.UNKNOWN_NODE))
+            connection.refuse(Refusal(f"{peer} {UNKNOWN_NODE_SUFFIX}", Rejection.UNKNOWN_NODE))
             return
         if self._reject_if_duplicate(node, connection):
             return
@@ -458,7 +458,7 @@ class Transport:
             processes = {link.handshake.peer_process, connection.handshake.peer_process}
             # Older releases send no process id.
             if len(processes - {b""}) > 1:
-                reason, code = f"{node} {TAKEN}", Rejection.NAME_IN_USE
+                reason, code = f"{node} {NAME_IN_USE_SUFFIX}", Rejection.NAME_IN_USE
                 link.suspect()
         if reason:
             connection.refuse(Refusal(reason, code))

@@ -155,7 +155,7 @@ class Certificates:
 
     def warning_text(self, now_s: float) -> str:
         """Return the certificate warnings as one text, which is empty if there are none."""
-        return ", ".join(warning.what for warning in self.warnings(now_s))
+        return ", ".join(warning.problem for warning in self.warnings(now_s))
 
     def _install(self, presented: PresentedCertificates) -> None:
         self._validate_certificate(presented.own)

@@ -32,7 +32,7 @@ from kvnode.security.tokens import Grant
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address, Quota
-from kvnode.views.rejections import REPLACED
+from kvnode.views.rejections import HOST_REPLACED_SUFFIX
 
 #: How long a replaced host is reported after its last connection attempt. A service manager that
 #: keeps restarting the host causes attempts more often than this.
@@ -127,7 +127,7 @@ class AccessSync(Component):
                 _entries_size_bytes(entries),
                 lambda _: None,
             )
-        return f"{peer} is at {successor.host} {REPLACED}"
+        return f"{peer} is at {successor.host} {HOST_REPLACED_SUFFIX}"
 
     @property
     def reconnecting_replaced_hosts(self) -> dict[str, str]:

@@ -23,5 +23,5 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     formatting.py   counts, durations, sizes and times
     pasting.py      adapts suggested commands to a cluster, and wraps text around them
 
-Invariant: a field that a released node sends keeps its name and meaning.
+Invariant: a field that a released node sends keeps its key and meaning.
 """

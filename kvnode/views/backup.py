@@ -19,13 +19,13 @@ import msgspec
 #: The record families of ``kvnode.codec``: documents without a TTL, with a TTL, and tombstones.
 LASTING, EXPIRING, DELETED = range(3)
 #: The limit on partitions per request for Merkle trees.
-TREES_MAX: Final = 64
+TREES_PER_REQUEST_MAX: Final = 64
 #: The limit on ids per request for records.
-IDS_MAX: Final = 128
+IDS_PER_REQUEST_MAX: Final = 128
 #: The limit on token and quota entries per restore request.
-ENTRIES_MAX: Final = 1_000
+ENTRIES_PER_REQUEST_MAX: Final = 1_000
 #: The limit on lines per restore batch.
-LINES_MAX: Final = 256
+LINES_PER_BATCH_MAX: Final = 256
 #: The size limit of a request body on the operations port. It fits a batch with one document of the
 #: largest size in Base64.
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -75,7 +75,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
         return 2 if self.attributes or self.erased or is_large else 1
 
     @property
-    def ends_at_ms(self) -> int:
+    def removable_at_ms(self) -> int:
         """The time from which this record may be removed.
 
         That is the expiry time of a live document, or the purge time of a deleted one. It is 0 for
@@ -85,7 +85,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.expires_at_ms
         return 0 if self.erased else self.delete_at_ms
 
-    def in_base64(self, data: bytes) -> "Line":
+    def with_base64_content(self, data: bytes) -> "Line":
         """Return this line with ``data`` as its content, in Base64."""
         text = base64.b64encode(data).decode()
         return msgspec.structs.replace(self, content=text, encoding="base64")
@@ -103,7 +103,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     #: The size of a majority of a partition's replicas in one region.
     quorum: int
     #: The approximate number of records per partition.
-    records: int
+    records_per_partition: int = msgspec.field(name="records")
     #: The region of each member, except in regions that were declared gone.
     members: dict[str, str]
     #: Identifies the cluster's secret, from which the stored ids of tenants' documents derive.
@@ -111,7 +111,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     #: The node's clock.
     now_ms: int
     #: The node's token and quota entries; None from older releases.
-    access: list[Entry] | None = None
+    access_entries: list[Entry] | None = msgspec.field(default=None, name="access")
     #: The newest record version that the cluster may store.
     record_version: int = 1
     #: The setting ``documents.content_bytes_max``.
@@ -147,7 +147,7 @@ class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
 class TreesRequest(msgspec.Struct, tag="trees", frozen=True):
     """A request for the Merkle tree digests of some partitions. The response is ``Trees``."""
 
-    partitions: Annotated[list[int], msgspec.Meta(max_length=TREES_MAX)]
+    partitions: Annotated[list[int], msgspec.Meta(max_length=TREES_PER_REQUEST_MAX)]
     #: Whether to include the leaves' digests, which make up most of a response.
     leaves: bool
 
@@ -157,18 +157,18 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
 
     partition: int
     #: Whether the node is a replica that is not fenced. Other nodes send no digests.
-    serves: bool
+    is_serving: bool
     #: Whether the node has records of this partition but is fenced.
-    doubted: bool
+    is_fenced: bool
     #: Whether the node holds hints for this partition.
-    hinted: bool
+    has_hints: bool
     #: The digest of each leaf, 8 bytes each.
     leaves: bytes = b""
     #: The family, number and digest of each bucket whose time has not passed.
     buckets: list[tuple[int, int, int]] = []
     #: For each family, the first bucket whose time has not passed.
-    first_expiring: int = 0
-    first_deleted: int = 0
+    first_expiring_bucket: int = 0
+    first_deleted_bucket: int = 0
 
 
 class Trees(msgspec.Struct, frozen=True):
@@ -180,16 +180,16 @@ class Trees(msgspec.Struct, frozen=True):
 class PageRequest(msgspec.Struct, tag="page", frozen=True):
     """Requests a page of the records in some Merkle tree ranges. The response is ``Rows``."""
 
-    places: list[TreeRange]
-    #: Continue after this id, in the first of ``places``.
+    tree_ranges: list[TreeRange] = msgspec.field(name="places")
+    #: Continue after this id, in the first of ``tree_ranges``.
     after: bytes = b""
     #: Whether to include each record's line, or only its digest.
-    lines: bool = False
+    include_lines: bool = msgspec.field(default=False, name="lines")
     #: The newest record version that the sender understands.
     record_version: int = 1
 
 
-class HintedRequest(msgspec.Struct, tag="hinted", frozen=True):
+class HintedWritesRequest(msgspec.Struct, tag="hinted", frozen=True):
     """Requests the writes that a node stores for hinted handoff. The response is ``Rows``."""
 
     partition: int
@@ -201,15 +201,15 @@ class HintedRequest(msgspec.Struct, tag="hinted", frozen=True):
 class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
     """A request for some records, merged from all their replicas. The response is ``Rows``."""
 
-    ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_MAX)]
+    ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_PER_REQUEST_MAX)]
     #: The backup has these documents as live at this time (0 = unknown).
-    alive_ms: int = 0
+    known_live_at_ms: int = msgspec.field(default=0, name="alive_ms")
     #: The newest record version that the sender understands. From 2 on it also understands
     #: ``Rows.skipped``.
     record_version: int = 1
 
 
-BackupRequest = TreesRequest | PageRequest | HintedRequest | RecordsRequest
+BackupRequest = TreesRequest | PageRequest | HintedWritesRequest | RecordsRequest
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
@@ -230,10 +230,10 @@ class Rows(msgspec.Struct, frozen=True):
     #: Ids that a majority of replicas in each region reported as unknown, and that no replica has.
     absent: list[bytes] = []
     #: Ids that no replica has either, but that cannot have been deleted: no tombstone was purged
-    #: since ``RecordsRequest.alive_ms``.
+    #: since ``RecordsRequest.known_live_at_ms``.
     lost: list[bytes] = []
-    #: The next request's position: the remaining places, and the target and id to continue after.
-    places: list[TreeRange] = []
+    #: The next request's position: the remaining ranges, and the target and id to continue after.
+    remaining_ranges: list[TreeRange] = msgspec.field(default_factory=list, name="places")
     target: str = ""
     after: bytes = b""
     #: How many of the last ids of ``RecordsRequest`` were over the byte limit. Request them again.
@@ -265,23 +265,27 @@ class RestoreResult(msgspec.Struct):
     #: Documents that this cluster did not have.
     restored: int = 0
     #: Documents that this cluster already had.
-    known: int = 0
+    already_present: int = msgspec.field(default=0, name="known")
     #: Tombstones.
     deletions: int = 0
     #: Documents that are live in the backup but were deleted in this cluster.
     still_deleted: int = 0
     #: Documents whose TTL has passed, and tombstones that may already be purged.
-    ended: int = 0
+    expired: int = msgspec.field(default=0, name="ended")
     #: Documents that were not restored, because this cluster may have deleted and purged them.
-    held_back: int = 0
+    possibly_deleted: int = msgspec.field(default=0, name="held_back")
     #: Documents that too few replicas accepted. The same batch may be sent again.
-    missed: int = 0
-    #: Why documents were missed.
+    failed: int = msgspec.field(default=0, name="missed")
+    #: Why documents failed.
     reason: str = ""
     #: Whether the node's disk is full. Retrying on another replica would still write to this node.
-    is_full: bool = False
+    is_disk_full: bool = msgspec.field(default=False, name="is_full")
 
     def add(self, other: "RestoreResult") -> None:
         """Add another batch's counts to this result. Documents that failed are not added."""
-        for name in ("restored", "known", "deletions", "still_deleted", "ended", "held_back"):
-            setattr(self, name, getattr(self, name) + getattr(other, name))
+        self.restored += other.restored
+        self.already_present += other.already_present
+        self.deletions += other.deletions
+        self.still_deleted += other.still_deleted
+        self.expired += other.expired
+        self.possibly_deleted += other.possibly_deleted

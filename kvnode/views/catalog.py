@@ -165,7 +165,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom="is shutting down, and serves requests until it exits",
             advice=lambda v: f"start it again with `stele start {v['nodes']}`",
             cause="The node received SIGTERM.",
-            degrades=True,
+            degrades_cluster=True,
         ),
         "outside": FindingType(
             Severity.NOTE,
@@ -193,7 +193,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "The load balancer's health checks do not reach the nodes, or have not caught up "
                 "yet."
             ),
-            degrades=False,
+            degrades_cluster=False,
         ),
     },
     "Problems that a node detects itself": {
@@ -208,7 +208,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom=lambda v: f"has a slow disk: each write takes {number(v['commit_s'], '.1f')} s",
             advice="check the disk's health, and what else uses the disk",
             cause="fsync is slow because the disk is failing or busy.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "lag": FindingType(
             Severity.WARNING,
@@ -338,7 +338,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             ),
             advice="check the disk's health",
             cause="Records failed their checksum, and were fetched again from other replicas.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "damage-left": FindingType(
             Severity.CRITICAL,
@@ -351,7 +351,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "Records failed their checksum, and no replica with an intact copy has responded "
                 "yet."
             ),
-            degrades=False,
+            degrades_cluster=False,
         ),
         "removals": FindingType(
             Severity.CRITICAL,
@@ -375,7 +375,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "/admin/quarantine on the node's operations port lists them"
             ),
             cause="Copies arrived after their documents may have been deleted and purged.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "quarantine": FindingType(
             Severity.NOTE,
@@ -406,7 +406,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             ),
             advice=lambda v: f"check that these nodes are up, then run `stele repair {v['nodes']}`",
             cause="Anti-entropy rounds keep failing, or are too slow for the amount of data.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "purge": FindingType(
             Severity.WARNING,
@@ -471,7 +471,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"disable the old host with `ssh {text(v['host'])} systemctl disable --now stele`"
             ),
             cause="A host that was replaced has started again.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "links": FindingType(
             Severity.WARNING,
@@ -481,7 +481,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "up by themselves"
             ),
             cause="A network partition, or a firewall that blocks the RPC port.",
-            is_collective=True,
+            describes_nodes_as_group=True,
         ),
         "links-of": FindingType(
             Severity.WARNING,
@@ -505,7 +505,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "The failure detector has not noticed a recovery yet. If the node itself was not "
                 "queried, it may be down, and the finding is a warning."
             ),
-            degrades=True,
+            degrades_cluster=True,
         ),
         "hints": FindingType(
             Severity.NOTE,
@@ -534,7 +534,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             cause=(
                 "The node's disk was empty, corrupt or out of date, so its partitions are fenced."
             ),
-            degrades=False,
+            degrades_cluster=False,
         ),
         "copies-silent": FindingType(
             Severity.CRITICAL,
@@ -547,7 +547,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"{text(v['fullest'])}` continues without the data that only these nodes had"
             ),
             cause="The replicas that are up wait to be rebuilt from a replica that is down.",
-            is_collective=True,
+            describes_nodes_as_group=True,
         ),
         "copies-doubted": FindingType(
             Severity.CRITICAL,
@@ -559,14 +559,14 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"choose the node with the most complete data: `stele trust {text(v['fullest'])}`"
             ),
             cause="Every replica has lost its data, or cannot confirm that its data is current.",
-            is_collective=True,
+            describes_nodes_as_group=True,
         ),
         "settings": FindingType(
             Severity.WARNING,
             symptom=lambda v: f"has different settings than {text(v['others'])}: {text(v['keys'])}",
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
             cause="The cluster file was edited on some hosts only, or a node was not restarted.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "backup": FindingType(
             Severity.NOTE,
@@ -628,7 +628,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "Replication lag. A region's watermark cannot advance while one of its nodes is "
                 "down with unsent writes."
             ),
-            degrades=False,
+            degrades_cluster=False,
         ),
         "region-log": FindingType(
             Severity.WARNING,
@@ -641,7 +641,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "their partitions are repaired instead, which is slower but loses no data"
             ),
             cause="Writes for an unreachable region are approaching `regions.outbox_bytes_max`.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "region-owed": FindingType(
             Severity.NOTE,
@@ -660,7 +660,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "regions; `stele doctor` then names the node to rebuild from"
             ),
             cause="`stele region gone` was run on both sides of a network partition.",
-            is_collective=True,
+            describes_nodes_as_group=True,
         ),
         "region-gone-unheard": FindingType(
             Severity.WARNING,
@@ -670,7 +670,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             ),
             advice=lambda v: f"start {text(v['names'])}, or repair the network to these nodes",
             cause="Some nodes were unreachable when `stele region gone` ran.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "region-gone-runs": FindingType(
             Severity.WARNING,
@@ -719,7 +719,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"{arguments(v['names'])}` if the disk is lost"
             ),
             cause="A layout change needs every member of the region, and a member is down.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "layout-stuck": FindingType(
             Severity.WARNING,
@@ -778,7 +778,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "--var NEW`"
             ),
             cause="The data directories of all nodes are missing.",
-            is_collective=True,
+            describes_nodes_as_group=True,
         ),
         "recoverable": FindingType(
             Severity.WARNING,
@@ -791,7 +791,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "the only copy of some documents"
             ),
             cause="An older release mistook an unfinished write for corruption.",
-            degrades=False,
+            degrades_cluster=False,
         ),
         "aside": FindingType(
             Severity.NOTE,

@@ -41,10 +41,10 @@ class NodeState(Enum):
 
     READY = "ready"
     #: Not a member of its region: it has not joined yet, or it has left.
-    OUTSIDE = "outside"
+    NOT_MEMBER = "outside"
     NOT_READY = "not ready"
     #: Its operations port does not respond, although the process or its host may be running.
-    SILENT = "silent"
+    UNRESPONSIVE = "silent"
     DOWN = "down"
 
 
@@ -56,7 +56,7 @@ class NodeView(msgspec.Struct, frozen=True):
     #: The node's response to ``GET /admin/status``; None if it did not respond.
     status: NodeStatus | None = None
     #: Why the node is not ready; None if it is ready.
-    trouble: Finding | None = None
+    problem: Finding | None = None
     process: LocalProcess | None = None
 
     @property
@@ -77,11 +77,11 @@ def view_from_status(
     if status.ready:
         return NodeView(node, NodeState.READY, status, process=process)
     state, trouble = NodeState.NOT_READY, make_finding("not-ready", node.id, reasons=status.reasons)
-    if status.layout is not None and node.id not in status.layout.own.ids:
-        state, trouble = NodeState.OUTSIDE, make_finding("outside", node.id, region=node.region)
-    elif status.stage is not DrainState.SERVING and len(status.reasons) == 1:
+    if status.layout is not None and node.id not in status.layout.own_layout.ids:
+        state, trouble = NodeState.NOT_MEMBER, make_finding("outside", node.id, region=node.region)
+    elif status.drain_state is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
-        trouble = make_finding(status.stage.value, node.id)
+        trouble = make_finding(status.drain_state.value, node.id)
     elif any(
         finding.code == "clock" and finding.severity is Severity.CRITICAL
         for finding in status.findings or ()
@@ -98,15 +98,17 @@ class EdgeView(msgspec.Struct, frozen=True):
     state: NodeState
     process: LocalProcess | None = None
     #: The ids of the nodes to which it sends requests.
-    rotation: list[str] = []
+    nodes_in_rotation: list[str] = []
     #: Why the load balancer is not ready; None if it is ready.
-    trouble: Finding | None = None
+    problem: Finding | None = None
 
 
 def gone_regions(views: Sequence[NodeView]) -> list[str]:
     """Return the regions that an operator has declared lost, according to any responding node."""
     return list(
-        dict.fromkeys(region for view in views if view.status for region in view.status.gone)
+        dict.fromkeys(
+            region for view in views if view.status for region in view.status.gone_regions
+        )
     )
 
 
@@ -120,23 +122,23 @@ class RegionPair(msgspec.Struct, frozen=True):
     watermark_ms: int | None
     lag_s: float | None
     #: The node of ``source`` whose watermark is the oldest.
-    slowest: str | None
+    slowest_node: str | None = msgspec.field(name="slowest")
     #: The number of queued writes.
-    waiting: int
+    queued_writes: int = msgspec.field(name="waiting")
     #: The used share of the fullest outbox.
-    fullness: float
+    outbox_fullness: float = msgspec.field(name="fullness")
     #: Partitions with a pending anti-entropy repair, because queued writes were dropped.
-    comparisons_owed: int
+    pending_repairs: int = msgspec.field(name="comparisons_owed")
     #: Since when no node of ``source`` can reach ``target``; None if some node can.
     cut_off_since_ms: int | None
     #: The nodes of ``source`` that cannot reach any node of ``target``.
-    cut_off: list[str]
+    cut_off_nodes: list[str] = msgspec.field(name="cut_off")
 
     @property
     def is_behind(self) -> bool:
         """Whether replication to the ``target`` region lags, is disconnected, or needs repair."""
         is_late = self.lag_s is None or self.lag_s > REPLICATION_LAG_WARNING_S
-        return is_late or self.cut_off_since_ms is not None or self.comparisons_owed > 0
+        return is_late or self.cut_off_since_ms is not None or self.pending_repairs > 0
 
 
 def region_pairs(views: Sequence[NodeView]) -> list[RegionPair]:
@@ -175,12 +177,12 @@ def _replication_state(
         target,
         watermark_ms=latest.watermark_ms if latest else None,
         lag_s=latest.lag_s if latest else None,
-        slowest=latest.slowest if latest else None,
-        waiting=sum(link.waiting for link in outbound.values()),
-        fullness=max((link.fullness for link in outbound.values()), default=0.0),
-        comparisons_owed=sum(link.comparisons_owed for link in outbound.values()),
+        slowest_node=latest.slowest_node if latest else None,
+        queued_writes=sum(link.queued_writes for link in outbound.values()),
+        outbox_fullness=max((link.outbox_fullness for link in outbound.values()), default=0.0),
+        pending_repairs=sum(link.pending_repairs for link in outbound.values()),
         cut_off_since_ms=max(cut_off.values())
         if cut_off and len(cut_off) == len(outbound)
         else None,
-        cut_off=list(cut_off),
+        cut_off_nodes=list(cut_off),
     )

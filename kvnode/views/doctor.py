@@ -38,7 +38,7 @@ from kvnode.views.cluster import (
 )
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_count
-from kvnode.views.layout import LayoutView, copies_in_one_zone, replicas_moved
+from kvnode.views.layout import LayoutView, max_copies_per_zone, replicas_moved
 from kvnode.views.nodes import NodeStatus
 from kvnode.views.rejections import classify
 
@@ -47,7 +47,7 @@ Owners = Sequence[Sequence[str]]
 #: For each node, the peers from which it is disconnected, as reported by either side.
 _DisconnectedPeers = Mapping[str, frozenset[str]]
 #: The response to ``GET /admin/settings``: the tables of a node's cluster file, by name.
-Tables = Mapping[str, Mapping[str, Any]]
+SettingsTables = Mapping[str, Mapping[str, Any]]
 
 #: Backups run daily, and one may take two hours longer than the previous one.
 _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
@@ -56,7 +56,7 @@ DISCONNECTED_WARNING_S: Final = 3.0
 #: An outbox for another region is reported once this share of it is used.
 _OUTBOX_WARNING_SHARE: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
-LAYOUT_STUCK_S: Final = 300.0
+LAYOUT_STUCK_AFTER_S: Final = 300.0
 #: Tables of the cluster file that may differ between machines.
 _MACHINE_SPECIFIC_TABLES: Final = frozenset({"storage", "http", "trace", "log", "edge"})
 #: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
@@ -81,7 +81,7 @@ def cluster_state(views: Sequence[NodeView], edge: EdgeView | None = None) -> Cl
     """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE
-    findings = diagnose_subset([view for view in views if view.state is not NodeState.OUTSIDE])
+    findings = diagnose_subset([view for view in views if view.state is not NodeState.NOT_MEMBER])
     is_edge_ready = edge is None or edge.state is NodeState.READY
     if is_edge_ready and not any(finding.degrades_cluster for finding in findings):
         return ClusterState.OK
@@ -89,7 +89,7 @@ def cluster_state(views: Sequence[NodeView], edge: EdgeView | None = None) -> Cl
 
 
 def _has_member_problem(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
-    outside = {view.node.id for view in views if view.state is NodeState.OUTSIDE}
+    outside = {view.node.id for view in views if view.state is NodeState.NOT_MEMBER}
     return any(
         finding.degrades_cluster and not outside.issuperset(finding.nodes) for finding in findings
     )
@@ -110,7 +110,10 @@ def diagnose(
     fenced = list(_fencing_findings(owners or {}, views))
     stuck = {name for finding in fenced for name in finding.nodes}
     returned = {
-        item: None for view in views if view.status for item in view.status.returned.items()
+        item: None
+        for view in views
+        if view.status
+        for item in view.status.reconnecting_replaced_hosts.items()
     }
     findings = [
         *extra_findings,
@@ -139,7 +142,7 @@ def diagnose_subset(
     """
     findings = list(extra_findings)
     for view in views:
-        own = [view.trouble] if view.trouble else view.findings
+        own = [view.problem] if view.problem else view.findings
         findings += own
         if view.status and not any(finding.degrades_cluster for finding in own):
             warnings = view.status.warnings
@@ -159,12 +162,12 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
 
     The result maps each peer's id to its state: "suspect", "dead" or "unreachable".
     """
-    members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
+    members = view.status.members if view.status and view.state is not NodeState.NOT_MEMBER else []
     return {
         member.id: "unreachable" if member.state == "alive" else member.state
         for member in members
         if member.state != "alive"
-        or (member.apart_s is not UNSET and member.apart_s >= DISCONNECTED_WARNING_S)
+        or (member.disconnected_s is not UNSET and member.disconnected_s >= DISCONNECTED_WARNING_S)
     }
 
 
@@ -202,8 +205,8 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
         if view.node.region in reported_regions:
             continue
         is_reported = view.node.id in stuck and view.status and len(view.status.reasons) == 1
-        if view.trouble and not is_reported:
-            yield view.trouble
+        if view.problem and not is_reported:
+            yield view.problem
         for finding in view.findings:
             distinct.setdefault(
                 (finding.code, *finding.nodes, str(finding.values.get("why"))), finding
@@ -225,7 +228,7 @@ def _fencing_findings(
         for view in views
         if view.status and view.status.region not in gone
     }
-    fenced = {name: set(status.fenced) for name, status in statuses.items()}
+    fenced = {name: set(status.fenced_partitions) for name, status in statuses.items()}
     rings = [owners for region, owners in owners_by_region.items() if region not in gone]
     stuck: dict[tuple[str, ...], set[int]] = {}
     for partition, each_region in enumerate(zip(*rings, strict=True)):
@@ -244,7 +247,7 @@ def _fencing_findings(
     for name, fenced_here in fenced.items():
         rebuilding, layout = fenced_here.difference(*stuck.values()), statuses[name].layout
         # Partitions that a layout change has yet to copy to the node are fenced too.
-        is_filling = layout and layout.own.phase == "fill"
+        is_filling = layout and layout.own_layout.phase == "fill"
         if len(rebuilding) > (layout.total - layout.done if layout and is_filling else 0):
             yield make_finding("rebuild", name, count=len(rebuilding))
 
@@ -264,7 +267,7 @@ def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iter
 
     A region with a single zone does not use zones, and is not reported.
     """
-    outside = {view.node.id for view in views if view.state is NodeState.OUTSIDE}
+    outside = {view.node.id for view in views if view.state is NodeState.NOT_MEMBER}
     nodes = {node.id: node for node in (*settings.node, *(view.node for view in views))}
     members = [node for node in nodes.values() if node.id not in outside]
     for region in settings.region_names:
@@ -273,7 +276,7 @@ def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iter
         if len(zones) < 2 or region in gone_regions(views):
             continue
         copies = min(settings.replication.copies, len(node_zones))
-        shared = copies_in_one_zone(len(zones), copies)
+        shared = max_copies_per_zone(len(zones), copies)
         if shared > 1 and 2 * shared >= copies:
             yield make_finding(
                 "zones", f"region {region}", zones=zones, count=shared, copies=copies
@@ -298,8 +301,8 @@ def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report failed RPC handshakes, blaming the nodes that are involved in the most failures."""
     pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
-        codes = view.status.refused_codes if view.status else {}
-        for peer, reason in view.status.refused.items() if view.status else ():
+        codes = view.status.handshake_failure_codes if view.status else {}
+        for peer, reason in view.status.handshake_failures.items() if view.status else ():
             first, second = sorted((view.node.id, peer))
             pairs.setdefault((first, second), (reason, classify(reason, codes.get(peer)).value))
     while pairs:
@@ -313,8 +316,8 @@ def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 def _disconnected_peers(status: NodeStatus) -> dict[str, float]:
     """Return, for each disconnected peer of a node, the seconds since the disconnection."""
-    if status.apart is not UNSET:
-        return status.apart
+    if status.disconnected_s_by_peer is not UNSET:
+        return status.disconnected_s_by_peer
     # An older release reports only its own region, and no durations.
     return {member.id: inf for member in status.members if not member.connected}
 
@@ -329,11 +332,15 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
     statuses = {
         view.node.id: view.status
         for view in views
-        if view.status and view.state is not NodeState.OUTSIDE
+        if view.status and view.state is not NodeState.NOT_MEMBER
     }
     running = set(statuses)
     for status in statuses.values():
-        known = region_of if status.apart is not UNSET else [member.id for member in status.members]
+        known = (
+            region_of
+            if status.disconnected_s_by_peer is not UNSET
+            else [member.id for member in status.members]
+        )
         running.update(name for name in known if name not in _disconnected_peers(status))
     cut = disconnected_regions(views)
     disconnected: dict[str, set[str]] = {}
@@ -346,8 +353,8 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
                 and regions not in cut
                 # Rejected handshakes get their own finding, and a region that was declared gone is
                 # disconnected on purpose.
-                and peer not in status.refused
-                and regions.isdisjoint(status.gone)
+                and peer not in status.handshake_failures
+                and regions.isdisjoint(status.gone_regions)
             ):
                 disconnected.setdefault(name, set()).add(peer)
                 disconnected.setdefault(peer, set()).add(name)
@@ -410,7 +417,7 @@ def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
     silent = {
         region: list(by_node)
         for region, by_node in states.items()
-        if set(by_node.values()) == {NodeState.SILENT} and region not in gone_regions(views)
+        if set(by_node.values()) == {NodeState.UNRESPONSIVE} and region not in gone_regions(views)
     }
     return silent if len(silent) < len(states) else {}
 
@@ -446,22 +453,24 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
                 f"region {pairs[0].source}",
                 region=pairs[0].target,
                 since_ms=max(pair.cut_off_since_ms or 0 for pair in pairs),
-                count=sum(pair.waiting for pair in pairs),
+                count=sum(pair.queued_writes for pair in pairs),
                 ports=list(dict.fromkeys(node.rpc_port for node in nodes)),
             )
     for pair in region_pairs(views):
         source, is_cut = f"region {pair.source}", frozenset((pair.source, pair.target)) in cut
         if pair.lag_s is not None and pair.lag_s > REPLICATION_LAG_WARNING_S and not is_cut:
-            slowest, lag_s = pair.slowest or source, pair.lag_s
+            slowest, lag_s = pair.slowest_node or source, pair.lag_s
             about = f"region {pair.target}"
             yield make_finding(
                 "region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s
             )
-        if pair.fullness >= _OUTBOX_WARNING_SHARE:
-            yield make_finding("region-log", source, region=pair.target, fullness=pair.fullness)
-        if pair.comparisons_owed:
+        if pair.outbox_fullness >= _OUTBOX_WARNING_SHARE:
             yield make_finding(
-                "region-owed", source, region=pair.target, count=pair.comparisons_owed
+                "region-log", source, region=pair.target, fullness=pair.outbox_fullness
+            )
+        if pair.pending_repairs:
+            yield make_finding(
+                "region-owed", source, region=pair.target, count=pair.pending_repairs
             )
 
 
@@ -477,9 +486,13 @@ def _gone_region_findings(
     for region in gone:
         about, names = f"region {region}", [node.id for node in settings.region_nodes(region)]
         informed = [
-            status for status in statuses if region in status.gone and status.region != region
+            status
+            for status in statuses
+            if region in status.gone_regions and status.region != region
         ]
-        if unaware := list(dict.fromkeys(node for status in informed for node in status.unaware)):
+        if unaware := list(
+            dict.fromkeys(node for status in informed for node in status.outdated_nodes)
+        ):
             yield make_finding("region-gone-unheard", about, names=unaware)
         elif running := [status.node for status in statuses if status.node in names]:
             yield make_finding("region-gone-runs", about, region=region, names=running)
@@ -494,11 +507,13 @@ def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         in_region = [
             layout
             for layout in layouts
-            if layout.region == region and layout.node in layout.own.ids
+            if layout.region == region and layout.node in layout.own_layout.ids
         ]
-        newest = max(in_region, key=lambda layout: layout.own.epoch, default=None)
-        if newest is not None and not newest.own.is_stable:
-            current = [layout for layout in in_region if layout.own.epoch == newest.own.epoch]
+        newest = max(in_region, key=lambda layout: layout.own_layout.epoch, default=None)
+        if newest is not None and not newest.own_layout.is_stable:
+            current = [
+                layout for layout in in_region if layout.own_layout.epoch == newest.own_layout.epoch
+            ]
             yield _layout_change_finding(
                 newest, current, [view.node.id for view in views if view.status]
             )
@@ -508,30 +523,30 @@ def _layout_change_finding(
     newest: LayoutView, current: Sequence[LayoutView], responding: Sequence[str]
 ) -> Finding:
     about = f"region {newest.region}"
-    missing = [name for name in newest.own.ids if name not in responding]
-    if newest.waits_for and missing:
+    missing = [name for name in newest.own_layout.ids if name not in responding]
+    if newest.wait_reason_by_node and missing:
         return make_finding("layout-waits", about, names=missing)
-    longest = max(current, key=lambda layout: layout.still_s)
-    if longest.still_s >= LAYOUT_STUCK_S:
-        left = [format_count(longest.total - longest.done, "partition"), *longest.held_back]
-        left += [f"the new layout to send to {name}" for name in longest.unaware]
+    longest = max(current, key=lambda layout: layout.stalled_s)
+    if longest.stalled_s >= LAYOUT_STUCK_AFTER_S:
+        left = [format_count(longest.total - longest.done, "partition"), *longest.pending_handover]
+        left += [f"the new layout to send to {name}" for name in longest.outdated_nodes]
         return make_finding(
-            "layout-stuck", about, for_s=longest.still_s, slowest=longest.node, left=left
+            "layout-stuck", about, for_s=longest.stalled_s, slowest=longest.node, left=left
         )
     return make_finding(
         "layout",
         about,
         left=newest.moves_total - replicas_moved(current),
         count=newest.moves_total,
-        phase=newest.own.in_words,
-        others=list(newest.waits_for),
+        phase=newest.own_layout.phase_description,
+        others=list(newest.wait_reason_by_node),
     )
 
 
 # Settings
 
 
-def settings_findings(tables_by_node: Mapping[str, Tables]) -> Iterator[Finding]:
+def settings_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[Finding]:
     """Yield one finding for each node whose settings differ from the majority's."""
     flattened = {name: _comparable_settings(tables) for name, tables in tables_by_node.items()}
     shared = (
@@ -549,7 +564,7 @@ def settings_findings(tables_by_node: Mapping[str, Tables]) -> Iterator[Finding]
         yield make_finding("settings", name, others=others, keys=keys)
 
 
-def _comparable_settings(tables: Tables) -> dict[tuple[str, str], str]:
+def _comparable_settings(tables: SettingsTables) -> dict[tuple[str, str], str]:
     """Flatten a node's settings into the values that must be equal on all nodes."""
     values = {
         (table, key): repr(value)

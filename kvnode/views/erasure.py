@@ -12,7 +12,7 @@ class EraseRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tru
     key: str | None = None
     tenant: str = ""
     #: The requesting user, for the log. A secure cluster uses the authenticated name instead.
-    by: str = ""
+    requested_by: str = msgspec.field(default="", name="by")
     #: From an earlier receipt, to poll that erasure instead of starting another.
     erased_at_ms: int | None = None
 
@@ -23,14 +23,14 @@ class NodeReceipt(msgspec.Struct):
     node: str
     region: str
     #: "confirmed": no file on the node contains the content. "partial": the database is clean, but
-    #: a directory in ``set_aside`` may still contain it.
+    #: one of ``old_database_directories`` may still contain it.
     state: Literal["confirmed", "partial", "running", "failed", "unreachable"]
     #: When the node finished rewriting its files, in UTC on its own clock.
     completed_at: str | None = None
     #: The kinds of rows that still had the content when the node received the request.
     removed_from: list[str] = []
     rewritten_bytes: int = 0
-    set_aside: list[str] = []
+    old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
     #: Why the state is "failed" or "unreachable".
     reason: str = ""
 

@@ -13,10 +13,10 @@ class CertificateWarning(msgspec.Struct, frozen=True):
 
     #: Which certificate: ``node``, ``operator``, ``authority``, ``clients`` (the one under [tls])
     #: or ``refused`` (replacement files that cannot be loaded).
-    of: str
+    kind: str = msgspec.field(name="of")
     #: The problem, phrased to follow the name of the process.
-    what: str
-    has_ended: bool
+    problem: str = msgspec.field(name="what")
+    has_expired: bool = msgspec.field(name="has_ended")
 
 
 def expiry_warning(
@@ -38,7 +38,7 @@ def expiry_warning(
 def certificate_findings(name: str, warnings: Iterable[CertificateWarning]) -> Iterator[Finding]:
     """Convert certificate warnings into findings about ``name``, a node or an operator file."""
     for warning in warnings:
-        severity = Severity.CRITICAL if warning.has_ended else Severity.WARNING
+        severity = Severity.CRITICAL if warning.has_expired else Severity.WARNING
         yield make_finding(
-            "certificate", name, severity=severity, kind=warning.of, why=warning.what
+            "certificate", name, severity=severity, kind=warning.kind, why=warning.problem
         )

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Unpack, cast
 import msgspec
 
 from kvnode.views.catalog import CATALOG, Code
-from kvnode.views.formatting import LISTED_MAX, format_list
+from kvnode.views.formatting import LISTED_NAMES_MAX, format_list
 from kvnode.views.pasting import CommandStyle, adapt_commands
 from kvnode.views.templates import Context, Severity, Template, Values, as_list, first
 
@@ -38,32 +38,32 @@ class Finding(msgspec.Struct, frozen=True):
     def degrades_cluster(self) -> bool:
         """Whether this finding makes the cluster's state "degraded" instead of "ok"."""
         entry = CATALOG.get(self.code)
-        if entry is None or entry.degrades is None:
+        if entry is None or entry.degrades_cluster is None:
             return self.severity is not Severity.NOTE
-        return entry.degrades
+        return entry.degrades_cluster
 
 
 class Message(NamedTuple):
     """A finding as text: the affected nodes, the symptom, and the advice on what to do."""
 
-    about: str
-    what: str
-    do: str
+    subject: str
+    symptom: str
+    advice: str
     #: Whether the symptom applies to each of several nodes.
     applies_to_each_node: bool = False
 
     @property
     def command(self) -> str:
         """The first command in the advice, or an empty string."""
-        return next(iter(self.do.split("`")[1::2]), "")
+        return next(iter(self.advice.split("`")[1::2]), "")
 
     @property
-    def found(self) -> str:
+    def summary(self) -> str:
         """The affected nodes and the symptom as one sentence, without the advice."""
-        return f"{self.about}{':' * self.applies_to_each_node} {self.what}"
+        return f"{self.subject}{':' * self.applies_to_each_node} {self.symptom}"
 
     def __str__(self) -> str:
-        return "; ".join(filter(None, (self.found, self.do)))
+        return "; ".join(filter(None, (self.summary, self.advice)))
 
 
 def make_finding(
@@ -77,7 +77,7 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Merge similar findings about different nodes, to shorten the output for people.
 
     Findings with the same code and severity are merged if their values are equal, or if there are
-    more than LISTED_MAX of them.
+    more than LISTED_NAMES_MAX of them.
 
     If a node has no database, the finding that it is down is dropped. That finding advises starting
     the node, which would fail.
@@ -97,7 +97,7 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     for group in groups.values():
         is_per_node = all(len(finding.nodes) == 1 for finding in group)
         is_equal = all(finding.values == group[0].values for finding in group)
-        is_merged = len(group) > 1 and is_per_node and (is_equal or len(group) > LISTED_MAX)
+        is_merged = len(group) > 1 and is_per_node and (is_equal or len(group) > LISTED_NAMES_MAX)
         merged += [_merge_findings(group)] if is_merged else group
     return merged
 
@@ -128,12 +128,12 @@ def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
         values = ", ".join(f"{name}={value}" for name, value in finding.values.items())
         advice = "use a newer release of stele to see the details"
         message = Message(format_list(finding.nodes), f"reports {finding.code} ({values})", advice)
-    return message._replace(do=adapt_commands(message.do, style)) if style else message
+    return message._replace(advice=adapt_commands(message.advice, style)) if style else message
 
 
 def _render(finding: Finding) -> Message:
     nodes, entry = finding.nodes, CATALOG[finding.code]
-    applies_to_each_node = len(nodes) > 1 and not entry.is_collective
+    applies_to_each_node = len(nodes) > 1 and not entry.describes_nodes_as_group
     named = nodes if len(nodes) <= _NODES_IN_COMMAND_MAX else nodes[:1]
     context = cast("Context", {"nodes": " ".join(named), "node": nodes[0], **finding.values})
     kind = first(context.get("kind", ""))

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 #: A list with more names than this is shortened to its first ``_NAMES_SHOWN``.
-LISTED_MAX: Final = 5
+LISTED_NAMES_MAX: Final = 5
 _NAMES_SHOWN: Final = 3
 #: Larger clusters are summarised, and only some of their nodes are queried about all members.
 LARGE_CLUSTER_NODES: Final = 30
@@ -13,7 +13,7 @@ LARGE_CLUSTER_NODES: Final = 30
 
 def format_list(names: Sequence[str]) -> str:
     """Format names as ``a1, a2``, or as ``a1, a2, a3 and 97 more``."""
-    if len(names) <= LISTED_MAX:
+    if len(names) <= LISTED_NAMES_MAX:
         return ", ".join(names)
     return f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN:,} more"
 

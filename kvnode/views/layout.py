@@ -34,8 +34,8 @@ class MemberShare(msgspec.Struct, frozen=True):
     id: str
     zone: str
     weight: float
-    now: int
-    at_end: int
+    partitions_now: int = msgspec.field(name="now")
+    partitions_after: int = msgspec.field(name="at_end")
     joining: bool = False
     leaving: bool = False
     #: The numbers of partitions that the node would gain and lose in a planned change.
@@ -49,7 +49,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
     region: str
     epoch: int
     phase: str
-    in_words: str
+    phase_description: str = msgspec.field(name="in_words")
     #: Replicas that are yet to be moved.
     moves_left: int
     members: list[MemberShare]
@@ -64,7 +64,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
         return [member.id for member in self.members]
 
 
-class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StagedChanges(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Node additions, removals and weight changes that an operator has not yet committed.
 
     This is also the body of ``POST /admin/layout/stage``.
@@ -77,7 +77,7 @@ class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def __bool__(self) -> bool:
         return bool(self.add or self.remove or self.weights)
 
-    def joined(self, more: "Staged") -> "Staged":
+    def merge(self, more: "StagedChanges") -> "StagedChanges":
         """Merge ``more`` into these staged changes, and return the result.
 
         If both name the same node, ``more`` wins. Removing a node that is only staged to be added
@@ -95,7 +95,7 @@ class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             for name, weight in {**self.weights, **more.weights}.items()
             if name not in removed
         }
-        return Staged(tuple(added.values()), tuple(removed), weights)
+        return StagedChanges(tuple(added.values()), tuple(removed), weights)
 
 
 class LayoutView(msgspec.Struct):
@@ -104,28 +104,28 @@ class LayoutView(msgspec.Struct):
     node: str
     region: str
     #: The only node that can start a layout change in this region.
-    begins_at: str
+    initiating_node: str = msgspec.field(name="begins_at")
     #: Why this node is not an active member: it is joining or leaving. Empty if it is active.
-    outside: str
+    membership_problem: str = msgspec.field(name="outside")
     regions: dict[str, RegionLayout]
     #: The number of replicas that this region's layout change moves in total.
     moves_total: int
     #: How long the current phase has lasted. ``done`` and ``total`` are this node's progress in it.
-    phase_s: float
+    phase_elapsed_s: float = msgspec.field(name="phase_s")
     done: int
     total: int
     #: By node id, why a member has not finished the phase.
-    waits_for: dict[str, str]
+    wait_reason_by_node: dict[str, str] = msgspec.field(name="waits_for")
     #: Descriptions of the data that this node has yet to hand over.
-    held_back: list[str]
+    pending_handover: list[str] = msgspec.field(name="held_back")
     #: Nodes of other regions that may not know this region's layout yet.
-    unaware: list[str]
+    outdated_nodes: list[str] = msgspec.field(name="unaware")
     #: Seconds since this node last saw progress (0 = the change is progressing).
-    still_s: float
-    staged: Staged = Staged()
+    stalled_s: float = msgspec.field(name="still_s")
+    staged: StagedChanges = StagedChanges()
 
     @property
-    def own(self) -> RegionLayout:
+    def own_layout(self) -> RegionLayout:
         return self.regions[self.region]
 
 
@@ -154,7 +154,7 @@ def to_region_layout(layout: Layout) -> RegionLayout:
         region=layout.region,
         epoch=layout.epoch,
         phase=layout.phase.name.lower(),
-        in_words=PHASE_DESCRIPTIONS[layout.phase],
+        phase_description=PHASE_DESCRIPTIONS[layout.phase],
         moves_left=0 if layout.is_stable else layout.moves_left(),
         members=_member_shares(layout, layout.new if layout.is_stable else layout.ring().owners),
     )
@@ -186,7 +186,7 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
     )
 
 
-def load_relief_note(view: PlanView) -> str:
+def uneven_load_note(view: PlanView) -> str:
     """Return a note for the operator if adding nodes would not reduce the load in every zone.
 
     This happens if there are as many zones as copies. Each zone then has one copy of every
@@ -196,7 +196,7 @@ def load_relief_note(view: PlanView) -> str:
     staying = [member for member in view.nodes if not member.leaving]
     joining = [member for member in staying if member.joining]
     zones = dict.fromkeys(member.zone for member in staying)
-    copies = sum(member.at_end for member in staying) / view.partitions
+    copies = sum(member.partitions_after for member in staying) / view.partitions
     joined_zones = {member.zone for member in joining}
     others = [member for member in staying if member.zone not in joined_zones]
     if not joining or not others or len(zones) != copies:
@@ -218,7 +218,7 @@ def load_relief_note(view: PlanView) -> str:
     )
 
 
-def copies_in_one_zone(zone_count: int, copies: int) -> int:
+def max_copies_per_zone(zone_count: int, copies: int) -> int:
     """Return the most copies of a document in any one zone, if copies are spread evenly."""
     return -(-copies // zone_count)
 
@@ -232,8 +232,8 @@ def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
     after = dict.fromkeys(member.zone for member in members if not member.leaving)
     if not after:
         return ""
-    shared = copies_in_one_zone(len(after), copies)
-    if shared <= copies_in_one_zone(len(before), copies):
+    shared = max_copies_per_zone(len(after), copies)
+    if shared <= max_copies_per_zone(len(before), copies):
         return ""
     emptied = [zone for zone in before if zone not in after]
     return (
@@ -245,21 +245,24 @@ def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
 
 def replicas_moved(views: Sequence[LayoutView]) -> int:
     """Count the partition replicas that the current layout change has moved so far."""
-    newest = max(views, key=lambda view: view.own.epoch)
-    done = max(view.moves_total for view in views) - newest.own.moves_left
-    current = [view for view in views if view.own.epoch == newest.own.epoch]
-    if newest.own.phase == "fill":
+    newest = max(views, key=lambda view: view.own_layout.epoch)
+    done = max(view.moves_total for view in views) - newest.own_layout.moves_left
+    current = [view for view in views if view.own_layout.epoch == newest.own_layout.epoch]
+    if newest.own_layout.phase == "fill":
         return done + sum(view.done for view in current)
-    return done + sum(view.total for view in current) if newest.own.phase == "level" else done
+    return (
+        done + sum(view.total for view in current) if newest.own_layout.phase == "level" else done
+    )
 
 
 def describe_phase(view: LayoutView) -> str:
     """Describe the phase of a layout change, and the nodes for which it waits."""
+    reasons = view.wait_reason_by_node
     waits = "; ".join(
-        f"{why}: {format_list([name for name, reason in view.waits_for.items() if reason == why])}"
-        for why in dict.fromkeys(view.waits_for.values())
+        f"{why}: {format_list([name for name, reason in reasons.items() if reason == why])}"
+        for why in dict.fromkeys(reasons.values())
     )
-    return view.own.in_words + (f" ({waits})" if waits else "")
+    return view.own_layout.phase_description + (f" ({waits})" if waits else "")
 
 
 def _member_shares(layout: Layout, owners: Owners) -> list[MemberShare]:

@@ -1,7 +1,7 @@
 """The responses of a node's admin API, as typed values.
 
-Field names are those of the JSON. A response from an older node may lack a field, which then has
-its default.
+A field's JSON key is its name, unless ``msgspec.field(name=...)`` sets another key. The keys are
+public and never change. A response from an older node may lack a field, which then has its default.
 """
 
 from collections.abc import Sequence
@@ -42,7 +42,7 @@ class Readiness(msgspec.Struct):
     ready: bool
     reasons: list[str] = []
     #: Whether the node is an active member of its region, rather than joining or leaving.
-    takes_part: bool = True
+    is_active_member: bool = msgspec.field(default=True, name="takes_part")
 
 
 class RingShare(msgspec.Struct):
@@ -51,7 +51,7 @@ class RingShare(msgspec.Struct):
     epoch: int
     partitions: int
     #: The number of partitions of which the node stores a replica.
-    owned: int
+    owned_partitions: int = msgspec.field(name="owned")
 
 
 class MemberView(msgspec.Struct):
@@ -68,16 +68,16 @@ class MemberView(msgspec.Struct):
     zone: str = ""
     address: str = ""
     #: Seconds since the responding node lost its connection to the member (0 = connected).
-    apart_s: float | UnsetType = UNSET
+    disconnected_s: float | UnsetType = msgspec.field(default=UNSET, name="apart_s")
     #: The next four fields are set only for members of the responding node's region.
     incarnation: int | UnsetType = UNSET
     heartbeat: int | UnsetType = UNSET
     ring_epoch: int | UnsetType = UNSET
     #: Seconds since the member's last heartbeat (0 = connected to the responding node).
-    silent_s: float | UnsetType = UNSET
+    since_heartbeat_s: float | UnsetType = msgspec.field(default=UNSET, name="silent_s")
     #: Set only for members of other regions: all their writes before this time have arrived. None
     #: if the member has sent no watermark since the responding node started.
-    told_ms: int | UnsetType | None = UNSET
+    watermark_ms: int | UnsetType | None = msgspec.field(default=UNSET, name="told_ms")
 
 
 class PendingHints(msgspec.Struct):
@@ -86,9 +86,9 @@ class PendingHints(msgspec.Struct):
     count: int
     bytes: int
     #: Age of the oldest hint.
-    oldest_s: float = 0.0
+    oldest_age_s: float = msgspec.field(default=0.0, name="oldest_s")
     #: Seconds until a failed delivery is retried (0 = no delivery has failed).
-    left_alone_s: float = 0.0
+    retry_delay_s: float = msgspec.field(default=0.0, name="left_alone_s")
 
 
 class StorageState(msgspec.Struct):
@@ -97,7 +97,7 @@ class StorageState(msgspec.Struct):
     disk_free_bytes: int
     disk_low: bool
     #: The recent average duration of a durable write; 0 if nothing was written.
-    commit_s: float = 0.0
+    commit_latency_s: float = msgspec.field(default=0.0, name="commit_s")
 
 
 class CapacityView(msgspec.Struct):
@@ -105,18 +105,18 @@ class CapacityView(msgspec.Struct):
 
     connections: int
     connections_max: int
-    held_bytes: int
-    held_bytes_max: int
+    buffered_bytes: int = msgspec.field(name="held_bytes")
+    buffered_bytes_max: int = msgspec.field(name="held_bytes_max")
     #: Free memory on the machine, or within the process's limit; None if unknown.
     memory_left_bytes: int | None
     #: Connections and requests rejected since start-up, by the exhausted resource.
-    refused: dict[str, int]
+    rejections_by_resource: dict[str, int] = msgspec.field(name="refused")
     #: Idle connections that were closed to admit new ones.
-    made_room: int
+    closed_idle_connections: int = msgspec.field(name="made_room")
     #: Why clients were rejected recently, phrased to follow the node's name; empty if none were.
-    trouble: str
+    problem: str = msgspec.field(name="trouble")
     #: The exhausted resources: "connections" or "memory".
-    short_of: list[str]
+    exhausted_resources: list[str] = msgspec.field(name="short_of")
 
 
 class RegionLinkView(msgspec.Struct):
@@ -125,21 +125,21 @@ class RegionLinkView(msgspec.Struct):
     connected: list[str]
     lag_s: float | None
     #: The other region's node with the oldest watermark, which limits that region's watermark.
-    slowest: str
-    waiting: int
-    comparisons_owed: int
+    slowest_node: str = msgspec.field(name="slowest")
+    queued_writes: int = msgspec.field(name="waiting")
+    pending_repairs: int = msgspec.field(name="comparisons_owed")
     #: All of the region's writes before this time have arrived; None if unknown since start-up.
     watermark_ms: int | None = None
     #: Since when this node has had no connection to the region; None while it has one.
     cut_off_since_ms: int | None = None
     #: The used share of the outbox for the region. Above 1, queued writes are dropped, and their
     #: partitions are repaired by anti-entropy instead.
-    fullness: float = 0.0
-    waiting_bytes: int = 0
+    outbox_fullness: float = msgspec.field(default=0.0, name="fullness")
+    queued_bytes: int = msgspec.field(default=0, name="waiting_bytes")
     #: All of this node's writes that are older than this have reached the region.
-    behind_s: float = 0.0
+    outbound_lag_s: float = msgspec.field(default=0.0, name="behind_s")
     #: Writes that the region has acknowledged since the node started, and their size.
-    shipped: int = 0
+    shipped_writes: int = msgspec.field(default=0, name="shipped")
     shipped_bytes: int = 0
 
 
@@ -158,47 +158,53 @@ class NodeStatus(msgspec.Struct):
     #: By the id of the hints' target node.
     hints: dict[str, PendingHints]
     storage: StorageState
-    stage: DrainState = DrainState.SERVING
+    drain_state: DrainState = msgspec.field(default=DrainState.SERVING, name="stage")
     layout: LayoutView | None = None
     documents_estimate: int | None = None
     #: Problems that do not make the node unready.
     warnings: list[str] = []
     #: By node id, the reason why the handshake with a reachable peer fails.
-    refused: dict[str, str] = {}
+    handshake_failures: dict[str, str] = msgspec.field(default_factory=dict, name="refused")
     #: The code of each of these rejections (``kvnode.views.rejections``). Older releases omit it.
-    refused_codes: dict[str, str] = {}
+    handshake_failure_codes: dict[str, str] = msgspec.field(
+        default_factory=dict, name="refused_codes"
+    )
     #: By node id, the address of a replaced host that is trying to rejoin.
-    returned: dict[str, str] = {}
+    reconnecting_replaced_hosts: dict[str, str] = msgspec.field(
+        default_factory=dict, name="returned"
+    )
     #: A warning that the event loop lags; empty if it keeps up.
-    late: str = ""
+    event_loop_lag_warning: str = msgspec.field(default="", name="late")
     #: A warning that the identity provider's keys cannot be fetched; empty if they can.
-    provider: str = ""
+    identity_provider_warning: str = msgspec.field(default="", name="provider")
     #: The state of replication with each other region.
     regions: dict[str, RegionLinkView] = {}
     #: Regions that an operator has declared gone (``stele region gone``).
-    gone: list[str] = []
+    gone_regions: list[str] = msgspec.field(default_factory=list, name="gone")
     #: Nodes that may not know yet which regions were declared gone.
-    unaware: list[str] = []
+    outdated_nodes: list[str] = msgspec.field(default_factory=list, name="unaware")
     #: When the node detected that its data files are a copy that no peer can confirm as current; 0
     #: otherwise.
-    copied_ms: int = 0
+    disk_copy_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
     capacity: CapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
     #: Certificates that expire soon or have expired.
     certificates: list[CertificateWarning] = []
     #: The share of its budget that background work may use (1 = not throttled for clients).
-    background_pace: float = 1.0
+    background_speed_factor: float = msgspec.field(default=1.0, name="background_pace")
     #: Whether the native core is in use.
-    compiled: bool = False
+    uses_native_core: bool = msgspec.field(default=False, name="compiled")
     #: Why the native core is missing, and how to build it; empty if it is in use.
-    without_core: str = ""
+    native_core_problem: str = msgspec.field(default="", name="without_core")
     #: The problems that the node has detected. Older releases report only ``warnings``.
     findings: list[Finding] | UnsetType = UNSET
     #: Partitions that the node does not serve until they are rebuilt.
-    fenced: list[int] = []
+    fenced_partitions: list[int] = msgspec.field(default_factory=list, name="fenced")
     #: By node id, the seconds since the connection to a peer in any region was lost.
-    apart: dict[str, float] | UnsetType = UNSET
+    disconnected_s_by_peer: dict[str, float] | UnsetType = msgspec.field(
+        default=UNSET, name="apart"
+    )
 
 
 class HintsView(msgspec.Struct):
@@ -207,7 +213,7 @@ class HintsView(msgspec.Struct):
     #: By the id of the hints' target node.
     targets: dict[str, PendingHints]
     #: By node id, the partitions with a pending anti-entropy repair because hints were dropped.
-    comparisons_owed: dict[str, int]
+    pending_repairs: dict[str, int] = msgspec.field(name="comparisons_owed")
     #: The remaining fields count hints since the node started. ``dropped`` is by reason.
     created: int = 0
     delivered: int = 0
@@ -219,30 +225,30 @@ class RegionsView(msgspec.Struct):
     """Response to ``GET /admin/regions``."""
 
     #: Regions that an operator has declared gone (``stele region gone``).
-    gone: list[str] = []
+    gone_regions: list[str] = msgspec.field(default_factory=list, name="gone")
     #: Nodes that may not know yet which regions were declared gone.
-    unaware: list[str] = []
+    outdated_nodes: list[str] = msgspec.field(default_factory=list, name="unaware")
     #: The node's own region.
     region: str = ""
     #: The state of replication with each other region.
     regions: dict[str, RegionLinkView] = {}
     #: The revision of each region that was ever declared gone. It is odd while the region is gone.
-    words: dict[str, int] = {}
+    revision_by_region: dict[str, int] = msgspec.field(default_factory=dict, name="words")
 
 
-class VetoView(msgspec.Struct):
+class BlockedPurgeView(msgspec.Struct):
     """A partition whose tombstones cannot be purged yet, with the blocking node and the reason."""
 
     partition: int
     node: str
     reason: str
-    for_s: float
+    blocked_for_s: float = msgspec.field(name="for_s")
 
 
 class RepairProgress(msgspec.Struct):
     """The progress of anti-entropy repair with one peer."""
 
-    last_complete_s: float | None
+    since_last_complete_s: float | None = msgspec.field(name="last_complete_s")
     partitions_left: int
     partitions: int
 
@@ -257,25 +263,25 @@ class ClockView(msgspec.Struct):
     #: The unconfirmed jump of the node's clock: negative if backwards, 0 if there is none.
     jump_s: float
     #: Seconds until the jump is accepted without an operator's confirmation.
-    confirmed_in_s: float
+    seconds_until_confirmed: float = msgspec.field(name="confirmed_in_s")
     #: Why the node distrusts its clock; empty if it does not.
-    trouble: str
+    problem: str = msgspec.field(name="trouble")
 
 
 class LifecycleView(msgspec.Struct):
     """Response to ``GET /admin/lifecycle``: expiry, purging, anti-entropy and scrubbing."""
 
-    contradicted: int
-    vetoes: list[VetoView]
-    vetoed_partitions: int
+    surviving_copy_count: int = msgspec.field(name="contradicted")
+    blocked_purges: list[BlockedPurgeView] = msgspec.field(name="vetoes")
+    blocked_partition_count: int = msgspec.field(name="vetoed_partitions")
     #: Partitions that the node does not serve until they are rebuilt, because they may lack writes.
-    fenced: list[int]
+    fenced_partitions: list[int] = msgspec.field(name="fenced")
     #: The progress of anti-entropy repair, by peer.
-    comparisons: dict[str, RepairProgress]
+    repair_progress_by_peer: dict[str, RepairProgress] = msgspec.field(name="comparisons")
     #: The numbers of ``corrupt`` and ``healed`` records, the completed ``passes`` over all records,
     #: and the ``progress`` of the current pass.
     scrub: dict[str, float]
-    up_s: float
+    uptime_s: float = msgspec.field(name="up_s")
     #: All records on this disk, tombstones included.
     records: int = 0
     tombstones: int = 0
@@ -283,7 +289,7 @@ class LifecycleView(msgspec.Struct):
     partitions_with_expiring: int = 0
     purged: int = 0
     expired: int = 0
-    verified: int = 0
+    verified_removals: int = msgspec.field(default=0, name="verified")
     #: Records that anti-entropy repair has sent (``pushed``) and fetched (``pulled``).
     repaired: dict[str, int] | None = None
 
@@ -295,9 +301,9 @@ class QuarantineView(msgspec.Struct):
     """
 
     #: The number of stale copies that are being checked with their document's replicas.
-    asked: int
+    pending_check_count: int = msgspec.field(name="asked")
     #: The number of stale copies of documents that no replica knows.
-    orphans: int
+    orphan_count: int = msgspec.field(name="orphans")
     #: A limited list of the quarantined copies, without their content.
     copies: list[dict[str, str | int]] = []
 
@@ -309,7 +315,7 @@ class NodeShare(msgspec.Struct):
     zone: str
     weight: float
     #: The number of partitions of which the node stores a replica.
-    owned: int
+    owned_partitions: int = msgspec.field(name="owned")
 
 
 class RegionRing(msgspec.Struct):
@@ -384,7 +390,7 @@ class RecoveredView(msgspec.Struct):
     #: The id of the new document.
     id: str
     #: The id of the deleted document, which stays deleted.
-    deleted: str
+    deleted_id: str = msgspec.field(name="deleted")
 
 
 class JobView(msgspec.Struct):
@@ -401,8 +407,8 @@ class JobView(msgspec.Struct):
     pulled: int = 0
     #: For a drain: the writes left to deliver, the seconds since the last client request, and the
     #: addresses of clients that keep sending requests, most recent last.
-    writes: int = 0
-    quiet_s: float = 0.0
+    undelivered_writes: int = msgspec.field(default=0, name="writes")
+    since_last_request_s: float = msgspec.field(default=0.0, name="quiet_s")
     clients: list[str] = []
 
 
@@ -413,7 +419,7 @@ class LogLine(msgspec.Struct, frozen=True):
     line: str
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class HistoryStep(msgspec.Struct, frozen=True, array_like=True):
     """One node's traffic and replication lag during one interval of the console's history."""
 
     #: The wall time at which the step ended, divided by the step length.
@@ -438,7 +444,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     #: The events after the id in the request's ``after`` parameter.
     events: list[LogLine]
     #: The history steps after the request's ``step`` parameter. Older releases send none.
-    steps: list[Step] = []
+    steps: list[HistoryStep] = []
 
 
 # Tokens, tenant quotas and node addresses

@@ -56,7 +56,7 @@ class PolledNode(msgspec.Struct):
     @property
     def rates(self) -> Rates | None:
         """The node's request rates between its last two responses."""
-        return self.interval_traffic.over(self.interval_s) if self.interval_traffic else None
+        return self.interval_traffic.to_rates(self.interval_s) if self.interval_traffic else None
 
     def record(self, snapshot: Snapshot, now_s: float) -> None:
         """Store a node's response.
@@ -106,7 +106,7 @@ class Poller:
             polled.is_sampled = index % stride == 0
             self.nodes[node.id] = polled
 
-    def rotate(self, now_s: float) -> list[PolledNode]:
+    def choose_nodes_to_poll(self, now_s: float) -> list[PolledNode]:
         """Choose up to LARGE_CLUSTER_NODES nodes for the next poll, least recently polled first.
 
         Up to half of them are picked from the unhealthy nodes, so that a recovery is noticed soon.
@@ -143,7 +143,7 @@ class Poller:
         }
         views = [_derive_node_view(polled, suspected) for polled in self.nodes.values()]
         for view in views:
-            self.nodes[view.node.id].is_unhealthy = view.trouble is not None
+            self.nodes[view.node.id].is_unhealthy = view.problem is not None
         return views
 
 
@@ -155,5 +155,5 @@ def _derive_node_view(polled: PolledNode, suspected: Container[str]) -> NodeView
         failure = make_finding("silent", polled.node.id, why="reported by its peers")
     if failure is None:
         return NodeView(polled.node, NodeState.READY)
-    state = NodeState.DOWN if failure.code == "down" else NodeState.SILENT
+    state = NodeState.DOWN if failure.code == "down" else NodeState.UNRESPONSIVE
     return NodeView(polled.node, state, None, failure)

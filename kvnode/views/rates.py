@@ -57,7 +57,7 @@ class Traffic(msgspec.Struct, frozen=True):
         }
         return Traffic(**counts, buckets=buckets)
 
-    def over(self, elapsed_s: float) -> Rates:
+    def to_rates(self, elapsed_s: float) -> Rates:
         """Convert these counts to per-second rates over ``elapsed_s``, with latency percentiles."""
         cumulative = sorted((float(bound), count) for bound, count in self.buckets.items())
         per_s = {f"{name}_per_s": getattr(self, name) / elapsed_s for name in _COUNTER_FIELDS}

@@ -35,13 +35,13 @@ class Rejection(StrEnum):
 
 
 #: The endings of the reasons that concern a node's name.
-UNKNOWN: Final = "is no node that is known here"
-TAKEN: Final = "is connected already, by another process of that name"
-REPLACED: Final = "now, and the host that it was on is refused"
+UNKNOWN_NODE_SUFFIX: Final = "is no node that is known here"
+NAME_IN_USE_SUFFIX: Final = "is connected already, by another process of that name"
+HOST_REPLACED_SUFFIX: Final = "now, and the host that it was on is refused"
 _CODE_BY_REASON_SUFFIX: Final = {
-    UNKNOWN: Rejection.UNKNOWN_NODE,
-    TAKEN: Rejection.NAME_IN_USE,
-    REPLACED: Rejection.HOST_REPLACED,
+    UNKNOWN_NODE_SUFFIX: Rejection.UNKNOWN_NODE,
+    NAME_IN_USE_SUFFIX: Rejection.NAME_IN_USE,
+    HOST_REPLACED_SUFFIX: Rejection.HOST_REPLACED,
 }
 #: The first prefix that matches counts, so a longer prefix precedes a shorter one.
 _CODE_BY_REASON_PREFIX: Final = {

@@ -25,27 +25,28 @@ class Table(NamedTuple):
     """Rows of text with column headings. An empty string is an empty cell."""
 
     #: Text columns come first, then numeric columns, then optionally one column of remarks.
-    head: Sequence[str]
+    headings: Sequence[str]
     rows: Sequence[Sequence[str]]
     #: The headings of the numeric columns.
-    numbers: Sequence[str] = ()
+    numeric_columns: Sequence[str] = ()
     #: Headings of the columns that a narrow screen may omit, least important first.
-    spare: Sequence[str] = ()
+    optional_columns: Sequence[str] = ()
     #: How many rows were omitted.
-    more: int = 0
+    omitted_row_count: int = 0
 
 
 def top_rows(
     head: Sequence[str],
     rows: Sequence[tuple[float, Sequence[str]]],
     *,
-    numbers: Sequence[str] = (),
-    spare: Sequence[str] = (),
+    numeric_columns: Sequence[str] = (),
+    optional_columns: Sequence[str] = (),
     limit: int = ROWS_MAX,
 ) -> Table:
     """Build a table from (importance, row) pairs, keeping the ``limit`` most important rows."""
     shown = rows if len(rows) <= limit else nlargest(limit, rows, key=itemgetter(0))
-    return Table(head, [row for _, row in shown], numbers, spare, len(rows) - len(shown))
+    omitted = len(rows) - len(shown)
+    return Table(head, [row for _, row in shown], numeric_columns, optional_columns, omitted)
 
 
 def replicas(document: OwnersView) -> Table:
@@ -60,7 +61,7 @@ def replicas(document: OwnersView) -> Table:
             for replica in document.replicas
             if replica.node in document.owners or replica.record or _remarks(replica)
         ],
-        spare=("region", "checksum", "created", "purged after", "expires", "deleted"),
+        optional_columns=("region", "checksum", "created", "purged after", "expires", "deleted"),
     )
 
 
@@ -96,8 +97,8 @@ def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
         (
             held.count,
             (
-                *(holder, target, f"{held.count:,}", size(held.bytes), duration(held.oldest_s)),
-                f"in {held.left_alone_s:.0f} s" if held.left_alone_s else "now",
+                *(holder, target, f"{held.count:,}", size(held.bytes), duration(held.oldest_age_s)),
+                f"in {held.retry_delay_s:.0f} s" if held.retry_delay_s else "now",
             ),
         )
         for holder, view in by_holder.items()
@@ -106,7 +107,11 @@ def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
     ]
     numbers = ("writes", "size", "oldest", "next try")
     return top_rows(
-        ("held by", "for", *numbers), rows, numbers=numbers, spare=("size",), limit=limit
+        ("held by", "for", *numbers),
+        rows,
+        numeric_columns=numbers,
+        optional_columns=("size",),
+        limit=limit,
     )
 
 
@@ -124,13 +129,13 @@ def regions(pairs: Sequence[RegionPair]) -> Table:
                     if pair.watermark_ms is None
                     else f"{format_time(pair.watermark_ms)[11:]} UTC",
                     "unknown" if pair.lag_s is None else f"{pair.lag_s:.1f} s",
-                    *(f"{pair.waiting:,}", f"{pair.fullness:.0%}"),
-                    f"{pair.comparisons_owed:,}" if pair.comparisons_owed else "",
+                    *(f"{pair.queued_writes:,}", f"{pair.outbox_fullness:.0%}"),
+                    f"{pair.pending_repairs:,}" if pair.pending_repairs else "",
                 ),
             )
             for pair in pairs
         ],
-        numbers=numbers,
+        numeric_columns=numbers,
     )
 
 
@@ -151,8 +156,8 @@ def traces(views: Iterable[TraceView]) -> Table:
             )
             for trace in views
         ],
-        numbers=("took", "spans"),
-        spare=("document", "spans", "nodes", "started"),
+        numeric_columns=("took", "spans"),
+        optional_columns=("document", "spans", "nodes", "started"),
     )
 
 
@@ -175,7 +180,9 @@ def spans(trace: TraceView) -> Table:
                 " ".join(details),
             )
         )
-    return Table(("node", "span", "start", "took", "details"), rows, numbers=("start", "took"))
+    return Table(
+        ("node", "span", "start", "took", "details"), rows, numeric_columns=("start", "took")
+    )
 
 
 def _format_time_of_day(wall_ms: int) -> str:

@@ -110,10 +110,10 @@ class FindingType(NamedTuple):
     #: Replaces ``advice`` if the finding's ``kind`` is one of these keys.
     advice_by_kind: Mapping[str, Template] = {}
     #: Whether the symptom describes the finding's nodes as a group rather than each of them.
-    is_collective: bool = False
+    describes_nodes_as_group: bool = False
     #: Whether the finding makes the cluster's state "degraded". By default all but notes do.
     #: Scripts depend on the state, so this must not change for a released code.
-    degrades: bool | None = None
+    degrades_cluster: bool | None = None
 
 
 def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:

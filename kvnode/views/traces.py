@@ -50,7 +50,7 @@ class TracesView(msgspec.Struct):
     node: str
     traces: list[TraceView]
     #: Nodes that did not respond, and whose spans are therefore missing.
-    silent: list[str] = []
+    unresponsive_nodes: list[str] = msgspec.field(default_factory=list, name="silent")
 
 
 def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:

@@ -51,7 +51,9 @@ def blocks() -> list[str]:
         paragraph(_INTRODUCTION),
         table(("situation", "see"), _COMMON_SITUATIONS),
     ]
-    tolerated = ", ".join(f"`{code}`" for code, entry in CATALOG.items() if entry.degrades is False)
+    tolerated = ", ".join(
+        f"`{code}`" for code, entry in CATALOG.items() if entry.degrades_cluster is False
+    )
     page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated))]
     for title, entries in SECTIONS.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
@@ -72,10 +74,10 @@ def blocks() -> list[str]:
 
 def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
     message = describe(make_finding(code, "a1", **_EXAMPLE_VALUES))
-    advice = _as_sentence(message.do) or "None needed."
-    if message.do == REMEDIES[Rejection.OTHER]:
+    advice = _as_sentence(message.advice) or "None needed."
+    if message.advice == REMEDIES[Rejection.OTHER]:
         advice = "See [rejected connections](#rejected-connections)."
-    yield f"`{code}`", entry.severity.value, message.what, entry.cause, advice
+    yield f"`{code}`", entry.severity.value, message.symptom, entry.cause, advice
     for kind in entry.advice_by_kind:
         values = _EXAMPLE_VALUES.copy()
         values["kind"] = kind
@@ -84,7 +86,7 @@ def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
             "",
             f"with kind `{kind}`",
             "",
-            _as_sentence(describe(make_finding(code, "a1", **values)).do),
+            _as_sentence(describe(make_finding(code, "a1", **values)).advice),
         )
 
 

@@ -129,7 +129,7 @@ async def test_custom_certificate_is_served_to_clients_but_not_to_nodes(files):
     files.publish(newer)
     certificates.reload_if_changed()
     assert files.events() == ["certificate.renewed"]
-    assert "refused" not in [one.of for one in certificates.warnings(time.time())]
+    assert "refused" not in [one.kind for one in certificates.warnings(time.time())]
     assert (await seen(certificates))[0] == first[0]
     assert (await seen(certificates))[1] != first[1]
 
@@ -154,7 +154,7 @@ def test_node_with_a_host_name_listens_on_ipv4_and_ipv6(files):
     (own,), (node,) = read_trust_bundle(files.path).credentials, read_cluster_file(files.path).node
     for host, listen in (("node1.example", ALL_INTERFACES), ("10.0.0.1", "0.0.0.0")):
         files.change(replace(own, listen="0.0.0.0"), node=(replace(node, host=host),))
-        assert files.read().listen == listen
+        assert files.read().listen_host == listen
 
 
 async def test_a_renewed_certificate_is_kept_in_the_node_file(files):
@@ -201,9 +201,9 @@ def test_certificate_expiry_is_reported_a_month_ahead(files):
         certificates.warning_text(now_s + 20 * DAY_S) == "has a certificate that expires in 20 days"
     )
     (ended,) = certificates.warnings(now_s + 41 * DAY_S)
-    assert (ended.of, ended.has_ended) == ("node", True)
+    assert (ended.kind, ended.has_expired) == ("node", True)
     years_later_s = certificates.expiry_times_s["authority"] - 20 * DAY_S
-    assert {one.of for one in certificates.warnings(years_later_s)} == {"node", "authority"}
+    assert {one.kind for one in certificates.warnings(years_later_s)} == {"node", "authority"}
 
 
 def test_node_file_without_credentials_is_rejected_with_advice(files):
@@ -223,5 +223,5 @@ def test_node_file_without_credentials_is_rejected_with_advice(files):
     files.change(replace(credentials("a3"), name="a1"))
     with pytest.raises(ConfigError, match="the certificate names node a3, not node a1"):
         files.read()
-    with pytest.raises(ConfigError, match="credentials for a1"):
+    with pytest.raises(ConfigError, match="no credentials for a2, only for a1"):
         read_credentials(files.path, "a2", None, files)

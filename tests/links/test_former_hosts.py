@@ -12,7 +12,7 @@ from kvnode.services.access import AccessSync
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
-from kvnode.views.rejections import REPLACED, TAKEN
+from kvnode.views.rejections import HOST_REPLACED_SUFFIX, NAME_IN_USE_SUFFIX
 from tests.support.context import context_of
 from tests.support.peers import echo
 from tests.support.trusted import CLUSTER, authority, contexts
@@ -47,7 +47,7 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
     former.transport.dial_all()
     await former.until(lambda: bool(former.requests and former.refusals))
 
-    reason = f"{name} is at {NEW} {REPLACED}"
+    reason = f"{name} is at {NEW} {HOST_REPLACED_SUFFIX}"
     assert former.refusals == [("a2", reason)]
     assert former.transport.handshake_failures == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
@@ -95,7 +95,7 @@ async def test_duplicate_node_process_is_rejected_while_the_first_is_alive(new_p
     await a2.until(lambda: a2.transport.connected(NodeId("a1")))
     second.transport.dial_all()
     await second.until(lambda: bool(second.refusals))
-    assert second.refusals == [("a2", f"a1 {TAKEN}")]
+    assert second.refusals == [("a2", f"a1 {NAME_IN_USE_SUFFIX}")]
     assert first.transport.connected(a2.name)
 
     await first.transport.close()

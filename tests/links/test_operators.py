@@ -13,10 +13,15 @@ from prometheus_client import CollectorRegistry
 
 from kvnode.admin import listener
 from kvnode.admin.console import pages
-from kvnode.admin.console.pages import SIGN_OUT, SignIn
+from kvnode.admin.console.pages import SIGN_OUT_PATH, SignIn
 from kvnode.admin.events import EventRing
-from kvnode.admin.listener import AdminListener, Operations, Route
-from kvnode.admin.operators import COOKIE, SESSION_S, SIGN_IN, Operators
+from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
+from kvnode.admin.operators import (
+    SESSION_COOKIE_NAME,
+    SESSION_LIFETIME_S,
+    SIGN_IN_PATH,
+    OperatorAuthenticator,
+)
 from kvnode.admin.traces import TraceViews
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
@@ -32,7 +37,7 @@ from tests.support.trusted import CLUSTER, SECRET, authority, contexts, credenti
 
 OURS = authority().certificate
 NOW_S = int(time.time())
-GRANT = Grant("anna", "", frozenset([Scope.OPERATE]), NOW_S, NOW_S + 100 * SESSION_S)
+GRANT = Grant("anna", "", frozenset([Scope.OPERATE]), NOW_S, NOW_S + 100 * SESSION_LIFETIME_S)
 
 
 def token(**changed):
@@ -45,9 +50,9 @@ class Listening:
         settings = ClusterSettings(cluster_id=CLUSTER, secure=True, auth=auth, node=())
         self.book = AccessRegistry()
         verifier = Verifier(SECRET, CLUSTER)
-        operators = Operators(settings, SECRET, verifier, self.book, clock)
+        operators = OperatorAuthenticator(settings, SECRET, verifier, self.book, clock)
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
-        self.operations = Operations(
+        self.operations = AdminListenerConfig(
             registry=CollectorRegistry(),
             checks=list,
             routes=[
@@ -129,10 +134,10 @@ async def test_metrics_token_grants_no_other_access(listening):
     metrics = f"Bearer {token(scopes=frozenset({Scope.METRICS}))}"
     assert (await listening.ask("/metrics", Authorization=metrics))[0] == 200
     status, text = await listening.ask(Authorization=metrics)
-    assert (status, text) == (403, "The token lacks the scope operate.\n")
+    assert (status, text) == (403, "The token lacks the required scope: operate.\n")
     reading = f"Bearer {token(scopes=frozenset({Scope.READ}))}"
     status, text = await listening.ask("/metrics", Authorization=reading)
-    assert (status, text) == (403, "The token lacks the scope metrics.\n")
+    assert (status, text) == (403, "The token lacks the required scope: metrics.\n")
 
 
 #: The header Authorization, the status of the answer, and how it begins. ``Verifier`` has others.
@@ -144,7 +149,7 @@ TOKENS = {
     "for documents": (
         f"Bearer {token(scopes=frozenset([Scope.READ]))}",
         403,
-        "The token lacks the scope operate",
+        "The token lacks the required scope: operate",
     ),
 }
 
@@ -167,14 +172,14 @@ async def test_verification_of_invalid_tokens_is_rate_limited(listening, monkeyp
     known, new = ({"Authorization": f"Bearer {token(name=name)}"} for name in ("known", "new"))
     assert (await listening.ask(**known))[0] == 200
     for number in range(5):
-        wrong = f"Bearer {number}" if number % 2 else f"{COOKIE}={number}"
+        wrong = f"Bearer {number}" if number % 2 else f"{SESSION_COOKIE_NAME}={number}"
         status, text = await listening.ask(**{"Authorization" if number % 2 else "Cookie": wrong})
         assert status == (401 if number < 3 else 429)
     assert text.startswith("Too many invalid tokens")
     assert (await listening.ask(**known))[0] == 200
     assert (await listening.ask(as_="operator"))[0] == 200
     assert (await listening.ask(**new))[0] == 429
-    url = f"https://127.0.0.1:{listening.port}{SIGN_IN}"
+    url = f"https://127.0.0.1:{listening.port}{SIGN_IN_PATH}"
     async with aiohttp.ClientSession() as client:
         form = {"token": token(name="new")}
         async with client.post(url, ssl=client_context(OURS), data=form) as answer:
@@ -226,10 +231,10 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
     tls = client_context(OURS)
     async with aiohttp.ClientSession(url, cookie_jar=aiohttp.DummyCookieJar()) as client:
         answer = await client.get("/ui", ssl=tls, allow_redirects=False)
-        assert (answer.status, answer.headers["Location"]) == (303, SIGN_IN)
+        assert (answer.status, answer.headers["Location"]) == (303, SIGN_IN_PATH)
         wrong = token(scopes=frozenset([Scope.READ]))
         for sent, status in (("", 401), ("<b>", 401), (wrong, 403)):
-            answer = await client.post(SIGN_IN, ssl=tls, data={"token": sent})
+            answer = await client.post(SIGN_IN_PATH, ssl=tls, data={"token": sent})
             assert answer.status == status
             assert "Set-Cookie" not in answer.headers
             assert (sent or "<b>") not in await answer.text()
@@ -238,23 +243,23 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
         provided = Signer(SECRET, CLUSTER).sign_unvalidated(replace(GRANT, name="auth0|5f7c8ec7"))
         for given in (provided, f" {token()}\n"):
             sent = {"token": given}
-            answer = await client.post(SIGN_IN, ssl=tls, data=sent, allow_redirects=False)
+            answer = await client.post(SIGN_IN_PATH, ssl=tls, data=sent, allow_redirects=False)
             assert (answer.status, answer.headers["Location"]) == (303, "/ui")
-        morsel = SimpleCookie(answer.headers["Set-Cookie"])[COOKIE]
+        morsel = SimpleCookie(answer.headers["Set-Cookie"])[SESSION_COOKIE_NAME]
         assert (morsel["httponly"], morsel["secure"]) == (True, True)
         assert (morsel["samesite"], morsel["path"]) == ("Strict", "/")
-        assert 0 < int(morsel["max-age"]) <= SESSION_S
+        assert 0 < int(morsel["max-age"]) <= SESSION_LIFETIME_S
         claims = jwt.decode(morsel.value, options={"verify_signature": False})
-        assert claims["exp"] <= time.time() + SESSION_S
+        assert claims["exp"] <= time.time() + SESSION_LIFETIME_S
 
-        session = {"Cookie": f"{COOKIE}={morsel.value}"}
+        session = {"Cookie": f"{SESSION_COOKIE_NAME}={morsel.value}"}
         assert (await client.get("/admin/status", ssl=tls, headers=session)).status == 200
         foreign = session | {"Sec-Fetch-Site": "cross-site", "Origin": "https://evil.example"}
-        for path in ("/admin/repair", SIGN_IN, SIGN_OUT):
+        for path in ("/admin/repair", SIGN_IN_PATH, SIGN_OUT_PATH):
             assert (await client.post(path, ssl=tls, headers=foreign)).status == 403
 
-        answer = await client.post(SIGN_OUT, ssl=tls, headers=session, allow_redirects=False)
-        assert SimpleCookie(answer.headers["Set-Cookie"])[COOKIE]["max-age"] == "0"
+        answer = await client.post(SIGN_OUT_PATH, ssl=tls, headers=session, allow_redirects=False)
+        assert SimpleCookie(answer.headers["Set-Cookie"])[SESSION_COOKIE_NAME]["max-age"] == "0"
         listening.book.revoke("anna", NOW_S, 5)
         assert (await client.get("/admin/status", ssl=tls, headers=session)).status == 401
 
@@ -265,7 +270,7 @@ async def test_incomplete_sign_in_form_times_out(listening, monkeypatch):
     reader, writer = await asyncio.open_connection(
         "127.0.0.1", listening.port, ssl=client_context(OURS)
     )
-    head = f"POST {SIGN_IN} HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n"
+    head = f"POST {SIGN_IN_PATH} HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n"
     writer.write(f"{head}Content-Type: application/x-www-form-urlencoded\r\n\r\ntoken=".encode())
     async with asyncio.timeout(60):
         assert b" 408 " in await reader.readline()
@@ -278,7 +283,7 @@ async def test_operator_certificate_can_be_revoked(listening):
     assert (await listening.ask(as_="operator"))[0] == 200
     listening.book.revoke(operator_revocation_name("anna"), int(time.time()), 5)
     status, text = await listening.ask(as_="operator")
-    assert (status, text) == (403, "The file of operator anna was revoked.\n")
+    assert (status, text) == (403, "The operator file for anna was revoked.\n")
 
 
 async def test_event_stream_closes_when_its_operator_is_revoked(listening, monkeypatch):

@@ -141,10 +141,10 @@ def missing(cluster, found, before_s):
 def small_pages(monkeypatch):
     """A few dozen documents are many pages and groups."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 8)
-    monkeypatch.setattr(taking, "TREES_MAX", 3)
+    monkeypatch.setattr(taking, "TREES_PER_REQUEST_MAX", 3)
     monkeypatch.setattr(writing, "LAYERS_MAX", 2)
     monkeypatch.setattr(comparing, "_RANGES_PER_REQUEST_MAX", 3)
-    monkeypatch.setattr(comparing, "IDS_MAX", 4)
+    monkeypatch.setattr(comparing, "IDS_PER_REQUEST_MAX", 4)
     monkeypatch.setattr(reading, "PAGE_RECORDS", 5)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from kvnode.admin import health
-from kvnode.admin.health import Weight, check, failure_texts
+from kvnode.admin.health import CheckSeverity, failure_texts, run_checks
 from kvnode.admin.listener import decode_body
 from kvnode.admin.reports import layout as layout_view
 from kvnode.errors import Malformed, Refused
 from kvnode.services.jobs import JobState
-from kvnode.views.layout import CommitRequest, Staged
+from kvnode.views.layout import CommitRequest, StagedChanges
 from kvnode.views.nodes import DrainState
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.run import simulated
@@ -27,7 +27,7 @@ def layout_changes(cluster, name="a1"):
 
 def stage(cluster, at="a1", **wanted):
     """Stage changes, as ``POST /admin/layout/stage`` does."""
-    layout_changes(cluster, at).stage(msgspec.convert(wanted, Staged))
+    layout_changes(cluster, at).stage(msgspec.convert(wanted, StagedChanges))
 
 
 def commit(cluster, epoch, at="a1"):
@@ -78,7 +78,9 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     assert job.done == job.total
     view = layout_view(cluster.nodes["a3"].serving)
     its = {one.id: one for one in view.regions[REGION].members}
-    assert {name: its[name].now for name in its} == {one.id: one.at_end for one in plan.nodes}
+    assert {name: its[name].partitions_now for name in its} == {
+        one.id: one.partitions_after for one in plan.nodes
+    }
     assert its["a2"].weight == 2
 
 
@@ -89,7 +91,7 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     there = msgspec.to_builtins(cluster.settings.node[0])
     for body in (b"", b"[1]", b'{"ad": []}', b'{"add": [{"id": "a4"}]}', b'{"weights": {"a1": 0}}'):
         with pytest.raises(Malformed):
-            first.stage(decode_body(body, Staged))
+            first.stage(decode_body(body, StagedChanges))
     for wanted, reason in (
         ({"remove": ["a9"]}, "a9 is not a member"),
         ({"remove": ["a1"]}, "2 nodes would be left"),
@@ -121,18 +123,26 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
 @simulated(settings_of(nodes=4))
 async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(cluster, monkeypatch):
     """The layout names members that are waited for at once, health checks after minutes."""
-    monkeypatch.setattr(health, "LAYOUT_STUCK_S", 40.0)
+    monkeypatch.setattr(health, "LAYOUT_STUCK_AFTER_S", 40.0)
     await cluster.create("a2", "body", write=2)
     job = layout_changes(cluster).leave("a4")
     await asyncio.sleep(1.0)
     cluster.kill("a3")
     node = cluster.nodes["a1"].serving
     await asyncio.sleep(30.0)
-    assert layout_view(node).waits_for == {"a3": "to settle"}
+    assert layout_view(node).wait_reason_by_node == {"a3": "to settle"}
     assert 10.0 < node.layout_changes.stalled_s < 31.0
-    assert not [one for one in failure_texts(check(node), Weight.WARNING) if "layout change" in one]
+    assert not [
+        one
+        for one in failure_texts(run_checks(node), CheckSeverity.WARNING)
+        if "layout change" in one
+    ]
     await asyncio.sleep(40.0)
-    (told,) = [one for one in failure_texts(check(node), Weight.WARNING) if "layout change" in one]
+    (told,) = [
+        one
+        for one in failure_texts(run_checks(node), CheckSeverity.WARNING)
+        if "layout change" in one
+    ]
     assert told.endswith("for a3 to continue a layout change")
     assert job.state is JobState.RUNNING
     await cluster.restart("a3")
@@ -141,7 +151,7 @@ async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(clu
     assert (job.state, node.layout_changes.stalled_s) == (JobState.DONE, 0.0)
     assert job.detail["waits_for"] == {}
     left = cluster.nodes["a4"].serving
-    assert "not a member" in layout_view(left).outside
+    assert "not a member" in layout_view(left).membership_problem
 
 
 @simulated(settings_of())

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvnode.admin.health import Weight, check, failed_handshakes, failure_texts
+from kvnode.admin.health import CheckSeverity, failed_handshakes, failure_texts, run_checks
 from kvnode.rpc.rejections import Refusal
 from kvnode.security.listener import UNKNOWN_HOST
 from kvnode.views.rejections import Rejection
@@ -20,6 +20,8 @@ async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(
     cluster.kill("a3", "a4")
     await asyncio.sleep(1.0)
     node.transport._record_rejection("a4", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
-    assert not [text for text in failure_texts(check(node), Weight.WARNING) if "a4" in text]
+    assert not [
+        text for text in failure_texts(run_checks(node), CheckSeverity.WARNING) if "a4" in text
+    ]
     node.transport._record_rejection("a3", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
     assert failed_handshakes(node) == {"a3": Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST)}

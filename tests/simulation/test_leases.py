@@ -115,7 +115,7 @@ async def test_replica_learns_of_another_nodes_restart_through_a_third_node(clus
 
 def in_doubt(cluster):
     """Nodes that doubt their own disk."""
-    return [one.name for one in cluster.alive() if status(one.serving).copied_ms]
+    return [one.name for one in cluster.alive() if status(one.serving).disk_copy_detected_at_ms]
 
 
 async def restored(cluster, *names, where=b"restored"):

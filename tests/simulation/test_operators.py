@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from docservice.creation import NewDocument
 from docservice.session import Session
-from kvnode.admin.health import Weight, check, failure_texts
+from kvnode.admin.health import CheckSeverity, failure_texts, run_checks
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.recovery import recover
@@ -77,13 +77,13 @@ async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluste
 async def test_status_reports_event_loop_lag_and_identity_provider_errors_separately(cluster):
     """Monitoring reads them from the JSON of `stele status`."""
     node = cluster.nodes["a1"].serving
-    assert (status(node).late, status(node).provider) == ("", "")
+    assert (status(node).event_loop_lag_warning, status(node).identity_provider_warning) == ("", "")
     why = "it does not answer"
     node.certificates = SimpleNamespace(provider_warning=lambda: why, warnings=lambda _: [])
     node.background.budget.lag_s = 9.0
     shown = status(node)
-    assert "9" in shown.late
-    assert why in shown.provider
+    assert "9" in shown.event_loop_lag_warning
+    assert why in shown.identity_provider_warning
 
 
 @simulated(settings_of(4, regions="ab", between=SHIPPED), seeds=2)
@@ -105,8 +105,8 @@ async def test_admin_views_include_an_unreachable_region(cluster):
     assert (other.under_replicated, other.quorum_share) == (0, 1.0)
     *_, b1, _, _, _ = members(serving)["members"]
     assert (b1.id, b1.region, b1.state) == ("b1", "b", "alive")
-    assert b1.told_ms >= regions(serving).regions["b"].watermark_ms
-    assert "cannot reach" not in repr(failure_texts(check(serving), Weight.WARNING))
+    assert b1.watermark_ms >= regions(serving).regions["b"].watermark_ms
+    assert "cannot reach" not in repr(failure_texts(run_checks(serving), CheckSeverity.WARNING))
     cluster.cut_off("b")
     cut_ms = serving.clock.wall_ms()
     await asyncio.sleep(20.0)
@@ -117,7 +117,7 @@ async def test_admin_views_include_an_unreachable_region(cluster):
     assert members(serving)["members"][-1].state == "unreachable"
     since_ms = regions(serving).regions["b"].cut_off_since_ms
     assert cut_ms <= since_ms < cut_ms + 15_000
-    assert "cannot reach region b" in failure_texts(check(serving), Weight.WARNING)
+    assert "cannot reach region b" in failure_texts(run_checks(serving), CheckSeverity.WARNING)
     await cluster.heal()
     await level(cluster)
     assert regions(serving).regions["b"].cut_off_since_ms is None

@@ -26,7 +26,7 @@ async def test_backup_of_a_released_version_is_restored(cluster, commit):
     for phase in restore_phases(backup):
         for _, batch in batches(phase, [["a1"]]):
             restored = await cluster.nodes["a1"].serving.background.restorer.handle(batch)
-            assert not restored.missed
+            assert not restored.failed
     lines = list(backup.newest_lines())
     assert {line.content: line.deleted_at_ms is None for line in lines} == {
         "kept": True,

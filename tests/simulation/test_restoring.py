@@ -129,7 +129,7 @@ def bring_back(seed, *, tombstones=True):
         if not alone:
             await use(cluster)
             await cluster.restart("a1")
-        assert not (await restore(cluster, backup)).held_back
+        assert not (await restore(cluster, backup)).possibly_deleted
         await cluster.until_none(lambda: missing(cluster, alive), 60.0)
         await cluster.until_none(lambda: differences(cluster), 60.0)
         assert resurrected(cluster, dead) == []
@@ -168,7 +168,7 @@ def test_tombstones_are_restored_after_live_documents(living_first):
         for phase in phases if living_first else reversed(phases):
             await send(cluster, phase, total)
             await asyncio.sleep(PURGED_WITHIN_S)
-        assert (total.restored, total.held_back) == ((1, 0) if living_first else (0, 1))
+        assert (total.restored, total.possibly_deleted) == ((1, 0) if living_first else (0, 1))
 
     found = []
     simulate(scenario, 0, ending(partitions=1))
@@ -188,7 +188,7 @@ async def test_restore_into_the_same_cluster_resurrects_no_purged_document(clust
     for one in (before, doomed):
         await purged(cluster, one.document_id)
     done = await restore(cluster, backup)
-    assert (done.known, done.ended, done.held_back) == (1, 1, 1)
+    assert (done.already_present, done.expired, done.possibly_deleted) == (1, 1, 1)
     await asyncio.sleep(10.0)
     assert not holders(cluster, before.document_id)
     assert not holders(cluster, doomed.document_id)
@@ -296,11 +296,11 @@ async def send(cluster, phase, total):
     for owners, batch in batches(phase, cluster.ring.owners):
         for node in cycle(owners):
             machine = cluster.nodes[node]
-            answer = RestoreResult(missed=len(batch.lines))
+            answer = RestoreResult(failed=len(batch.lines))
             if not machine.process.dead:
                 restoring = machine.serving.background.restorer
                 answer = await cluster.loop.spawn(machine.process, restoring.handle(batch))
-            if not answer.missed:
+            if not answer.failed:
                 total.add(answer)
                 break
             await asyncio.sleep(0.5 / len(owners))

@@ -164,7 +164,7 @@ def look(cluster):
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
     views = [one.view for region in shown.regions.values() for one in region]
     at_once = status.HealthSnapshot(views, None, shown.findings)
-    said = {one.code: describe(one, VAR).what for one in group_findings(shown.findings)}
+    said = {one.code: describe(one, VAR).symptom for one in group_findings(shown.findings)}
     texts = {
         "status": printed(lambda screen: tables.show(screen, *status.format_status(VAR, at_once))),
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
@@ -208,7 +208,7 @@ class Story(NamedTuple):
 def stories():
     """The story of each fault, told once for all tests."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(health, "PURGE_STUCK_S", STUCK_S)
+        patch.setattr(health, "PURGE_STUCK_AFTER_S", STUCK_S)
         return {name: tell(name) for name in NAMES}
 
 
@@ -296,7 +296,9 @@ def test_alerts_fire_on_the_metrics_of_simulated_faults(stories, tmp_path):
         for name, story in stories.items()
     ]
     rules = (DIRECTORY / "rules.yml").read_text()
-    usual, here = (f"_vetoed_seconds) > {each:g}\n" for each in (health.PURGE_STUCK_S, STUCK_S))
+    usual, here = (
+        f"_vetoed_seconds) > {each:g}\n" for each in (health.PURGE_STUCK_AFTER_S, STUCK_S)
+    )
     assert usual in rules
     (tmp_path / "rules.yml").write_text(rules.replace(usual, here))
     given = {"rule_files": ["rules.yml"], "evaluation_interval": "1s", "tests": tests}

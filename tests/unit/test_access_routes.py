@@ -14,14 +14,14 @@ from structlog.testing import capture_logs
 from cluster.admin import api, routes
 from kvnode.admin.access import access_routes
 from kvnode.admin.events import EventRing
-from kvnode.admin.listener import AdminListener, Operations
+from kvnode.admin.listener import AdminListener, AdminListenerConfig
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope, Signer, Verifier
 from kvnode.services.access import AccessSync
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.layout import Staged
+from kvnode.views.layout import StagedChanges
 from kvnode.views.nodes import Address, Quota
 from tests.support.context import context_of
 from tests.support.http import StoppedWallClock
@@ -40,7 +40,7 @@ class StubNode:
         self.settings = SimpleNamespace(secure=secure)
         self.certificates = None
         self.rings = SimpleNamespace(region_of={NodeId("a1"): "a", NodeId("a2"): "a"})
-        self.layout_changes = SimpleNamespace(staged=Staged(add=(member("a9"),)))
+        self.layout_changes = SimpleNamespace(staged=StagedChanges(add=(member("a9"),)))
         self.access = AccessRegistry()
         self.access_sync = AccessSync(
             context_of(transport=TRANSPORT, clock=self.clock), self.access
@@ -57,7 +57,7 @@ class StubNode:
 
 @asynccontextmanager
 async def listening(node):
-    operations = Operations(
+    operations = AdminListenerConfig(
         cluster_id=CLUSTER,
         registry=CollectorRegistry(),
         checks=list,

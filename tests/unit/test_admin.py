@@ -13,9 +13,9 @@ from prometheus_client import CollectorRegistry
 
 from cluster.edge.policy import SERVING_PATH
 from kvnode.admin import events, listener
-from kvnode.admin.events import EventRing, EventStreams
-from kvnode.admin.health import Check, Weight
-from kvnode.admin.listener import AdminListener, Operations, Route
+from kvnode.admin.events import EventRing, LogEventsEndpoint
+from kvnode.admin.health import Check, CheckSeverity
+from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.errors import Malformed, Refused
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import format_document_id
@@ -30,20 +30,25 @@ PATIENCE_S = 20.0
 
 class Offered:
     def __init__(self, kept):
-        self.checks = [Check("quorum", Weight.UNREADY, ""), Check("clock", Weight.WARNING, CLOCK)]
+        self.checks = [
+            Check("quorum", CheckSeverity.UNREADY, ""),
+            Check("clock", CheckSeverity.WARNING, CLOCK),
+        ]
         #: What was done.
         self.done = []
-        self.operations = Operations(
+        self.operations = AdminListenerConfig(
             registry=CollectorRegistry(),
             checks=lambda: self.checks,
             routes=[
-                Route("GET", "status", lambda brief: {"is_brief": brief}, takes_brief=True),
+                Route(
+                    "GET", "status", lambda brief: {"is_brief": brief}, supports_brief_response=True
+                ),
                 Route(
                     "GET", "owners/{document_id}", lambda found: {"id": format_document_id(found)}
                 ),
                 Route("POST", "nodes/{node}/drain", self._begin),
                 Route("DELETE", "nodes/{node}/drain", self.done.remove),
-                Route("POST", "layout/stage", self._stage, body=bytes),
+                Route("POST", "layout/stage", self._stage, body_type=bytes),
                 Route("POST", "gone/{region}", self._gone),
             ],
             jobs=Jobs(StoppedWallClock()),
@@ -75,7 +80,7 @@ class Offered:
 @asynccontextmanager
 async def listening(kept=100, hosts=None):
     offered = Offered(kept)
-    offered.operations.hosts = hosts
+    offered.operations.allowed_hosts = hosts
     runner = await AdminListener(offered.operations).start("127.0.0.1", 0)
     offered.address = ("127.0.0.1", runner.port)
     try:
@@ -98,7 +103,7 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
         assert quorum == {"name": "quorum", "weight": "unready", "trouble": "", "ok": True}
         assert (clock["ok"], clock["weight"]) == (False, "warning")
         for check in ("quorum", "peers", "joining", "fences", "draining", "region"):
-            offered.checks[0] = Check(check, Weight.UNREADY, "is not ready")
+            offered.checks[0] = Check(check, CheckSeverity.UNREADY, "is not ready")
             answer = await client.get("/readyz")
             assert (answer.status, (await answer.json())["reasons"]) == (503, ["is not ready"])
             answer, serves = await client.get(SERVING_PATH), check not in {"draining", "region"}
@@ -267,7 +272,7 @@ async def test_event_reader_that_falls_too_far_behind_is_disconnected():
     ring, reader = EventRing("b00t", 10), SlowReader()
     happen(ring, 1)
     request = SimpleNamespace(headers={})
-    following = asyncio.ensure_future(EventStreams(ring)._stream_events(request, reader))
+    following = asyncio.ensure_future(LogEventsEndpoint(ring)._stream_events(request, reader))
     await asyncio.sleep(0)
     happen(ring, 11)
     reader.may_take.set()
@@ -365,13 +370,13 @@ def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(st
                 ring.append(f"line {ring.newest_number + 1}")
             continue
         if step == "return" and last_ids[number] is not None:
-            positions[number], lost = ring.resume(last_ids[number])
+            positions[number], lost = ring.resume_position(last_ids[number])
             missed[number] += lost
         if positions[number] < ring.newest_number - KEPT:
             with pytest.raises(TimeoutError):
-                ring.after(positions[number], 3)
+                ring.events_after(positions[number], 3)
             continue
-        for event in ring.after(positions[number], 3):
+        for event in ring.events_after(positions[number], 3):
             seen[number] += 1
             assert event.number == seen[number] + missed[number]
             assert event.line == f"line {event.number}"
@@ -385,7 +390,7 @@ def test_ignores_an_invalid_event_id(last_id):
     ring = EventRing("b00t", KEPT)
     for _ in range(10):
         ring.append("line")
-    position, missed = ring.resume(last_id)
+    position, missed = ring.resume_position(last_id)
     assert position == 6
     assert missed in (0, 6)
 
@@ -396,7 +401,7 @@ def test_event_id_from_before_a_restart_resumes_at_the_oldest_stored_event():
     for _ in range(10):
         before.append("line")
         ring.append("line")
-    assert before.resume("b00t-8") == (8, 0)
-    assert before.resume("b00t-2") == (6, 4)
-    assert before.resume("b00t-99") == (10, 0)
-    assert ring.resume("b00t-8") == (6, 6)
+    assert before.resume_position("b00t-8") == (8, 0)
+    assert before.resume_position("b00t-2") == (6, 4)
+    assert before.resume_position("b00t-99") == (10, 0)
+    assert ring.resume_position("b00t-8") == (6, 6)

@@ -27,11 +27,11 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HttpSettings
 from kvnode.views.backup import (
     DELETED,
-    IDS_MAX,
+    IDS_PER_REQUEST_MAX,
     LASTING,
-    TREES_MAX,
+    TREES_PER_REQUEST_MAX,
     BackupInfo,
-    HintedRequest,
+    HintedWritesRequest,
     Line,
     PageRequest,
     RecordsRequest,
@@ -86,14 +86,14 @@ class Cluster:
 
     async def hinted(self):
         """All that the node says it keeps for others in the first partition."""
-        question, rows = HintedRequest(0), []
+        question, rows = HintedWritesRequest(0), []
         for _ in range(100):
             answer = await self.reading.query(question)
             assert len(answer.rows) <= reading.PAGE_RECORDS
             rows += answer.rows
             if not answer.after:
                 return rows
-            question = HintedRequest(0, answer.target, answer.after)
+            question = HintedWritesRequest(0, answer.target, answer.after)
         raise AssertionError("there is no end to it")
 
 
@@ -114,16 +114,19 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
         [],
         PageRequest([TreeRange(0, LASTING, 0, 1 << 14), TreeRange(0, LASTING, 1 << 14, 1 << 14)]),
     )
-    while left.places:
+    while left.tree_ranges:
         answer = await cluster.reading.handle(msgspec.msgpack.encode(left))
         rows = msgspec.msgpack.decode(answer, type=Rows)
-        found, left = found + [row.id for row in rows.rows], PageRequest(rows.places, rows.after)
+        found, left = (
+            found + [row.id for row in rows.rows],
+            PageRequest(rows.remaining_ranges, rows.after),
+        )
     assert found == DOCUMENTS[:-1]
     # To look into an empty place costs something as well.
     answer = await cluster.reading.query(
         PageRequest([TreeRange(0, LASTING, 9 + n) for n in range(300)])
     )
-    assert len(answer.places) == 300 - page
+    assert len(answer.remaining_ranges) == 300 - page
 
 
 @virtually
@@ -158,11 +161,11 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
     for one in DOCUMENTS[1:3]:
         await cluster.hint(A2, one, ALIVE)
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
-    answer = await cluster.reading.query(HintedRequest(0))
+    answer = await cluster.reading.query(HintedWritesRequest(0))
     for one, value in store.page_after(A2, b"", 9):
         assert store.remove_hint(A2, one, value, "delivered")
     await cluster.asked.replica.durable()
-    then = await cluster.reading.query(HintedRequest(0, answer.target, answer.after))
+    then = await cluster.reading.query(HintedWritesRequest(0, answer.target, answer.after))
     assert [row.id for row in then.rows] == [DOCUMENTS[0]]
 
 
@@ -211,9 +214,9 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
     replica.fenced[0], replica._owns_partition = not is_readable, lambda _: owns
     (tree,) = (await cluster.reading.query(TreesRequest([0], leaves=False))).trees
     has_some = owns or hinted
-    assert (tree.serves, tree.doubted) == (is_readable and owns, has_some and not is_readable)
-    assert tree.hinted == (hinted and is_readable)
-    if not tree.serves:
+    assert (tree.is_serving, tree.is_fenced) == (is_readable and owns, has_some and not is_readable)
+    assert tree.has_hints == (hinted and is_readable)
+    if not tree.is_serving:
         with pytest.raises(ValueError, match="does not serve partition 0"):
             await cluster.reading.query(PageRequest([TreeRange(0, LASTING, 0)]))
 
@@ -248,11 +251,11 @@ async def test_region_declared_gone_is_not_asked_to_confirm_that_a_document_is_a
 @pytest.mark.parametrize(
     "question",
     [
-        TreesRequest([0] * (TREES_MAX + 1), leaves=False),
+        TreesRequest([0] * (TREES_PER_REQUEST_MAX + 1), leaves=False),
         TreesRequest([2], leaves=False),
-        RecordsRequest([bytes(16)] * (IDS_MAX + 1)),
+        RecordsRequest([bytes(16)] * (IDS_PER_REQUEST_MAX + 1)),
         RecordsRequest([b"short"]),
-        HintedRequest(0, after=b"short"),
+        HintedWritesRequest(0, after=b"short"),
         PageRequest([], after=b"short"),
         PageRequest([TreeRange(0, DELETED, -1)]),
         PageRequest([TreeRange(2, LASTING, 0)]),

@@ -54,10 +54,10 @@ def test_rejecting_a_client_for_lack_of_capacity_raises_a_temporary_warning():
     capacity.count_rejection(Resource.CONNECTIONS)
     ((missing, why),) = capacity.shortage_warnings.items()
     assert why == "recently rejected new clients: all 7 connections were in use"
-    assert "connections_max" in describe(make_finding(missing.value, "a1", why=why)).do
+    assert "connections_max" in describe(make_finding(missing.value, "a1", why=why)).advice
     now_s[0] += WARNING_TTL_S
     assert capacity.warning_text == ""
-    assert capacity.view().refused == {"connections": 1, "memory": 0}
+    assert capacity.view().rejections_by_resource == {"connections": 1, "memory": 0}
 
 
 def test_low_memory_is_reported_until_it_clears():
@@ -68,7 +68,7 @@ def test_low_memory_is_reported_until_it_clears():
     left[0] = MEMORY_HEADROOM_BYTES - 1
     capacity.measure_memory()
     assert "only 63 MiB of memory are left" in capacity.warning_text
-    assert capacity.view().short_of == ["memory"]
+    assert capacity.view().exhausted_resources == ["memory"]
     assert not capacity.reserve_memory(MIB)
     assert capacity.reserve_memory(1024)
     left[0] = MEMORY_HEADROOM_BYTES

@@ -261,7 +261,7 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("cluster.local.survey.node_status", answer)
         seen = [view.state for view in query_nodes(var, SETTINGS.node)]
-        assert seen == [NodeState.READY, NodeState.OUTSIDE, NodeState.READY]
+        assert seen == [NodeState.READY, NodeState.NOT_MEMBER, NodeState.READY]
         answers.clear()
         assert {view.state for view in query_nodes(var, SETTINGS.node)} == {NodeState.DOWN}
 

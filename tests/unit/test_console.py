@@ -49,13 +49,13 @@ TAGS = {"b", "span", "code", "time", "li", "ol", "ul", "p", "strong"}
 
 def snapshot_of(status):
     lifecycle = nodes.LifecycleView(
-        contradicted=0,
-        vetoes=[],
-        vetoed_partitions=0,
-        fenced=[],
-        comparisons={"a2": nodes.RepairProgress(1.0, 0, 256)},
+        surviving_copy_count=0,
+        blocked_purges=[],
+        blocked_partition_count=0,
+        fenced_partitions=[],
+        repair_progress_by_peer={"a2": nodes.RepairProgress(1.0, 0, 256)},
         scrub={},
-        up_s=1000.0,
+        uptime_s=1000.0,
     )
     return nodes.Snapshot(
         status, nodes.HintsView({}, {}), lifecycle, nodes.QuarantineView(0, 0), Traffic(), [], []
@@ -69,7 +69,7 @@ def look(views):
         if view.status:
             poller.nodes[name].record(snapshot_of(view.status), 0.0)
         else:
-            poller.nodes[name].clear(view.trouble)
+            poller.nodes[name].clear(view.problem)
     return build_overview(SETTINGS, RINGS, poller, 0.0)
 
 
@@ -77,7 +77,9 @@ SNAPSHOT = snapshot_of(sound()["a1"].status)
 
 
 def step(number):
-    return nodes.Step(number, 10.0, Traffic(70, reads=70, buckets={"0.1": 70, "+Inf": 70}), {})
+    return nodes.HistoryStep(
+        number, 10.0, Traffic(70, reads=70, buckets={"0.1": 70, "+Inf": 70}), {}
+    )
 
 
 class Page(HTMLParser):
@@ -111,7 +113,7 @@ def test_shows_the_state_and_reason_of_each_node():
     says(views, "a3", ready=False, reasons=["draining"])
     shown = look(views)
     states = [one.view.state for one in shown.regions["a"]]
-    assert states == [NodeState.READY, NodeState.SILENT, NodeState.NOT_READY]
+    assert states == [NodeState.READY, NodeState.UNRESPONSIVE, NodeState.NOT_READY]
     tiles = sections.render_nodes(shown)
     assert re.findall(r'class="node ([\w -]+)" data-node="(\w+)"', tiles) == [
         ("ready warned", "a1"),
@@ -159,7 +161,7 @@ def test_escapes_untrusted_text(name, node, fields):
 def test_curves_stay_within_the_plot_area(values, least):
     """Whatever was measured, the top of the scale is above it, and not ten times as high."""
     curves = {"p50": [(float(at), value) for at, value in enumerate(values)]}
-    top = plots.axis_top(curves, least)
+    top = plots.y_axis_max(curves, least)
     highest = max([value for value in values if value is not None] + [least])
     assert highest * 0.999 <= top <= 5 * highest
     svg = plots.render_svg(curves, now_s=30.0, span_s=60.0, top=top)
@@ -317,7 +319,7 @@ async def test_history_is_limited_to_an_hour():
     counted = Traffic(100, reads=100, buckets={"0.1": 100, "+Inf": 100})
     late.end_step(now * STEP_S * 1000, 20.0, counted, {"b": 2.0})
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
-    told = [late.steps_after(0)[0], nodes.Step(now, *msgspec.structs.astuple(steps[0])[1:])]
+    told = [late.steps_after(0)[0], nodes.HistoryStep(now, *msgspec.structs.astuple(steps[0])[1:])]
     for seen, one in zip(watch._poller.nodes.values(), told, strict=False):
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=[one]))
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
@@ -399,7 +401,7 @@ def test_large_cluster_is_polled_in_rotation():
     watch, asked = crowd(), Counter()
     doubts = replace(SNAPSHOT.status, members=[nodes.MemberView("b7", "dead", zone="z1")])
     for second in range(1, 13):
-        chosen = watch._poller.rotate(float(second))
+        chosen = watch._poller.choose_nodes_to_poll(float(second))
         assert len(chosen) == LARGE_CLUSTER_NODES
         for one in chosen:
             if one.node.id != "b7":
@@ -433,7 +435,7 @@ async def test_rates_of_sampled_nodes_are_extrapolated_to_the_whole_cluster():
     """Though only some have told theirs."""
     watch = crowd()
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
-    for one in watch._poller.rotate(1.0):
+    for one in watch._poller.choose_nodes_to_poll(1.0):
         watch._record_snapshot(one, replace(SNAPSHOT, steps=[step(now - 1)]))
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
     (point,) = watch.history.points

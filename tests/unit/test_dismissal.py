@@ -15,7 +15,7 @@ from kvnode.rpc.rejections import REJECTION_TTL_S, REPEAT_LOG_INTERVAL_S, Recent
 from kvnode.services.membership.dismissal import EXIT_DELAY_S, ISOLATION_TIMEOUT_S, Dismissal
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
-from kvnode.views.rejections import TAKEN, UNKNOWN, classify
+from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, classify
 from tests.support.context import context_of
 from tests.support.rings import member, rings_with
 
@@ -95,7 +95,7 @@ class Node:
     [
         ("", [], ISOLATION_TIMEOUT_S),
         ("", ["a2"], EXIT_DELAY_S),
-        (f"a1 {UNKNOWN}", [], EXIT_DELAY_S),
+        (f"a1 {UNKNOWN_NODE_SUFFIX}", [], EXIT_DELAY_S),
     ],
 )
 def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
@@ -113,7 +113,7 @@ def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
     assert (node.allowed, node.distrusted) == (False, 2)
 
 
-@pytest.mark.parametrize("reason", [f"a1 {UNKNOWN}", f"a1 {TAKEN}"])
+@pytest.mark.parametrize("reason", [f"a1 {UNKNOWN_NODE_SUFFIX}", f"a1 {NAME_IN_USE_SUFFIX}"])
 def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
     """It was forgotten, or runs twice. It acknowledged what nobody could find."""
     node = Node(reason)
@@ -128,8 +128,8 @@ def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
 def test_node_does_not_exit_while_it_has_a_peer_or_is_rejected_for_other_reasons():
     """Or that is yet to become a member, whom the others need not know."""
     for node in (
-        Node(f"a1 {UNKNOWN}", linked=("a3",)),
-        Node(f"a1 {UNKNOWN}", is_member=False),
+        Node(f"a1 {UNKNOWN_NODE_SUFFIX}", linked=("a3",)),
+        Node(f"a1 {UNKNOWN_NODE_SUFFIX}", is_member=False),
         Node("cluster secret differs"),
         Node("", issued_at_s=5),
     ):
@@ -141,7 +141,7 @@ def test_node_does_not_exit_while_it_has_a_peer_or_is_rejected_for_other_reasons
 
 def test_successful_connection_resets_the_exit_timer():
     """After a power cut, peers may believe for a while in links with the process before."""
-    node = Node(f"a1 {TAKEN}")
+    node = Node(f"a1 {NAME_IN_USE_SUFFIX}")
     node.look_at(0.0)
     node.linked = ["a2"]
     node.look_at(ISOLATION_TIMEOUT_S - 1)

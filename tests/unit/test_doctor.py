@@ -38,7 +38,7 @@ def sound(settings=SETTINGS):
         nodes = settings.region_nodes(node.region)
         members = [MemberView(one.id, "alive", zone=one.zone) for one in nodes]
         views[node.id] = view_from_status(
-            node, status_of(node, members=members, findings=[], apart={})
+            node, status_of(node, members=members, findings=[], disconnected_s_by_peer={})
         )
     return views
 
@@ -54,13 +54,13 @@ def test_advice_for_a_wrong_clock_is_to_correct_it():
     views = sound()
     clock = make_finding("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
-    assert "its clock is corrected" in describe(views["a1"].trouble).do
+    assert "its clock is corrected" in describe(views["a1"].problem).advice
 
 
 def silent(views, *names, code="unreachable"):
     for name in names:
         node = views[name].node
-        state = NodeState.DOWN if code == "down" else NodeState.SILENT
+        state = NodeState.DOWN if code == "down" else NodeState.UNRESPONSIVE
         views[name] = NodeView(
             node, state, None, make_finding(code, name, host=node.host, port=node.ops_port)
         )
@@ -82,7 +82,7 @@ def test_healthy_cluster_has_no_findings():
 
 #: Nothing is wrong with it.
 SEEN = RegionLinkView(["b1", "b2", "b3"], 0.3, "b1", 0, 0, watermark_ms=1_767_225_600_000)
-CUT = replace(SEEN, connected=[], waiting=400, lag_s=99.0, cut_off_since_ms=1_767_225_600_000)
+CUT = replace(SEEN, connected=[], queued_writes=400, lag_s=99.0, cut_off_since_ms=1_767_225_600_000)
 
 
 def of_b(seen, *names):
@@ -112,38 +112,48 @@ ALL = ("a1", "a2", "a3")
     [
         (lambda views: silent(views, "a2", code="down"), CRITICAL, "down", "a2", {}),
         (unready("no quorum"), CRITICAL, "not-ready", "a2", {"reasons": ["no quorum"]}),
-        (unready("draining", stage=DrainState.DRAINING), WARNING, "draining", "a2", {}),
-        (unready("drained", stage=DrainState.DRAINED), WARNING, "drained", "a2", {}),
+        (unready("draining", drain_state=DrainState.DRAINING), WARNING, "draining", "a2", {}),
+        (unready("drained", drain_state=DrainState.DRAINED), WARNING, "drained", "a2", {}),
         (
             # What an operator asked for excuses nothing else.
             lambda views: says(
-                views, "a2", ready=False, stage=DrainState.DRAINED, reasons=["drained", "2 wait"]
+                views,
+                "a2",
+                ready=False,
+                drain_state=DrainState.DRAINED,
+                reasons=["drained", "2 wait"],
             ),
             *(CRITICAL, "not-ready", "a2", {}),
         ),
-        (unready("draining", stage=DrainState.STOPPING), NOTE, "stopping", "a2", {}),
+        (unready("draining", drain_state=DrainState.STOPPING), NOTE, "stopping", "a2", {}),
         (
             lambda views: says(views, "a1", "a2", hints={"a3": PendingHints(5, 100)}),
             *(NOTE, "hints", "a3", {"count": 10, "others": ["a1", "a2"]}),
         ),
         (
-            lambda views: says(views, "a1", "a2", returned={"a3": "10.0.0.3"}),
+            lambda views: says(views, "a1", "a2", reconnecting_replaced_hosts={"a3": "10.0.0.3"}),
             *(WARNING, "returned", "a3", {"host": "10.0.0.3"}),
         ),
-        (lambda views: says(views, "a3", fenced=[0, 1]), WARNING, "rebuild", "a3", {"count": 2}),
+        (
+            lambda views: says(views, "a3", fenced_partitions=[0, 1]),
+            WARNING,
+            "rebuild",
+            "a3",
+            {"count": 2},
+        ),
         (of_b(CUT, *ALL), WARNING, "region-cut-off", "region a", {"region": "b", "count": 1200}),
         (lost(SEEN), CRITICAL, "region-silent", "region b", {"names": ["b1", "b2", "b3"]}),
         (lost(CUT), CRITICAL, "region-lost", "region b", {"others": ["region a"]}),
         (
-            of_b(replace(SEEN, lag_s=90.0, slowest="b2"), *ALL),
+            of_b(replace(SEEN, lag_s=90.0, slowest_node="b2"), *ALL),
             *(WARNING, "region-behind", "region a", {"region": "b", "slowest": "b2"}),
         ),
         (
-            of_b(replace(SEEN, waiting=5, fullness=0.63), "a2"),
+            of_b(replace(SEEN, queued_writes=5, outbox_fullness=0.63), "a2"),
             *(WARNING, "region-log", "region a", {"region": "b", "fullness": 0.63}),
         ),
         (
-            of_b(replace(SEEN, comparisons_owed=12), "a3"),
+            of_b(replace(SEEN, pending_repairs=12), "a3"),
             *(NOTE, "region-owed", "region a", {"region": "b", "count": 12}),
         ),
     ],
@@ -180,7 +190,7 @@ def test_blocked_rpc_ports_are_reported_before_their_symptoms():
     views = sound()
     for name in ALL:
         others = dict.fromkeys([one for one in ALL if one != name], 60.0)
-        says(views, name, ready=False, reasons=["no quorum"], apart=others)
+        says(views, name, ready=False, reasons=["no quorum"], disconnected_s_by_peer=others)
     first, *effects = findings(views)
     assert (first.severity, first.code, first.nodes) == (CRITICAL, "links", [*ALL])
     assert first.values["ports"] == [9101, 9102, 9103]
@@ -191,8 +201,8 @@ def test_node_rejected_by_all_peers_is_reported_once():
     """And nobody is sent to look at the network."""
     views = sound()
     why = "cluster secret differs"
-    says(views, "a1", "a2", refused={"a3": why}, apart={"a3": 60.0})
-    says(views, "a3", refused={"a1": why, "a2": why})
+    says(views, "a1", "a2", handshake_failures={"a3": why}, disconnected_s_by_peer={"a3": 60.0})
+    says(views, "a3", handshake_failures={"a1": why, "a2": why})
     (one,) = findings(views)
     assert (one.severity, one.code, one.nodes) == (CRITICAL, "hellos", ["a3"])
     assert one.values == {"others": ["a1", "a2"], "why": why, "rejection": "secret"}
@@ -200,15 +210,21 @@ def test_node_rejected_by_all_peers_is_reported_once():
 
 def test_advice_for_a_handshake_rejection_depends_on_its_code_and_not_its_text():
     views = sound()
-    says(views, "a1", "a2", refused={"a3": "reworded"}, refused_codes={"a3": "secret"})
+    says(
+        views,
+        "a1",
+        "a2",
+        handshake_failures={"a3": "reworded"},
+        handshake_failure_codes={"a3": "secret"},
+    )
     (finding,) = findings(views)
-    assert "same cluster.secret" in describe(finding).do
+    assert "same cluster.secret" in describe(finding).advice
 
 
 def test_partition_fenced_on_all_replicas_produces_a_single_finding():
     """It needs a decision, and nothing else helps: each node said that it would recover."""
     views = sound()
-    says(views, *ALL, fenced=[7], ready=False, reasons=["1 partitions are fenced"])
+    says(views, *ALL, fenced_partitions=[7], ready=False, reasons=["1 partitions are fenced"])
     says(views, "a2", documents_estimate=9)
     (one,) = findings(views)
     assert (one.severity, one.code, one.nodes) == (CRITICAL, "copies-doubted", [*ALL])
@@ -219,15 +235,15 @@ def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
     """It was critical for ever, and told to start what there is no more."""
     views = sound(TWO)
     silent(views, "b1", "b2", "b3")
-    says(views, "a1", gone=["b"])
+    says(views, "a1", gone_regions=["b"])
     (note,) = findings(views, TWO)
     assert (note.severity, note.code) == (NOTE, "region-gone")
     assert note.values["names"] == ["b1", "b2", "b3"]
-    says(views, "a1", unaware=["a3"])
+    says(views, "a1", outdated_nodes=["a3"])
     assert codes(views, TWO) == [("region-gone-unheard", "region b")]
     # Once it was taken out, nothing is left to say.
     left = sound()
-    says(left, "a1", gone=["b"])
+    says(left, "a1", gone_regions=["b"])
     assert findings(left) == []
 
 
@@ -237,9 +253,9 @@ def changing(views, **changes):
     for name in [name for name, view in views.items() if view.status]:
         view = LayoutView(
             *(name, "a", "a1", "", {"a": known}, 85, 400.0, 0, 0, {"a2": "to settle"}),
-            held_back=[],
-            unaware=[],
-            still_s=0.0,
+            pending_handover=[],
+            outdated_nodes=[],
+            stalled_s=0.0,
         )
         says(views, name, layout=replace(view, **changes))
 
@@ -251,7 +267,7 @@ def test_layout_change_is_reported_as_a_note_and_as_a_warning_once_stalled():
     (note,) = findings(views)
     assert (note.severity, note.code, note.nodes) == (NOTE, "layout", ["region a"])
     assert (note.values["left"], note.values["count"]) == (85, 85)
-    changing(views, still_s=400.0, total=9, done=2, held_back=["3 hints"])
+    changing(views, stalled_s=400.0, total=9, done=2, pending_handover=["3 hints"])
     (stuck,) = findings(views)
     assert (stuck.severity, stuck.code) == (WARNING, "layout-stuck")
     assert stuck.values["left"] == ["7 partitions", "3 hints"]
@@ -264,10 +280,10 @@ def test_non_member_node_is_reported_as_a_note_and_its_connections_are_ignored()
     changing(views)
     layout = views["a3"].status.layout
     assert layout
-    own = replace(layout.own, phase="stable", members=layout.own.members[:2])
+    own = replace(layout.own_layout, phase="stable", members=layout.own_layout.members[:2])
     for name in ALL:
         says(views, name, layout=replace(layout, node=name, regions={"a": own}))
-    says(views, "a3", ready=False, reasons=["no member"], apart={"a1": 60.0})
+    says(views, "a3", ready=False, reasons=["no member"], disconnected_s_by_peer={"a1": 60.0})
     (note,) = findings(views)
     assert (note.severity, note.code, note.nodes) == (NOTE, "outside", ["a3"])
 
@@ -275,7 +291,7 @@ def test_non_member_node_is_reported_as_a_note_and_its_connections_are_ignored()
 #: What nodes say that the doctor must see together, or that they are silent; and all that is found.
 ALL_PARTITIONS = list(range(PARTITIONS))
 PURGE = {"kind": "unreachable"}
-OLD = {"findings": UNSET, "apart": UNSET, "warnings": ["is low on disk"]}
+OLD = {"findings": UNSET, "disconnected_s_by_peer": UNSET, "warnings": ["is low on disk"]}
 STORIES = {
     "what nodes find of each other is told once, and the worst first": (
         {
@@ -290,37 +306,58 @@ STORIES = {
         ["links a1, a3", "warning a1"],
     ),
     "those that are cut off from the same others are one": (
-        {"a1": {"apart": {"a2": 60.0, "a3": 60.0}}, "a2": {"apart": {"a1": 60.0}}},
+        {
+            "a1": {"disconnected_s_by_peer": {"a2": 60.0, "a3": 60.0}},
+            "a2": {"disconnected_s_by_peer": {"a1": 60.0}},
+        },
         ["links-of a1"],
     ),
-    "regions may be between them": ({"a1": {"apart": {"b2": 60.0}}}, ["links a1, b2"]),
+    "regions may be between them": (
+        {"a1": {"disconnected_s_by_peer": {"b2": 60.0}}},
+        ["links a1, b2"],
+    ),
     "a node that only others reach runs": (
-        {"a1": {"apart": {"a3": 60.0}}, "a3": "unreachable"},
+        {"a1": {"disconnected_s_by_peer": {"a3": 60.0}}, "a3": "unreachable"},
         ["unreachable a3", "links a1, a3"],
     ),
-    "a connection that has just ended is nothing": ({"a1": {"apart": {"a3": 1.0}}}, []),
+    "a connection that has just ended is nothing": (
+        {"a1": {"disconnected_s_by_peer": {"a3": 1.0}}},
+        [],
+    ),
     "one that nobody reaches is down": (
-        {"a1": {"apart": {"a3": 60.0}}, "a2": {"apart": {"a3": 60.0}}, "a3": "unreachable"},
+        {
+            "a1": {"disconnected_s_by_peer": {"a3": 60.0}},
+            "a2": {"disconnected_s_by_peer": {"a3": 60.0}},
+            "a3": "unreachable",
+        },
         ["unreachable a3"],
     ),
     "nodes that wait for the only other owner say for whom": (
-        {"a1": {"fenced": [7]}, "a3": {"fenced": [7]}, "a2": "down"},
+        {"a1": {"fenced_partitions": [7]}, "a3": {"fenced_partitions": [7]}, "a2": "down"},
         ["copies-silent a2", "down a2"],
     ),
     "a region is rebuilt from another, and nobody is to be trusted": (
-        {name: {"fenced": ALL_PARTITIONS} for name in ("b1", "b2", "b3")},
+        {name: {"fenced_partitions": ALL_PARTITIONS} for name in ("b1", "b2", "b3")},
         ["rebuild b1", "rebuild b2", "rebuild b3"],
     ),
     "a region that was given up is no source for the others": (
         {
-            name: {"gone": ["b"], "fenced": [7] if name in ALL else ALL_PARTITIONS}
+            name: {
+                "gone_regions": ["b"],
+                "fenced_partitions": [7] if name in ALL else ALL_PARTITIONS,
+            }
             for name in (*ALL, "b1", "b2", "b3")
         },
         ["copies-doubted a1, a2, a3", "region-gone-runs region b"],
     ),
     "regions that gave each other up are one finding, and not one for each pair of nodes": (
         {
-            name: {"gone": ["a", "b"], "ready": False, "reasons": ["gone"], "apart": {"b3": 60.0}}
+            name: {
+                "gone_regions": ["a", "b"],
+                "ready": False,
+                "reasons": ["gone"],
+                "disconnected_s_by_peer": {"b3": 60.0},
+            }
             for name in (*ALL, "b1", "b2")
         },
         ["regions-gone region a, region b"],
@@ -346,7 +383,7 @@ def test_joining_node_is_not_reported_as_rebuilding():
     views = sound()
     changing(views, total=2, done=0)
     for fenced, also in (([1, 2], []), ([1, 2, 3], [("rebuild", "a1")])):
-        says(views, "a1", fenced=fenced)
+        says(views, "a1", fenced_partitions=fenced)
         assert codes(views) == [*also, ("layout", "region a")]
 
 
@@ -404,7 +441,7 @@ def test_node_that_has_left_is_not_counted_in_its_zone():
     settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     views = sound(settings)
     assert codes(views, settings) == []
-    views["a2"] = NodeView(views["a2"].node, NodeState.OUTSIDE, views["a2"].status, None)
+    views["a2"] = NodeView(views["a2"].node, NodeState.NOT_MEMBER, views["a2"].status, None)
     [finding] = findings(views, settings)
     assert "only in zones z1, z3, so 2 of the 3 copies" in str(describe(finding))
 
@@ -426,7 +463,7 @@ def state(views, edge=None):
         ),
         ({"members": [MemberView("a2", "dead")]}, ClusterState.DEGRADED),
         (
-            {"ready": False, "reasons": ["draining"], "stage": DrainState.STOPPING},
+            {"ready": False, "reasons": ["draining"], "drain_state": DrainState.STOPPING},
             ClusterState.DEGRADED,
         ),
     ],
@@ -439,7 +476,7 @@ def test_cluster_state_is_derived_from_the_findings(changes, expected):
 
 @pytest.mark.parametrize(
     ("code", "changes"),
-    [("links", {"apart": {"b1": 60.0}}), ("rebuild", {"fenced": [0]})],
+    [("links", {"disconnected_s_by_peer": {"b1": 60.0}}), ("rebuild", {"fenced_partitions": [0]})],
 )
 def test_warnings_derived_by_comparing_nodes_do_not_degrade_the_cluster_state(code, changes):
     """Scripts depend on the exit code of `stele status`, which was 0 for these when released."""
@@ -458,7 +495,7 @@ def test_cluster_is_ok_only_if_its_load_balancer_is_ready(edge_state):
 def test_problems_of_a_non_member_do_not_degrade_the_cluster():
     views = sound()
     says(views, "a1", findings=[make_finding("disk", "a1")], members=[MemberView("a2", "dead")])
-    views["a1"] = replace(views["a1"], state=NodeState.OUTSIDE)
+    views["a1"] = replace(views["a1"], state=NodeState.NOT_MEMBER)
     assert state(views) is ClusterState.OK
     silent(views, *views)
     assert state(views) is ClusterState.UNREACHABLE

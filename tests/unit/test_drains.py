@@ -128,7 +128,7 @@ async def test_drain_lists_clients_that_still_send_requests():
     job = node.drain.begin()
     assert job.detail["clients"] == ["10.0.0.7"]
     view = msgspec.convert(Jobs(node.clock).view(job), JobView)
-    assert _describe_drain(msgspec.structs.replace(view, writes=0)) == (
+    assert _describe_drain(msgspec.structs.replace(view, undelivered_writes=0)) == (
         "(requests still come from 10.0.0.7)"
     )
 

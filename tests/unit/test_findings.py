@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles, create
 from cluster.hosts.plan import parse_host_spec, plan
-from kvnode.admin.health import PURGE_STUCK_S, _check_result, findings
+from kvnode.admin.health import PURGE_STUCK_AFTER_S, _check_result, findings
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import State
 from kvnode.security import listener
@@ -21,7 +21,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.catalog import CATALOG, SECTIONS, Code
 from kvnode.views.expiry import CertificateWarning, certificate_findings
 from kvnode.views.findings import Finding, Message, Severity, describe, group_findings, make_finding
-from kvnode.views.formatting import LISTED_MAX
+from kvnode.views.formatting import LISTED_NAMES_MAX
 from kvnode.views.pasting import RemoteCommandStyle, adapt_commands
 from kvnode.views.rejections import remedy
 from kvnode.views.templates import Values
@@ -130,14 +130,14 @@ def test_each_fault_produces_the_expected_finding_code(changes, code, severity, 
 
 def test_node_blocking_many_purges_produces_one_finding_per_reason():
     """A node that is away holds up every partition's purge: one finding, not 256."""
-    its, long_ms = node(), 1000 * int(PURGE_STUCK_S)
+    its, long_ms = node(), 1000 * int(PURGE_STUCK_AFTER_S)
     its.background.purge.vetoes = {
         partition: Fake(node="a3", reason="hints", since_ms=NOW_MS - long_ms - partition)
         for partition in range(9)
     } | {9: Fake(node="a2", reason="clock", since_ms=NOW_MS - 1000)}
     ((code, nodes, _, values),) = seen_in(its)
     assert (code, nodes, values["kind"]) == ("purge", ["a3"], "hints")
-    told = _check_result(its, "purge", findings(its)["purge"]).trouble
+    told = _check_result(its, "purge", findings(its)["purge"]).problem
     assert told.startswith("reports that a3 has blocked the purge of deleted documents for 5 min")
 
 
@@ -177,11 +177,13 @@ def test_every_finding_renders_a_symptom_and_advice(code):
     for kind in ["", *CATALOG[code].advice_by_kind]:
         findings = [
             make_finding(code, f"a{seed}", **sample_values(seed) | {"kind": kind})
-            for seed in range(1, LISTED_MAX + 2)
+            for seed in range(1, LISTED_NAMES_MAX + 2)
         ]
         for message in map(describe, (findings[0], *group_findings(findings))):
-            assert not re.search(r"[{}]|\['|\.$|^reports", message.what + message.do), message
-            assert message.do or code in ("begun", "repaired")
+            assert not re.search(r"[{}]|\['|\.$|^reports", message.symptom + message.advice), (
+                message
+            )
+            assert message.advice or code in ("begun", "repaired")
 
 
 def test_merges_the_same_finding_of_many_nodes():
@@ -189,9 +191,9 @@ def test_merges_the_same_finding_of_many_nodes():
     lacking = [
         make_finding("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)
     ]
-    assert group_findings(lacking[:LISTED_MAX]) == lacking[:LISTED_MAX]
+    assert group_findings(lacking[:LISTED_NAMES_MAX]) == lacking[:LISTED_NAMES_MAX]
     (one,) = group_findings(lacking)
-    assert describe(one).found == (
+    assert describe(one).summary == (
         "a1, a2, a3 and 296 more: each is missing 0 to 2,980 writes that other nodes hold as hints"
     )
     down = [make_finding("down", name) for name in NAMES]
@@ -199,8 +201,8 @@ def test_merges_the_same_finding_of_many_nodes():
         "a1, a2: each is down; start it with `stele start a1 a2`; if it crashed, "
         "`stele logs a1 a2` shows why"
     )
-    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe(group_findings(down[:6])[0]).do
-    assert describe(group_findings(down)[0]).do.endswith(
+    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe(group_findings(down[:6])[0]).advice
+    assert describe(group_findings(down)[0]).advice.endswith(
         "`stele logs a1` shows why; repeat for the others"
     )
 
@@ -219,8 +221,8 @@ def test_does_not_merge_different_findings():
 def test_describes_an_unknown_finding_from_another_release():
     """Without a table that knows it, or with other values."""
     newer = Finding("tides", Severity.WARNING, ["a1"], {"height_m": 3})
-    assert describe(newer).what == "reports tides (height_m=3)"
-    assert describe(Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})).what.startswith(
+    assert describe(newer).symptom == "reports tides (height_m=3)"
+    assert describe(Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})).symptom.startswith(
         "reports clock"
     )
 
@@ -228,7 +230,7 @@ def test_describes_an_unknown_finding_from_another_release():
 def test_commands_in_advice_name_the_selected_cluster():
     """Those that name one, and those of other programs, stay as they are."""
     said = describe(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
-    assert "`stele restore BACKUP --var prod` replays" in said.do
+    assert "`stele restore BACKUP --var prod` replays" in said.advice
     assert said.command == "stele restore BACKUP --var prod"
     kept = "`stele stop a2 --var y`, `make fast`, `tail x`, ``, `stele`"
     assert adapt_commands(kept, OfProd()) == kept
@@ -292,7 +294,7 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
     ):
         its = [CertificateWarning(of, "has a certificate that ends in 9 days", has_ended)]
         (one,), (other,) = (list(certificate_findings(name, its)) for name in ("a1", "a2"))
-        assert (one.severity, one.nodes, do in describe(one).do) == (severity, ["a1"], True)
+        assert (one.severity, one.nodes, do in describe(one).advice) == (severity, ["a1"], True)
         assert [together.nodes for together in group_findings([one, other])] == [["a1", "a2"]]
 
 
@@ -304,5 +306,5 @@ def test_warns_before_the_operator_file_expires(tmp_path):
     assert files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 31) * day_s) == []
     soon = files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 20) * day_s)
     (one,) = certificate_findings("FILE", soon)
-    assert describe(one).found == "FILE has a certificate that expires in 20 days"
-    assert "renew it with `stele renew`," in describe(one).do
+    assert describe(one).summary == "FILE has a certificate that expires in 20 days"
+    assert "renew it with `stele renew`," in describe(one).advice

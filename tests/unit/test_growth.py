@@ -21,7 +21,7 @@ from cluster.hosts import members
 from cluster.hosts.plan import HostSpec
 from cluster.local import launch
 from cluster.planner import plan_cluster
-from kvnode.views.layout import MemberShare, RegionLayout, Staged
+from kvnode.views.layout import MemberShare, RegionLayout, StagedChanges
 from kvnode.views.nodes import JobView
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=2, port_base=8000, config=None)
@@ -48,7 +48,9 @@ def var(idle, monkeypatch):
         raise Made([node.id for node in nodes])
 
     view = SimpleNamespace(
-        own=SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[]), node="a1", begins_at=""
+        own_layout=SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[]),
+        node="a1",
+        initiating_node="",
     )
     monkeypatch.setattr(members, "Responses", lambda *_: SimpleNamespace(received={"a1": None}))
     monkeypatch.setattr(members, "is_running", lambda _: False)
@@ -91,8 +93,10 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
     a4 = var.settings().node[3]
     own = SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[])
     views = [
-        SimpleNamespace(own=own, node="a1", begins_at="a1", staged=Staged(add=(a4,))),
-        SimpleNamespace(own=own, node="a2", begins_at="a1", staged=Staged()),
+        SimpleNamespace(
+            own_layout=own, node="a1", initiating_node="a1", staged=StagedChanges(add=(a4,))
+        ),
+        SimpleNamespace(own_layout=own, node="a2", initiating_node="a1", staged=StagedChanges()),
     ]
     sent = []
     monkeypatch.setattr(members, "layout_views", lambda *_, **__: views)
@@ -100,7 +104,7 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
         members, "send_admin_request", lambda node, _, __, what: sent.append((node.id, what))
     )
     members.forget(var, ["a4"], Console())
-    assert sent == [("a1", Staged(remove=(a4.node_id,)))]
+    assert sent == [("a1", StagedChanges(remove=(a4.node_id,)))]
     assert "a4" not in [node.id for node in var.settings().node]
 
 
@@ -136,7 +140,7 @@ def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, caps
     """The nodes went on after an interruption, and the command was refused."""
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
-    monkeypatch.setattr(layout.jobs, "current_layout", lambda *_: SimpleNamespace(own=own))
+    monkeypatch.setattr(layout.jobs, "current_layout", lambda *_: SimpleNamespace(own_layout=own))
     monkeypatch.setattr(
         layout, "_follow_change", lambda _, __, epoch, **___: followed.append(epoch)
     )

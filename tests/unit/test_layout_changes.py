@@ -16,7 +16,7 @@ from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Phase, next_phase_layout, start_layout_change
 from kvnode.topology.settings import WEIGHT_MAX, HttpSettings
-from kvnode.views.layout import CommitRequest, Staged
+from kvnode.views.layout import CommitRequest, StagedChanges
 from tests.support.context import context_of
 from tests.support.layouts import steps
 from tests.support.replicas import memory_engine
@@ -96,7 +96,7 @@ class Changes:
         return [0] * self.fenced
 
     def stage(self, *nodes, **more):
-        self.changes.stage(Staged(nodes, **more))
+        self.changes.stage(StagedChanges(nodes, **more))
 
     def commit(self, epoch=1):
         self.changes.commit(CommitRequest(epoch))
@@ -253,7 +253,7 @@ async def test_job_tracks_a_layout_change_to_completion():
     follower = Changes(2)
     job = changes.changes.leave("a2")
     assert (changes.begun, job.total) == ([first], first.moves_left())
-    assert changes.planned_of == Staged(remove=(A2,))
+    assert changes.planned_of == StagedChanges(remove=(A2,))
     assert job.detail["epoch"] == first.epoch
     assert job.total == changes.changes.moves_total > 0
     changes.waiting = [A3]
@@ -325,7 +325,7 @@ def test_staged_changes_are_combined_into_one_plan():
     assert changes.changes.moves_total == 0
     changes.stage(newcomer(), remove=["a2"], weights={"a3": 2.0})
     staged = changes.changes.staged
-    assert staged == Staged(add=(newcomer(),), remove=(A2,), weights={A3: 2.0})
+    assert staged == StagedChanges(add=(newcomer(),), remove=(A2,), weights={A3: 2.0})
     assert changes.planned_of == staged
     changes.planned_of = None
     changes.changes.plan()
@@ -333,7 +333,7 @@ def test_staged_changes_are_combined_into_one_plan():
     weights = {one.id: one.weight for one in changes.first_of(staged).members}
     assert weights == {"a1": 1, "a2": 1, "a3": 2, "a4": 1, "a9": 1}
     with pytest.raises(Refused, match="a9 is not a member"):
-        changes.first_of(Staged(remove=(NodeId("a9"),)))
+        changes.first_of(StagedChanges(remove=(NodeId("a9"),)))
     changes.impossible = "too few nodes would be left"
     with pytest.raises(Refused, match="too few"):
         changes.stage(remove=["a3"])

@@ -21,12 +21,12 @@ from kvnode.topology.rings import rings_of
 from kvnode.views.cluster import region_pairs
 from kvnode.views.layout import (
     LayoutView,
-    Staged,
+    StagedChanges,
     describe_phase,
-    load_relief_note,
     plan_change,
     replicas_moved,
     to_region_layout,
+    uneven_load_note,
 )
 from kvnode.views.nodes import RegionLinkView
 from tests.support.layouts import some_changes
@@ -53,11 +53,11 @@ def test_plan_predicts_the_result_of_the_change(layouts):
 
     assert sum(node.gained for node in plan.nodes) == plan.moves
     assert sum(node.lost for node in plan.nodes) == plan.moves
-    assert {node.id: node.at_end for node in plan.nodes if not node.leaving} == {
+    assert {node.id: node.partitions_after for node in plan.nodes if not node.leaving} == {
         name: len(last.ring().partitions_of(name)) for name in last.ids
     }
     for node in plan.nodes:
-        assert node.now + node.gained - node.lost == node.at_end
+        assert node.partitions_now + node.gained - node.lost == node.partitions_after
     fills = [layout for layout in layouts if layout.phase is Phase.FILL]
     assert plan.steps == len([one for one in fills if any(map(one.partitions_gained_by, one.ids))])
 
@@ -70,11 +70,11 @@ def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
         add = [member(name, zone=zone, number=9) for name, zone in zones.items()]
         return plan_change(before, start_layout_change(before, add=add, remove=[]))
 
-    told = load_relief_note(plan(a4="z1"))
+    told = uneven_load_note(plan(a4="z1"))
     assert told.startswith("a4 relieves only a1, in the same zone: there are as many zones as")
     assert told.endswith("To relieve a2, a3 too, add a node in z2, z3 or in a new zone")
     for advice in (plan(a4="z1", a5="z2", a6="z3"), plan(a4="z4")):
-        assert load_relief_note(advice) == ""
+        assert uneven_load_note(advice) == ""
         assert all(node.lost for node in advice.nodes if not node.joining), "it is true"
 
 
@@ -104,7 +104,7 @@ def test_progress_counts_replicas_already_copied_in_the_current_step():
     total = first.moves_left()
     half, all_of_it = _view(first, total, NodeId("a1")), _view(first, total, NodeId("a4"))
     all_of_it.done = all_of_it.total = len(first.partitions_gained_by(NodeId("a4")))
-    half.waits_for = {"a2": "to settle", "a3": "to settle"}
+    half.wait_reason_by_node = {"a2": "to settle", "a3": "to settle"}
 
     assert replicas_moved([half]) == 0
     assert replicas_moved([half, all_of_it]) == all_of_it.done > 0
@@ -112,7 +112,7 @@ def test_progress_counts_replicas_already_copied_in_the_current_step():
 
 
 wishes = st.builds(
-    Staged,
+    StagedChanges,
     st.lists(
         st.sampled_from([member(name, number=n) for n, name in enumerate(NAMES, 1)]), max_size=2
     ).map(lambda nodes: tuple({one.id: one for one in nodes}.values())),
@@ -124,9 +124,9 @@ wishes = st.builds(
 @given(st.lists(wishes, max_size=4))
 def test_latest_staged_change_for_a_node_overrides_earlier_ones(said):
     """Nobody both joins and leaves, and nothing is staged for one that leaves."""
-    staged = Staged()
+    staged = StagedChanges()
     for wish in said:
-        staged = staged.joined(wish)
+        staged = staged.merge(wish)
 
     added, removed = Counter(one.node_id for one in staged.add), Counter(staged.remove)
     assert max([*added.values(), *removed.values(), 1]) == 1
@@ -217,7 +217,7 @@ def pairs(nodes, said):
     """Of nodes that say this of other regions, or that don't answer."""
     views = []
     for region, node in [(region, node) for region, its in nodes.items() for node in its]:
-        status = Fake(regions=said[node], gone=[]) if node in said else None
+        status = Fake(regions=said[node], gone_regions=[]) if node in said else None
         views.append(Fake(node=Fake(id=node, region=region), status=status))
     return region_pairs(views)
 
@@ -226,12 +226,12 @@ seen = st.builds(
     RegionLinkView,
     connected=st.just([]),
     lag_s=st.none() | st.integers(0, 9),
-    slowest=st.sampled_from(["b1", "b2"]),
-    waiting=st.integers(0, 9),
-    comparisons_owed=st.integers(0, 9),
+    slowest_node=st.sampled_from(["b1", "b2"]),
+    queued_writes=st.integers(0, 9),
+    pending_repairs=st.integers(0, 9),
     watermark_ms=st.none() | st.integers(1, 9),
     cut_off_since_ms=st.none() | st.integers(1, 9),
-    fullness=st.floats(0, 2),
+    outbox_fullness=st.floats(0, 2),
 )
 
 
@@ -252,9 +252,9 @@ def test_replication_status_between_regions_aggregates_all_responding_nodes(of_b
     # A node that has just started does not hide what others know.
     lags_s = [one.lag_s for one in of_a.values() if one.watermark_ms == there.watermark_ms]
     assert there.lag_s in (lags_s or [None])
-    assert there.waiting == sum(one.waiting for one in of_b.values())
-    assert there.fullness == max((one.fullness for one in of_b.values()), default=0)
+    assert there.queued_writes == sum(one.queued_writes for one in of_b.values())
+    assert there.outbox_fullness == max((one.outbox_fullness for one in of_b.values()), default=0)
     cut = [name for name in NODES["a"] if name in of_b and of_b[name].cut_off_since_ms]
-    assert there.cut_off == cut
+    assert there.cut_off_nodes == cut
     assert (there.cut_off_since_ms is not None) == (bool(of_b) and len(cut) == len(of_b))
     assert pairs({"a": ["a1"]}, {"a1": {}}) == []

@@ -122,7 +122,7 @@ def serve_events(patch, rings, down=()):
             if node.id in down:
                 raise NoResponse("Connection refused")
             ring = rings[node.id]
-            page = ring.after(ring.resume(path.partition("after=")[2])[0], 2)
+            page = ring.events_after(ring.resume_position(path.partition("after=")[2])[0], 2)
             return replace(
                 SNAPSHOT, events=[LogLine(ring.id_of(event), event.line) for event in page]
             )

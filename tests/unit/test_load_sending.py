@@ -29,7 +29,7 @@ from cluster.loading.sending import Loader
 from cluster.zstd import zstd
 from docservice.client.errors import Deleted, NotFound, refusal
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
-from kvnode.views.backup import LINES_MAX, Line, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreResult
 from tests.support.backups import write_backup
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)
@@ -163,7 +163,7 @@ class Nodes:
 
     async def send(self, node, batch):
         assert all(node in owners_of(line) for line in batch.lines)
-        assert 0 < len(batch.lines) <= LINES_MAX
+        assert 0 < len(batch.lines) <= LINES_PER_BATCH_MAX
         if self.refusals and (refusal := self.refusals.pop()):
             return refusal
         self.taken.update((line.id, batch.complete_to_ms) for line in batch.lines)
@@ -173,7 +173,7 @@ class Nodes:
 @settings(max_examples=30, deadline=None)
 @given(
     st.integers(0, 1500),
-    st.lists(st.sampled_from([None, RestoreResult(restored=1, missed=1)]), max_size=20),
+    st.lists(st.sampled_from([None, RestoreResult(restored=1, failed=1)]), max_size=20),
 )
 def test_restore_delivers_each_document_once_despite_rejections(count, refusals):
     """With the time until which the backup is sure of it, which its neighbours need not share."""
@@ -189,7 +189,9 @@ def test_restore_delivers_each_document_once_despite_rejections(count, refusals)
 def test_stalled_restore_fails_with_the_reason():
     """Without space on the disk that is at once."""
     for is_full, patience_s in ((False, 0.0), (True, 60.0)):
-        nodes = Nodes([RestoreResult(missed=1, reason="a1 is low on disk", is_full=is_full)] * 99)
+        nodes = Nodes(
+            [RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=is_full)] * 99
+        )
         sending = Restorer(OWNERS, nodes.send, print, retry_for_s=patience_s)
         reason = "a1 is low on disk" + ": free some space" * is_full
         with pytest.raises(RestoreError, match=reason):

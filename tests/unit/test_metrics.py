@@ -18,7 +18,7 @@ from kvnode.admin.metrics.node import (
     rpc_durations,
 )
 from kvnode.admin.metrics.requests import (
-    BOUNDS_S,
+    BUCKET_BOUNDS_S,
     CoordinatorMetrics,
     DurationHistogram,
     HttpMetrics,
@@ -50,7 +50,7 @@ def test_histogram_buckets_are_cumulative(some, others):
     buckets, total_s = merge_histograms([count, other])
     assert buckets == [
         (str(bound) if bound < inf else "+Inf", sum(span_s <= bound for span_s in some + others))
-        for bound in [*BOUNDS_S, inf]
+        for bound in [*BUCKET_BOUNDS_S, inf]
     ]
     assert total_s == pytest.approx(sum(some + others))
     assert (count.outcomes["ok"], other.outcomes["ok"]) == (len(some), 0)
@@ -60,8 +60,8 @@ def test_histogram_buckets_are_cumulative(some, others):
 def test_each_quorum_size_has_a_distinct_label(copies):
     """A closed set: no client can make a series of its own."""
     calls = CoordinatorMetrics(copies)
-    counts = [calls.own_region["read"][quorum] for quorum in range(1, copies + 1)]
-    names = {id(count): name for name, count in calls.counts["read"].items()}
+    counts = [calls.local_quorum_histograms["read"][quorum] for quorum in range(1, copies + 1)]
+    names = {id(count): name for name, count in calls.histograms["read"].items()}
     levels = [names[id(count)] for count in counts]
     assert len(set(levels)) == copies
     assert levels[0] == "one"
@@ -93,7 +93,7 @@ async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
             await call
     counted = {
         (operation, level, how): times
-        for operation, levels in calls.counts.items()
+        for operation, levels in calls.histograms.items()
         for level, count in levels.items()
         for how, times in count.outcomes.items()
         if times
@@ -180,7 +180,7 @@ def test_rates_cover_only_document_requests_between_two_snapshots():
         node.observe("GET", "/documents/{id}", status, seconds)
     node.observe("DELETE", "/documents/{id}", 204, 0.004)
     node.observe("GET", "/docs", 500, 9.0)
-    found = node.traffic().since(before).over(2.0)
+    found = node.traffic().since(before).to_rates(2.0)
     assert (found.requests_per_s, found.errors_per_s) == (12.5, 1.0)
     assert (found.creates_per_s, found.reads_per_s, found.deletes_per_s) == (10.0, 2.0, 0.5)
     assert found.p50_s is not None
@@ -195,5 +195,5 @@ def test_counter_reset_after_a_restart_gives_no_negative_rate():
     for _ in range(100):
         before.observe("GET", "/documents/{id}", 200, 0.001)
     after.observe("GET", "/documents/{id}", 200, 0.001)
-    found = after.traffic().since(before.traffic()).over(1.0)
+    found = after.traffic().since(before.traffic()).to_rates(1.0)
     assert (found.requests_per_s, found.errors_per_s) == (1.0, 0.0)

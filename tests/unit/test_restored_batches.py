@@ -17,7 +17,7 @@ from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.backup import LINES_MAX, Batch, Line, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, Batch, Line, RestoreResult
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
@@ -75,9 +75,9 @@ class Cluster:
         (ALIVE, None, None, "restored"),
         (ALIVE, None, TWIN, "restored"),
         (ALIVE, None, GONE, "still_deleted"),
-        (ALIVE, ALIVE, None, "known"),
-        (ALIVE, TWIN, None, "known"),
-        (ALIVE, ALIVE, TWIN, "known"),
+        (ALIVE, ALIVE, None, "already_present"),
+        (ALIVE, TWIN, None, "already_present"),
+        (ALIVE, ALIVE, TWIN, "already_present"),
         (ALIVE, ALIVE, GONE, "still_deleted"),
         (ALIVE, GONE, None, "still_deleted"),
         (GONE, None, ALIVE, "deletions"),
@@ -111,7 +111,7 @@ async def test_restore_needs_a_majority_in_each_region(down, region):
     found = await cluster.take(ALIVE, GONE)
     if region:
         why = f"too few replicas in region {region} stored them ({down[0]}: it is gone)"
-        assert found == RestoreResult(missed=2, reason=why)
+        assert found == RestoreResult(failed=2, reason=why)
     else:
         assert found == RestoreResult(restored=1, deletions=1)
     assert {one.target for one in cluster.replica.hints.pending_repairs()} == {*down}
@@ -139,11 +139,11 @@ async def test_node_that_is_fenced_or_low_on_disk_space_accepts_no_restored_docu
     cluster = Cluster()
     cluster.replica.set_fenced(0, True)
     why = "a1 is not a replica of these documents, or is still joining or fenced"
-    assert await cluster.take(ALIVE, GONE) == RestoreResult(missed=2, reason=why)
+    assert await cluster.take(ALIVE, GONE) == RestoreResult(failed=2, reason=why)
     cluster.replica.serves = [True, False].__getitem__
     assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
     cluster.replica.disk_low = True  # others would send it the same documents
-    full = RestoreResult(missed=1, reason="a1 is low on disk", is_full=True)
+    full = RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=True)
     assert await cluster.take(ALIVE) == full
     assert cluster.wire.sent == []
 
@@ -162,7 +162,7 @@ async def test_document_is_not_counted_as_restored_if_the_replica_becomes_fenced
     cluster.replica.require_write_capacity = lambda: fence(True)
     asyncio.get_running_loop().call_later(trusted_again_s, fence, False)
     found = await cluster.take(ALIVE, ALIVE)
-    assert (found.restored, found.missed, why in found.reason) == (1, 1, True)
+    assert (found.restored, found.failed, why in found.reason) == (1, 1, True)
 
 
 @virtually
@@ -173,7 +173,7 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
         cluster.owners[node].replica._engine.full = lambda: True
     async with asyncio.timeout(2 * restoring.DELIVERY_TIMEOUT_S):
         found = await cluster.take(ALIVE)
-    assert found.missed == 1
+    assert found.failed == 1
     assert "the disk cannot keep up" in found.reason
     tries = cluster.wire.sent.count((A2, Op.MERGE))
     assert tries == pytest.approx(restoring.DELIVERY_TIMEOUT_S / restoring._RETRY_DELAY_S, rel=0.1)
@@ -182,10 +182,10 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
 @pytest.mark.parametrize(
     ("brought", "here", "spare_ms", "outcome"),
     [
-        (ALIVE, None, 0, "held_back"),
+        (ALIVE, None, 0, "possibly_deleted"),
         (ALIVE, None, 1, "restored"),
-        (ALIVE, ALIVE, 0, "known"),
-        (FORGOTTEN, None, 1, "ended"),
+        (ALIVE, ALIVE, 0, "already_present"),
+        (FORGOTTEN, None, 1, "expired"),
     ],
 )
 @virtually
@@ -201,7 +201,7 @@ async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
     sure_ms = EARLY_MS + cluster.replica.lifecycle.skew_ms + REQUEST_MS
     found = await cluster.take(brought, complete_to_ms=sure_ms + spare_ms)
     assert found == RestoreResult(**{outcome: 1})
-    expected = brought if outcome in {"restored", "known"} else None
+    expected = brought if outcome in {"restored", "already_present"} else None
     assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [expected] * len(NODES)
     assert cluster.replica.quarantine.state_of(DOCUMENT) is None
 
@@ -269,7 +269,7 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
     cluster = Cluster()
     line = Line(format_document_id(DOCUMENT), "text", EARLY_MS)
     for lines, why in (
-        ([line] * (LINES_MAX + 1), "too many"),
+        ([line] * (LINES_PER_BATCH_MAX + 1), "too many"),
         ([line, Line("x")], "invalid document id"),
     ):
         with pytest.raises(Malformed, match=why):
@@ -285,7 +285,9 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
         return merge_verified(*record, **how)
 
     cluster.replica.merge_verified = counted
-    longest = Batch([line] * LINES_MAX)
-    assert await cluster.restoring.handle(longest) == RestoreResult(restored=1, known=LINES_MAX - 1)
+    longest = Batch([line] * LINES_PER_BATCH_MAX)
+    assert await cluster.restoring.handle(longest) == RestoreResult(
+        restored=1, already_present=LINES_PER_BATCH_MAX - 1
+    )
     assert max(at_once) <= 2 * restoring._RECORDS_PER_YIELD
     assert loop.time() < 1.0

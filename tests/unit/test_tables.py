@@ -89,10 +89,10 @@ def test_findings_wrap_between_words_but_commands_stay_on_one_line(width):
     lines = screen.getvalue().splitlines()
     assert any(f"`{said.command}`" in line for line in lines)
     assert max(len(line) for line in lines if "\x1b" not in line) <= width
-    assert f"a2: {said.what} {said.do}" in " ".join(screen.getvalue().split())
+    assert f"a2: {said.symptom} {said.advice}" in " ".join(screen.getvalue().split())
     print_findings([down], VAR, Console(file=pipe, width=width))
     first, second, *_ = pipe.getvalue().splitlines()
-    assert (first, second) == (f"critical a2: {said.what}", f"{' ' * 9}{said.do}")
+    assert (first, second) == (f"critical a2: {said.symptom}", f"{' ' * 9}{said.advice}")
 
 
 def known_of(settings, node):
@@ -116,7 +116,7 @@ def status_lines(settings, down, count=None, **options):
     ]
     ready = [view.node.id for view in views if view.status]
     edge = EdgeView("http://127.0.0.1:8080", NodeState.READY, None, ready)
-    troubles = [view.trouble for view in views if view.trouble]
+    troubles = [view.problem for view in views if view.problem]
     seen = status.HealthSnapshot(views, edge, troubles)
     var = ClusterDirectory(Path("var"))
     return printed(*status.format_status(var, seen, **options)).splitlines()
@@ -172,7 +172,7 @@ def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monke
         view.node.id: view.state
         for view in survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node)
     }
-    assert (whole, states["a9"]) == (["a1"], NodeState.OUTSIDE)
+    assert (whole, states["a9"]) == (["a1"], NodeState.NOT_MEMBER)
     whole.clear()
     survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node, full=True)
     assert len(whole) == 39
@@ -188,7 +188,10 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
 
     kept = tables.hints(Responses(LARGE.node, ask).received)
     assert kept.rows[0] == ("a1", "h125", "125", "100 B", "3 s", "now")
-    assert (len(kept.rows), kept.more) == (tables.ROWS_MAX, 875 * 125 - tables.ROWS_MAX)
+    assert (len(kept.rows), kept.omitted_row_count) == (
+        tables.ROWS_MAX,
+        875 * 125 - tables.ROWS_MAX,
+    )
     show(create_console(), kept)
     assert "and 109,355 more" in capsys.readouterr().out
 

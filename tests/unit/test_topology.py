@@ -205,10 +205,10 @@ copies = 3                          | line 1: the top level has an unknown key c
 gossip = 5                          | gossip must be a table, not 5
 [http]/cors_origins = ["*", "x"]    | http.cors_origins[1] must be an origin as browsers send it
 [http]/trusted_proxies = ["x"]      | http.trusted_proxies has "x"; write an address or a network
-[[node]]                            | node cannot be set here, because it comes from NODES
-cluster_id = "x"                    | cluster_id cannot be set here, because it comes from the clu
-[gossip                             | line 1: is not valid TOML: Expected ']'
-[storage]/fsync = “os”              | line 2: is not valid TOML: Invalid value; replace the left do
+[[node]]                            | node cannot be set here, because it is generated
+cluster_id = "x"                    | cluster_id cannot be set here, because it is generated
+[gossip                             | line 1: invalid TOML: Expected ']'
+[storage]/fsync = “os”              | line 2: invalid TOML: Invalid value; replace the left do
 """
 
 
@@ -239,7 +239,7 @@ zone = "z1"             | zone = ""                       | node[0].zone must be
 zone = "z1"/            |                                 | node[0] has no zone; add it
 id = "a2"/region = "a"  | id = "a2"/region = "b"          | as many nodes in region a, which has 2
 cluster_id = "0123      | #                               | the top level has no cluster_id
-copies = 3              | copies = 3/copies = 2           | is not valid TOML
+copies = 3              | copies = 3/copies = 2           | invalid TOML
 [edge]                  | [auth]/jwks = "http:x"/[edge]   | is not encrypted
 [edge]                  | [auth]/jwks = "k.json"/[edge]   | auth.issuer = "" would reject all
 [edge]                  | [tls]/key = "k"/[edge]          | only one of tls.certificate and tls.ke

@@ -200,7 +200,7 @@ def test_spans_of_a_document_are_collected_from_all_responding_nodes():
     tracers[0].store.add(span(8, 3, document="another"), keep=False)
     view = views(tracers[0], a2=tracers[1], a3=None, b1=tracers[2])
     found = shown(asyncio.run(view.list_traces({"document": DOCUMENT_ID})))
-    assert found.silent == ["a3"]
+    assert found.unresponsive_nodes == ["a3"]
     ((trace),) = found.traces
     assert [(one.node, one.parent_id) for one in trace.spans] == [
         ("a2", None),
@@ -221,7 +221,7 @@ def test_lists_the_newest_or_the_slowest_traces():
     slowest = shown(asyncio.run(view.list_traces({"order": "slowest", "limit": "2"})))
     assert [trace.duration_us for trace in newest.traces] == [20, 10, 30]
     assert [trace.duration_us for trace in slowest.traces] == [30, 20]
-    assert (newest.traces[0].spans, newest.silent) == ([], [])
+    assert (newest.traces[0].spans, newest.unresponsive_nodes) == ([], [])
 
 
 @given(st.recursive(st.none() | st.binary() | st.integers() | st.text(), st.lists))
@@ -282,8 +282,8 @@ def test_trace_is_reassembled_from_spans_on_several_nodes(known):
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     """A batch leaves as soon as there is one."""
-    monkeypatch.setattr(otlp, "INTERVAL_S", 0.001)
-    monkeypatch.setattr(otlp, "BATCH_SPANS", 4)
+    monkeypatch.setattr(otlp, "EXPORT_INTERVAL_S", 0.001)
+    monkeypatch.setattr(otlp, "SPANS_PER_BATCH", 4)
 
 
 class Receiver:

@@ -19,14 +19,14 @@ from typing import Final, NamedTuple
 
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_NODES
-from kvnode.views.nodes import Step
+from kvnode.views.nodes import HistoryStep
 from kvnode.views.rates import Rates, Traffic, sum_traffic
 
 STEP_S: Final = 10
 STEPS_KEPT: Final = 360
 
 
-class Point(NamedTuple):
+class PlotPoint(NamedTuple):
     """One point in time on the console's plots."""
 
     at_s: float
@@ -38,7 +38,7 @@ class Point(NamedTuple):
 
 def aggregate_plot_point(
     at_s: float, parts: Sequence[tuple[Traffic, float]], lags_s: Iterable[float], node_count: int
-) -> Point:
+) -> PlotPoint:
     """Combine the nodes' reports into one cluster-wide point for the plots.
 
     ``parts`` has one pair for each reporting node: its request counts, and the seconds they cover.
@@ -47,15 +47,15 @@ def aggregate_plot_point(
     if parts:
         share = len(parts) / node_count if node_count > LARGE_CLUSTER_NODES else 1.0
         mean_interval_s = sum(interval_s for _, interval_s in parts) / len(parts)
-        rates = sum_traffic(traffic for traffic, _ in parts).over(mean_interval_s * share)
-    return Point(at_s, rates, max(lags_s, default=None))
+        rates = sum_traffic(traffic for traffic, _ in parts).to_rates(mean_interval_s * share)
+    return PlotPoint(at_s, rates, max(lags_s, default=None))
 
 
 class NodeHistory:
     """One node's traffic and replication lag over the last hour."""
 
     def __init__(self) -> None:
-        self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
+        self._steps: deque[HistoryStep] = deque(maxlen=STEPS_KEPT)
         self._previous_reading: tuple[float, Traffic] | None = None
 
     def end_step(
@@ -68,10 +68,10 @@ class NodeHistory:
         if self._previous_reading is not None:
             previous_s, previous_traffic = self._previous_reading
             number, in_step = round(wall_ms / 1000 / STEP_S), traffic.since(previous_traffic)
-            self._steps.append(Step(number, now_s - previous_s, in_step, dict(lag_s)))
+            self._steps.append(HistoryStep(number, now_s - previous_s, in_step, dict(lag_s)))
         self._previous_reading = now_s, traffic
 
-    def steps_after(self, number: int) -> list[Step]:
+    def steps_after(self, number: int) -> list[HistoryStep]:
         """Return the recorded intervals that follow interval ``number``, oldest first."""
         return [step for step in self._steps if step.number > number]
 
@@ -81,13 +81,13 @@ class ClusterHistory:
 
     def __init__(self) -> None:
         #: By step number and node id: the node's region, and the step that it reported.
-        self._steps: dict[int, dict[str, tuple[str, Step]]] = {}
-        self._point_by_step: dict[int, Point] = {}
+        self._steps: dict[int, dict[str, tuple[str, HistoryStep]]] = {}
+        self._point_by_step: dict[int, PlotPoint] = {}
         #: One point per round of polling, to cover the time since the last complete step.
-        self._live_points: deque[Point] = deque(maxlen=2 * STEP_S)
+        self._live_points: deque[PlotPoint] = deque(maxlen=2 * STEP_S)
 
     @property
-    def points(self) -> list[Point]:
+    def points(self) -> list[PlotPoint]:
         """The points to plot, oldest first.
 
         Each completed interval of STEP_S seconds has one point. After the last such interval, each
@@ -97,13 +97,13 @@ class ClusterHistory:
         later = (point for point in self._live_points if point.at_s > complete_s)
         return [*self._point_by_step.values(), *later]
 
-    def add_steps(self, node: NodeSettings, steps: Iterable[Step]) -> None:
+    def add_steps(self, node: NodeSettings, steps: Iterable[HistoryStep]) -> None:
         """Store the history intervals that a node reported, for ``update_points`` to plot."""
         for step in steps:
             self._steps.setdefault(step.number, {})[node.id] = node.region, step
             self._point_by_step.pop(step.number, None)
 
-    def add_live_point(self, point: Point) -> None:
+    def add_live_point(self, point: PlotPoint) -> None:
         """Store a temporary plot point from the latest poll.
 
         It is shown until the nodes report the completed history interval that covers its time.
@@ -119,7 +119,7 @@ class ClusterHistory:
         self._steps = {
             number: by_node for number, by_node in sorted(self._steps.items()) if number > oldest
         }
-        points: dict[int, Point] = {}
+        points: dict[int, PlotPoint] = {}
         for number, by_node in self._steps.items():
             if number in self._point_by_step:
                 points[number] = self._point_by_step[number]

@@ -7,7 +7,7 @@ Rules
 -----
 1. Nodes, including this one, are polled concurrently and at most once per second. A poll times out
    in less than a second. In a large cluster, each round polls only some of the nodes. Polling stops
-   LINGER_S after the last page was closed.
+   IDLE_POLLING_S after the last page was closed.
 2. Combining the responses of many nodes takes noticeable CPU time. The pause between rounds grows
    with that time, to leave the CPU to clients. The pause is capped, because a page that receives
    no updates switches to another node.
@@ -35,12 +35,12 @@ from kvnode.views.findings import make_finding
 from kvnode.views.nodes import LogLine, Snapshot
 from kvnode.views.poller import PolledNode, Poller
 
-INTERVAL_S: Final = 1.0
-TIMEOUT_S: Final = 0.8
-LINGER_S: Final = 15.0
+POLL_INTERVAL_S: Final = 1.0
+POLL_TIMEOUT_S: Final = 0.8
+IDLE_POLLING_S: Final = 15.0
 EVENTS_KEPT: Final = 2_000
 #: The pause after a round is this multiple of the time that it took to combine the responses.
-_PAUSE_PER_CPU_SECOND: Final = 20
+_PAUSE_TO_WORK_RATIO: Final = 20
 _PAUSE_MAX_S: Final = 2.0
 
 
@@ -120,12 +120,12 @@ class ClusterMonitor:
             self._subscriber_count -= 1
             self._last_unsubscribed_s = self._clock.monotonic_s()
 
-    async def next_round(self) -> None:
+    async def wait_for_next_poll(self) -> None:
         """Wait until the next round of polling is complete, or the process shuts down."""
         await self._poll_round_done.wait()
 
     async def stop(self, _: object) -> None:
-        """Stop polling, and wake all tasks that are waiting in ``next_round``."""
+        """Stop polling, and wake all tasks that are waiting in ``wait_for_next_poll``."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -154,23 +154,25 @@ class ClusterMonitor:
         # Snapshots from before the pause are stale, and would give rates over the whole pause.
         for polled in self._poller.nodes.values():
             polled.clear()
-        timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
+        timeout = aiohttp.ClientTimeout(total=POLL_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as client:
-            while self._subscriber_count or monotonic_s() < self._last_unsubscribed_s + LINGER_S:
+            while (
+                self._subscriber_count or monotonic_s() < self._last_unsubscribed_s + IDLE_POLLING_S
+            ):
                 started_s = monotonic_s()
-                chosen = self._poller.rotate(started_s)
+                chosen = self._poller.choose_nodes_to_poll(started_s)
                 await asyncio.gather(*(self._poll(client, polled) for polled in chosen))
                 polled_s = monotonic_s()
                 self._update_overview()
                 work_s = monotonic_s() - polled_s
                 await self.history.update_points(self.now_s, len(self._poller.nodes))
                 self._wake_subscribers()
-                left_s = INTERVAL_S - (monotonic_s() - started_s)
-                await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_PER_CPU_SECOND * work_s)))
+                left_s = POLL_INTERVAL_S - (monotonic_s() - started_s)
+                await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_TO_WORK_RATIO * work_s)))
 
     async def _poll(self, client: aiohttp.ClientSession, polled: PolledNode) -> None:
         code: Code = "silent"
-        why = f"timed out after {TIMEOUT_S:g} s"
+        why = f"timed out after {POLL_TIMEOUT_S:g} s"
         origin = console_origin(polled.node, tls=self._tls_contexts is not None)
         url = origin + self._poller.request_path(polled, with_history=True)
         try:
@@ -208,7 +210,7 @@ class ClusterMonitor:
             for polled in poller.nodes.values()
             if polled.interval_traffic is not None
         ]
-        lags_s = [pair.lag_s for pair in self.overview.pairs if pair.lag_s is not None]
+        lags_s = [pair.lag_s for pair in self.overview.region_pairs if pair.lag_s is not None]
         self.history.add_live_point(
             aggregate_plot_point(self.now_s, parts, lags_s, len(poller.nodes))
         )

@@ -29,8 +29,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
     @property
     def problem(self) -> str:
         """Why the node is not ready, or its warnings. Empty if it is healthy."""
-        if self.view.trouble:
-            return describe(self.view.trouble).what
+        if self.view.problem:
+            return describe(self.view.problem).symptom
         return ", ".join(self.snapshot.status.warnings) if self.snapshot else ""
 
 
@@ -42,7 +42,7 @@ class Overview(msgspec.Struct, frozen=True):
     replicas_up: dict[str, list[int]]
     #: The replication factor.
     copies: int
-    pairs: list[RegionPair]
+    region_pairs: list[RegionPair]
     findings: list[Finding]
 
     @property
@@ -84,7 +84,7 @@ def build_overview(
         )
         for view, polled in zip(views, poller.nodes.values(), strict=True)
     }
-    unresponsive = (NodeState.SILENT, NodeState.DOWN)
+    unresponsive = (NodeState.UNRESPONSIVE, NodeState.DOWN)
     up = {view.node.node_id for view in views if view.state not in unresponsive}
     owners = {region: ring.owners for region, ring in rings.by_region.items()}
     return Overview(
@@ -94,6 +94,6 @@ def build_overview(
             for region, partitions in owners.items()
         },
         copies=next(iter(rings.by_region.values())).copies,
-        pairs=region_pairs(views),
+        region_pairs=region_pairs(views),
         findings=diagnose(settings, views, owners),
     )

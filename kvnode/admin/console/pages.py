@@ -30,9 +30,14 @@ from kvnode.admin.console.history import STEP_S, NodeHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_inspection, render_sections
-from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRing, Streams
-from kvnode.admin.listener import OPERATOR
-from kvnode.admin.operators import COOKIE, SIGN_IN, AuthError, Operators
+from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRing, SseEndpoint
+from kvnode.admin.listener import OPERATOR_REQUEST_KEY
+from kvnode.admin.operators import (
+    SESSION_COOKIE_NAME,
+    SIGN_IN_PATH,
+    AuthError,
+    OperatorAuthenticator,
+)
 from kvnode.admin.traces import TraceViews, trace_view
 from kvnode.node import Node
 from kvnode.topology.ids import format_document_id, parse_document_id
@@ -47,11 +52,11 @@ READERS_MAX: Final = 16
 _SHORT_CLUSTER_ID_DIGITS: Final = 8
 #: How much earlier than planned a timer may fire, measured on the wall clock.
 _EARLY_WAKE_TOLERANCE_S: Final = 0.5
-_STEP_NUMBER: Final = re.compile(r"[0-9]{1,15}")
+_STEP_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
 #: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
 _DOCUMENT_TIMEOUT_S: Final = 15.0
 #: JSON writes a control character as six bytes, which is more than base64 needs.
-_JSON_EXPANSION_MAX: Final = 6
+_JSON_ESCAPE_BYTES_MAX: Final = 6
 #: Allowance for the other fields of a create.
 _CREATE_OVERHEAD_BYTES: Final = 4_096
 #: The origins of other consoles are appended, because the page may connect to them; see rule 1.
@@ -71,12 +76,14 @@ _POLICY_WITH_FORMS: Final = _CONTENT_SECURITY_POLICY.replace(
     "form-action 'none'", "form-action 'self'"
 )
 _HEADERS_WITH_FORMS: Final = {**_HEADERS, "Content-Security-Policy": _POLICY_WITH_FORMS}
-SIGN_OUT: Final = "/ui/sign-out"
+SIGN_OUT_PATH: Final = "/ui/sign-out"
 #: The deadline for receiving the sign-in form. Anyone can post it, and connections are limited.
 SIGN_IN_TIMEOUT_S = 3.0
-_SIGN_OUT_FORM: Final = f'<form method="post" action="{SIGN_OUT}"><button>Sign out</button></form>'
+_SIGN_OUT_FORM: Final = (
+    f'<form method="post" action="{SIGN_OUT_PATH}"><button>Sign out</button></form>'
+)
 #: Only secure clusters have tenants.
-_TENANT_FIELD: Final = (
+_TENANT_INPUT_HTML: Final = (
     '<div class="row"><div><label for="tenant">Tenant '
     '<span class="aside">that owns the documents</span></label>'
     '<input id="tenant" autocomplete="off" spellcheck="false"></div></div>'
@@ -93,15 +100,15 @@ _TRACES_MAX: Final = 8
 class SignIn:
     """Serves the sign-in form of a secure cluster, and sets and clears the session cookie."""
 
-    def __init__(self, operators: Operators, node: str) -> None:
+    def __init__(self, operators: OperatorAuthenticator, node: str) -> None:
         self._operators = operators
         page = files("kvnode.admin.console").joinpath("signin.html").read_text(encoding="utf-8")
         self._page = page.replace("<!-- node -->", escape(node))
 
     def add_routes(self, app: web.Application) -> None:
-        app.router.add_get(SIGN_IN, self._show_form)
-        app.router.add_post(SIGN_IN, self._sign_in)
-        app.router.add_post(SIGN_OUT, self._sign_out)
+        app.router.add_get(SIGN_IN_PATH, self._show_form)
+        app.router.add_post(SIGN_IN_PATH, self._sign_in)
+        app.router.add_post(SIGN_OUT_PATH, self._sign_out)
 
     async def _show_form(self, _: web.Request, error: str = "", status: int = 200) -> web.Response:
         text = self._page.replace("<!-- refusal -->", escape(error))
@@ -122,13 +129,18 @@ class SignIn:
             return await self._show_form(request, str(error), error.status)
         response = web.HTTPSeeOther("/ui")
         response.set_cookie(
-            COOKIE, session, max_age=lifetime_s, secure=True, httponly=True, samesite="Strict"
+            SESSION_COOKIE_NAME,
+            session,
+            max_age=lifetime_s,
+            secure=True,
+            httponly=True,
+            samesite="Strict",
         )
         raise response
 
     async def _sign_out(self, _: web.Request) -> web.Response:
-        response = web.HTTPSeeOther(SIGN_IN)
-        response.del_cookie(COOKIE, secure=True, httponly=True, samesite="Strict")
+        response = web.HTTPSeeOther(SIGN_IN_PATH)
+        response.del_cookie(SESSION_COOKIE_NAME, secure=True, httponly=True, samesite="Strict")
         raise response
 
 
@@ -142,7 +154,7 @@ class Console:
         events: EventRing,
         traces: TraceViews,
         style: CommandStyle | None = None,
-        operators: Operators | None = None,
+        operators: OperatorAuthenticator | None = None,
     ) -> None:
         self._node = node
         self._read_traffic = traffic
@@ -176,9 +188,9 @@ class Console:
         router = app.router
         router.add_get("/", self._redirect)
         router.add_get("/ui", self._show_page)
-        router.add_get("/ui/live", Streams(self._stream_updates, READERS_MAX, _HEADERS).serve)
+        router.add_get("/ui/live", SseEndpoint(self._stream_updates, READERS_MAX, _HEADERS).serve)
         router.add_get(SNAPSHOT_PATH, self._send_snapshot)
-        router.add_get("/ui/inspect/{id}", self._inspect)
+        router.add_get("/ui/inspect/{id}", self._inspect_document)
         router.add_post("/ui/documents", self._proxy_document_request)
         router.add_get("/ui/documents/{id}", self._proxy_document_request)
         router.add_delete("/ui/documents/{id}", self._proxy_document_request)
@@ -211,7 +223,7 @@ class Console:
             )
         async with self._monitor.subscribed():
             if self._monitor.overview is None:
-                await self._monitor.next_round()
+                await self._monitor.wait_for_next_poll()
         page = self._page.replace("<!-- node -->", self._node.own.id)
         page = page.replace("<!-- cluster -->", self._short_cluster_id)
         bytes_max = self._node.settings.documents.content_bytes_max
@@ -219,9 +231,9 @@ class Console:
         page = page.replace("<!-- limit -->", f"{bytes_max:,}")
         for name, html in self._sections().items():
             page = page.replace(f"<!-- {name} -->", html)
-        has_session = COOKIE in request.cookies
+        has_session = SESSION_COOKIE_NAME in request.cookies
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
-        page = page.replace("<!-- tenant -->", _TENANT_FIELD if self._operators else "")
+        page = page.replace("<!-- tenant -->", _TENANT_INPUT_HTML if self._operators else "")
         policy = _POLICY_WITH_FORMS if has_session else _CONTENT_SECURITY_POLICY
         policy = " ".join([policy, *self._monitor.failover_origins])
         headers = {**_HEADERS, "Content-Security-Policy": policy}
@@ -238,7 +250,7 @@ class Console:
     async def _send_snapshot(self, request: web.Request) -> web.Response:
         after, brief = request.query.get("after"), "brief" in request.query
         fields = snapshot(self._node, self._read_traffic(), self._events, after, brief=brief)
-        if match := _STEP_NUMBER.fullmatch(request.query.get("step", "")):
+        if match := _STEP_NUMBER_PATTERN.fullmatch(request.query.get("step", "")):
             fields["steps"] = self._history.steps_after(int(match[0]))
         body = msgspec.json.encode(fields)
         return web.Response(body=body, content_type="application/json", headers=_HEADERS)
@@ -262,15 +274,15 @@ class Console:
                 sent = current
                 async with asyncio.timeout(READER_STALL_TIMEOUT_S):
                     await response.write(f"data: {json.dumps(changed)}\n\n".encode())
-                await self._monitor.next_round()
+                await self._monitor.wait_for_next_poll()
 
-    async def _inspect(self, request: web.Request) -> web.Response:
+    async def _inspect_document(self, request: web.Request) -> web.Response:
         document_id = parse_document_id(request.match_info["id"])
         if document_id is None:
             raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
         async with self._monitor.subscribed():
             # The next round of polling fetches all events up to now.
-            await self._monitor.next_round()
+            await self._monitor.wait_for_next_poll()
         replicas = await reports.owners(self._node, request.query.get("tenant", ""), document_id)
         traces = await self._traces.list_traces({"document": format_document_id(document_id)})
         html = render_inspection(replicas, traces.traces[::-1], self._monitor.events)
@@ -285,7 +297,7 @@ class Console:
         if self._operators is not None:
             tenant = request.query.get("tenant", "")
             try:
-                token = self._operators.token_for_documents(request[OPERATOR], tenant)
+                token = self._operators.token_for_documents(request[OPERATOR_REQUEST_KEY], tenant)
             except ValueError as error:
                 raise web.HTTPBadRequest(text=f"{error}\n") from error
             headers["Authorization"] = f"Bearer {token}"
@@ -293,7 +305,7 @@ class Console:
         tls = aiohttp.Fingerprint(certificates.fingerprint) if certificates else True
         timeout = aiohttp.ClientTimeout(total=_DOCUMENT_TIMEOUT_S)
         content_bytes_max = self._node.settings.documents.content_bytes_max
-        body_bytes_max = _JSON_EXPANSION_MAX * content_bytes_max + _CREATE_OVERHEAD_BYTES
+        body_bytes_max = _JSON_ESCAPE_BYTES_MAX * content_bytes_max + _CREATE_OVERHEAD_BYTES
         body = await request.clone(client_max_size=body_bytes_max).read()
         try:
             async with (
@@ -322,7 +334,7 @@ def snapshot(
     more fields than the ``Snapshot`` type, because the consoles of older releases need them.
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
-    stored, (position, _) = node.tracer.store.traces(), events.resume(after)
+    stored, (position, _) = node.tracer.store.traces(), events.resume_position(after)
     chosen = nlargest(_TRACES_MAX, stored, key=lambda spans: spans[-1].started_us)
     chosen += nlargest(_TRACES_MAX, stored, key=lambda spans: spans[-1].duration_us)
     return {
@@ -337,6 +349,6 @@ def snapshot(
         "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
             {"id": events.id_of(event), "line": event.line}
-            for event in events.after(position, EVENTS_MAX)
+            for event in events.events_after(position, EVENTS_MAX)
         ],
     }

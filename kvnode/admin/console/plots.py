@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from kvnode.admin.console.history import STEP_S, Point
+from kvnode.admin.console.history import STEP_S, PlotPoint
 from kvnode.views.rates import Rates
 
 MISSING_VALUE: Final = "—"
@@ -22,7 +22,7 @@ _TIME_RANGES_S: Final = (180, 600, 1800, 3600)
 Curve = Sequence[tuple[float, float | None]]
 
 
-def render_plots(points: Sequence[Point], now_s: float, *, shows_lag: bool) -> dict[str, str]:
+def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) -> dict[str, str]:
     """Render all plots, and return their HTML keyed by the id of the page element to fill."""
 
     def curve(value: Callable[[Rates], float | None]) -> Curve:
@@ -50,7 +50,7 @@ def render_plots(points: Sequence[Point], now_s: float, *, shows_lag: bool) -> d
 def _plot(
     title: str, curves: Mapping[str, Curve], now_s: float, top_min: float, spec: str, unit: str = ""
 ) -> str:
-    top = axis_top(curves, top_min)
+    top = y_axis_max(curves, top_min)
     latest = "".join(
         f'<span class="{name}"><b>{MISSING_VALUE if value is None else f"{value:{spec}}"}</b>'
         f"{'' if value is None else unit} {name if len(curves) > 1 else ''}</span>"
@@ -67,7 +67,7 @@ def _plot(
     )
 
 
-def axis_top(curves: Mapping[str, Curve], top_min: float) -> float:
+def y_axis_max(curves: Mapping[str, Curve], top_min: float) -> float:
     """Return a y-axis maximum that fits all curves, rounded up to 1, 2 or 5 times a power of 10."""
     values = [value for curve in curves.values() for _, value in curve if value is not None]
     highest = max([*values, top_min])

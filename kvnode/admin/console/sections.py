@@ -43,9 +43,13 @@ def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) 
         "spoken": render_screen_reader_status(overview),
         "findings": render_findings(overview.findings, style),
         "nodes": render_nodes(overview),
-        **render_plots(monitor.history.points, monitor.now_s, shows_lag=bool(overview.pairs)),
+        **render_plots(
+            monitor.history.points, monitor.now_s, shows_lag=bool(overview.region_pairs)
+        ),
         "partitions": render_partitions(overview),
-        "regions": _table(tables.regions(overview.pairs), "The cluster has only one region."),
+        "regions": _table(
+            tables.regions(overview.region_pairs), "The cluster has only one region."
+        ),
         "hints": _table(hints, "No hints are pending."),
         "comparisons": render_antientropy(overview),
         "lifecycle": render_lifecycle(overview),
@@ -61,7 +65,7 @@ def render_headline(overview: Overview) -> str:
         return f'<span class="dot well"></span>{_all_healthy_text(overview)}'
     more = f"; {len(problems) - 1} more" if len(problems) > 1 else ""
     severity = problems[0].severity.value
-    return f'<span class="dot {severity}"></span>{escape(describe(problems[0]).found)}{more}'
+    return f'<span class="dot {severity}"></span>{escape(describe(problems[0]).summary)}{more}'
 
 
 def render_screen_reader_status(overview: Overview) -> str:
@@ -70,12 +74,14 @@ def render_screen_reader_status(overview: Overview) -> str:
     A screen reader announces this text whenever it changes, so it omits numbers that keep changing.
     """
     problems = group_findings(overview.problems)
-    texts = (f"{finding.severity.value}: {describe(finding).about}" for finding in problems)
+    texts = (f"{finding.severity.value}: {describe(finding).subject}" for finding in problems)
     return escape("; ".join(texts)) or _all_healthy_text(overview)
 
 
 def _all_healthy_text(overview: Overview) -> str:
-    changes = [describe(finding).found for finding in overview.findings if finding.code == "layout"]
+    changes = [
+        describe(finding).summary for finding in overview.findings if finding.code == "layout"
+    ]
     node_count = sum(map(len, overview.regions.values()))
     return escape("; ".join([f"All {node_count} nodes are healthy", *changes]))
 
@@ -84,8 +90,9 @@ def render_findings(findings: Sequence[Finding], style: CommandStyle | None = No
     """Render each finding with its severity, symptom and advice."""
     rows = (
         f'<li class="{finding.severity.value}"><span class="badge">{finding.severity.value}</span>'
-        f"<p><strong>{escape(message.about)}</strong> {escape(message.what)}."
-        f' <span class="do">{_with_code(message.do[:1].upper() + message.do[1:])}.</span></p></li>'
+        f"<p><strong>{escape(message.subject)}</strong> {escape(message.symptom)}."
+        ' <span class="do">'
+        f"{_backquotes_to_html(message.advice[:1].upper() + message.advice[1:])}.</span></p></li>"
         for finding in group_findings(findings)
         for message in [describe(finding, style)]
     )
@@ -139,18 +146,18 @@ def _node_tile(summary: NodeSummary) -> str:
     facts = [("zone", node.zone)]
     if snapshot is not None:
         layout = snapshot.status.layout
-        for member in layout.own.members if layout else ():
+        for member in layout.own_layout.members if layout else ():
             if member.id == node.id and member.joining:
-                facts.append(("joining with", f"{member.at_end} partitions"))
+                facts.append(("joining with", f"{member.partitions_after} partitions"))
             elif member.id == node.id and member.leaving:
-                facts.append(("leaving with", f"{member.now} partitions"))
+                facts.append(("leaving with", f"{member.partitions_now} partitions"))
         p99_s = rates.p99_s if rates else None
         facts += [
             ("documents", f"{snapshot.status.documents_estimate or 0:,}"),
             ("requests/s", f"{rates.requests_per_s:,.0f}" if rates else MISSING_VALUE),
             ("p99", MISSING_VALUE if p99_s is None else f"{p99_s * 1000:.1f} ms"),
             ("disk free", size(snapshot.status.storage.disk_free_bytes)),
-            ("uptime", duration(snapshot.lifecycle.up_s)),
+            ("uptime", duration(snapshot.lifecycle.uptime_s)),
         ]
     problem = f'<p class="why">{escape(summary.problem)}</p>' if summary.problem else ""
     return (
@@ -189,8 +196,10 @@ def render_antientropy(overview: Overview) -> str:
     """Render a table of anti-entropy repairs: for each node, the peer repaired longest ago."""
     rows = []
     for name, snapshot in overview.snapshots.items():
-        repairs = snapshot.lifecycle.comparisons
-        ages_s = [(repair.last_complete_s or math.inf, peer) for peer, repair in repairs.items()]
+        repairs = snapshot.lifecycle.repair_progress_by_peer
+        ages_s = [
+            (repair.since_last_complete_s or math.inf, peer) for peer, repair in repairs.items()
+        ]
         if ages_s:
             age_s, peer = max(ages_s, key=itemgetter(0))
             when = "not yet" if age_s == math.inf else f"{duration(age_s)} ago"
@@ -207,12 +216,14 @@ def render_lifecycle(overview: Overview) -> str:
         "tombstones": sum(view.tombstones for view in views),
         "purged": sum(view.purged for view in views),
         "expired": sum(view.expired for view in views),
-        "purges verified": sum(view.verified for view in views),
-        "quarantined": sum(snapshot.quarantine.orphans for snapshot in overview.snapshots.values()),
+        "purges verified": sum(view.verified_removals for view in views),
+        "quarantined": sum(
+            snapshot.quarantine.orphan_count for snapshot in overview.snapshots.values()
+        ),
     }
     blocked_s: dict[tuple[str, str], list[float]] = {}
-    for veto in (veto for view in views for veto in view.vetoes):
-        blocked_s.setdefault((veto.node, veto.reason), []).append(veto.for_s)
+    for veto in (veto for view in views for veto in view.blocked_purges):
+        blocked_s.setdefault((veto.node, veto.reason), []).append(veto.blocked_for_s)
     rows = [
         (max(times_s), (node, reason, f"{len(times_s):,}", duration(max(times_s))))
         for (node, reason), times_s in blocked_s.items()
@@ -275,7 +286,7 @@ def render_event(event: Event) -> str:
     )
 
 
-def _with_code(text: str) -> str:
+def _backquotes_to_html(text: str) -> str:
     """Escape a text, and turn the parts between backquotes into ``<code>`` elements."""
     parts = enumerate(escape(text).split("`"))
     return "".join(f"<code>{part}</code>" if index % 2 else part for index, part in parts)
@@ -297,17 +308,19 @@ def _table(table: Table, if_empty: str = "") -> str:
     """
     if if_empty and not table.rows:
         return _placeholder(if_empty)
-    used = [any(column) for column in zip(*table.rows, strict=True)] or [True] * len(table.head)
-    head = "".join(f'<th scope="col">{escape(name)}</th>' for name in compress(table.head, used))
+    used = [any(column) for column in zip(*table.rows, strict=True)] or [True] * len(table.headings)
+    head = "".join(
+        f'<th scope="col">{escape(name)}</th>' for name in compress(table.headings, used)
+    )
     body = "".join(
         "<tr>"
         + "".join(
             f'<td{"" if cell else _EMPTY_CELL_CLASS} data-label="{escape(name)}">'
             f"{escape(cell or MISSING_VALUE)}</td>"
-            for name, cell in compress(zip(table.head, row, strict=True), used)
+            for name, cell in compress(zip(table.headings, row, strict=True), used)
         )
         + "</tr>"
         for row in table.rows
     )
-    more = _placeholder(f"and {table.more:,} more") if table.more else ""
+    more = _placeholder(f"and {table.omitted_row_count:,} more") if table.omitted_row_count else ""
     return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}"

@@ -15,7 +15,7 @@ from typing import Final
 
 from prometheus_client.core import Metric
 
-from kvnode.admin.health import check
+from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import counter, gauge, summary
 from kvnode.native import WITHOUT_CORE
 from kvnode.node import Node
@@ -356,7 +356,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_trouble",
         "1 if a health check fails. /readyz?verbose has the details.",
-        {(result.name, result.weight.value): bool(result.trouble) for result in check(node)},
+        {(result.name, result.severity.value): bool(result.problem) for result in run_checks(node)},
         by=("check", "weight"),
     )
     ahead_s = {peer: skew.ahead_s for peer, skew in node.replica.clock_guard.skews.items()}

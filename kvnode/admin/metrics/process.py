@@ -44,9 +44,9 @@ def _capacity_metrics(capacity: Capacity) -> Iterator[Metric]:
     view = capacity.view()
     yield gauge("stele_http_connections", "Open client connections.", view.connections)
     yield gauge("stele_http_connections_max", "Limit on client connections.", view.connections_max)
-    yield gauge("stele_held_bytes", "Memory used for requests and responses.", view.held_bytes)
+    yield gauge("stele_held_bytes", "Memory used for requests and responses.", view.buffered_bytes)
     yield gauge(
-        "stele_held_bytes_max", "Memory limit for requests and responses.", view.held_bytes_max
+        "stele_held_bytes_max", "Memory limit for requests and responses.", view.buffered_bytes_max
     )
     if view.memory_left_bytes is not None:
         yield gauge(
@@ -57,12 +57,12 @@ def _capacity_metrics(capacity: Capacity) -> Iterator[Metric]:
     yield counter(
         "stele_connections_made_room",
         "Idle connections that were closed to admit new ones.",
-        view.made_room,
+        view.closed_idle_connections,
     )
     yield counter(
         "stele_refused",
         "Connections and requests that were rejected, by the exhausted resource.",
-        view.refused,
+        view.rejections_by_resource,
         by="missing",
     )
 

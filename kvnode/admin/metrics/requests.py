@@ -15,10 +15,24 @@ from kvnode.ports import Clock
 from kvnode.views.rates import Traffic
 
 #: The upper bounds of histogram buckets, in seconds.
-BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-REQUEST_BOUNDS_S: Final = (*BOUNDS_S, 10.0)
+BUCKET_BOUNDS_S: Final = (
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+)
+REQUEST_BUCKET_BOUNDS_S: Final = (*BUCKET_BOUNDS_S, 10.0)
 _HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
-_UNBUCKETED_MAX: Final = 256
+_BUFFERED_DURATIONS_MAX: Final = 256
 _EACH_QUORUM: Final = "each_quorum"
 _DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
 #: These statuses count as errors of the node: it was overloaded, or it failed.
@@ -36,7 +50,7 @@ class DurationHistogram:
         "bounds_s",
     )
 
-    def __init__(self, bounds_s: tuple[float, ...] = BOUNDS_S) -> None:
+    def __init__(self, bounds_s: tuple[float, ...] = BUCKET_BOUNDS_S) -> None:
         self.bounds_s = bounds_s
         self._counts = [0] * (len(bounds_s) + 1)
         self._total_s = 0.0
@@ -47,13 +61,13 @@ class DurationHistogram:
     def add(self, duration_s: float) -> None:
         """Record the duration of a completed request."""
         self._unbucketed_durations_s.append(duration_s)
-        if len(self._unbucketed_durations_s) > _UNBUCKETED_MAX:
+        if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
             self._flush()
 
     def add_all(self, durations_s: Sequence[float]) -> None:
         """Record the durations of several completed requests."""
         self._unbucketed_durations_s += durations_s
-        if len(self._unbucketed_durations_s) > _UNBUCKETED_MAX:
+        if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
             self._flush()
 
     def add_failure(self, duration_s: float, code: str) -> None:
@@ -128,7 +142,7 @@ class HttpMetrics(Collector):
         self._native_request_count += len(durations_s)
 
     def _new_series(self, labels: tuple[str, str, int]) -> tuple[DurationHistogram, int]:
-        series = self._series[labels] = DurationHistogram(REQUEST_BOUNDS_S), self._wall_ms()
+        series = self._series[labels] = DurationHistogram(REQUEST_BUCKET_BOUNDS_S), self._wall_ms()
         return series
 
     def traffic(self) -> Traffic:
@@ -189,19 +203,19 @@ class CoordinatorMetrics(Collector):
         level_names |= {copies: "all", copies // 2 + 1: "quorum", 1: "one"}
         levels = [*level_names.values(), _EACH_QUORUM]
         #: By operation and consistency level.
-        self.counts = {
+        self.histograms = {
             operation: {level: DurationHistogram() for level in levels}
             for operation in ("create", "read", "delete")
         }
         #: By operation and quorum size: calls that need a quorum in this region only.
-        self.own_region = {
+        self.local_quorum_histograms = {
             operation: {quorum: by_level[level] for quorum, level in level_names.items()}
-            for operation, by_level in self.counts.items()
+            for operation, by_level in self.histograms.items()
         }
-        self.counts["take"] = {_EACH_QUORUM: DurationHistogram()}
+        self.histograms["take"] = {_EACH_QUORUM: DurationHistogram()}
         #: By operation: calls that need a quorum in each region, as every take does.
-        self.each_region = {
-            operation: by_level[_EACH_QUORUM] for operation, by_level in self.counts.items()
+        self.each_quorum_histograms = {
+            operation: by_level[_EACH_QUORUM] for operation, by_level in self.histograms.items()
         }
 
     def collect(self) -> Iterator[Metric]:
@@ -210,7 +224,7 @@ class CoordinatorMetrics(Collector):
             "Calls to the coordinator.",
             {
                 (operation, level, outcome): count
-                for operation, by_level in self.counts.items()
+                for operation, by_level in self.histograms.items()
                 for level, durations in by_level.items()
                 for outcome, count in durations.outcomes.items()
             },
@@ -219,6 +233,9 @@ class CoordinatorMetrics(Collector):
         yield histogram(
             "stele_coordinator_duration_seconds",
             "Duration of calls to the coordinator.",
-            {name: merge_histograms(by_level.values()) for name, by_level in self.counts.items()},
+            {
+                name: merge_histograms(by_level.values())
+                for name, by_level in self.histograms.items()
+            },
             by="op",
         )

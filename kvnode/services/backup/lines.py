@@ -48,7 +48,7 @@ def record_to_line(document_id: bytes, encoded: bytes) -> Line:
         tombstone.purge_at_ms if tombstone else 0,
         attributes=create.attributes,
     )
-    return line.in_base64(create.content) if content is None else line
+    return line.with_base64_content(create.content) if content is None else line
 
 
 def line_to_record(line: Line) -> tuple[DocumentId, bytes]:

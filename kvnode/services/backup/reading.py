@@ -34,7 +34,7 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.views.backup import (
     LASTING,
     BackupRequest,
-    HintedRequest,
+    HintedWritesRequest,
     Line,
     PageRequest,
     RecordsRequest,
@@ -90,7 +90,7 @@ class BackupReader(Component):
                 )
             case PageRequest():
                 return await self._read_throttled(lambda: self._read_records_page(request))
-            case HintedRequest():
+            case HintedWritesRequest():
                 return await self._read_throttled(lambda: self._read_hints_page(request))
             case RecordsRequest(raw_ids, alive_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
@@ -117,19 +117,21 @@ class BackupReader(Component):
         )
         if not replica.serves(partition):
             fenced = not is_readable and (hinted or replica.owns(partition))
-            return Tree(partition, serves=False, doubted=fenced, hinted=is_readable and hinted)
+            return Tree(
+                partition, is_serving=False, is_fenced=fenced, has_hints=is_readable and hinted
+            )
         first_expiring = replica.lifecycle.first_bucket_to_compare()
         span = forest.span_of(partition)
         buckets = self._reader.bucket_digests(partition, first_expiring)
         return Tree(
             partition,
-            serves=True,
-            doubted=False,
-            hinted=hinted,
+            is_serving=True,
+            is_fenced=False,
+            has_hints=hinted,
             leaves=forest.pack_leaves(span.first, span.width) if leaves else b"",
             buckets=[(bucket.family, bucket.number, digest) for bucket, digest in buckets.items()],
-            first_expiring=first_expiring,
-            first_deleted=replica.lifecycle.purge_state(partition).purged_up_to,
+            first_expiring_bucket=first_expiring,
+            first_deleted_bucket=replica.lifecycle.purge_state(partition).purged_up_to,
         )
 
     def _read_records_page(self, request: PageRequest) -> Rows:
@@ -137,7 +139,7 @@ class BackupReader(Component):
         if after:
             check_id(after)
         rows: list[Row] = []
-        places, left = deque(request.places), PAGE_RECORDS
+        places, left = deque(request.tree_ranges), PAGE_RECORDS
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
             found, read, resume_after = self._reader.read_batch(
@@ -145,7 +147,7 @@ class BackupReader(Component):
             )
             size += sum(len(encoded) for _, encoded in found)
             rows += [
-                self._build_row(document_id, encoded, lines=request.lines)
+                self._build_row(document_id, encoded, lines=request.include_lines)
                 for document_id, encoded in found
             ]
             # Searching a segment has a cost even if it is empty.
@@ -153,7 +155,7 @@ class BackupReader(Component):
             after = resume_after or b""
             if resume_after is None:
                 places.popleft()
-        return Rows(rows, places=list(places), after=after)
+        return Rows(rows, remaining_ranges=list(places), after=after)
 
     def _parse_tree_range(self, tree_range: TreeRange) -> Span | Bucket:
         """Validate a requested Merkle tree range, and convert it to a ``Span`` or ``Bucket``."""
@@ -175,7 +177,7 @@ class BackupReader(Component):
             )
         return Span(tree_range.number, tree_range.count)
 
-    def _read_hints_page(self, request: HintedRequest) -> Rows:
+    def _read_hints_page(self, request: HintedWritesRequest) -> Rows:
         """Return the next page of the hints that this node stores for a partition."""
         partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._reader.partitions)

@@ -12,7 +12,7 @@ Rules
    timeout, because the backup may lack deletes that were in flight at the cutoff.
 3. If a tombstone newer than the cutoff was purged, it may have belonged to a document in the
    backup. Documents that are old enough to have been deleted and purged are then skipped, and
-   counted as ``held_back``. They are not quarantined, because the backup still has them.
+   counted as ``possibly_deleted``. They are not quarantined, because the backup still has them.
 4. A node restores only documents of partitions that it serves. It can therefore guarantee to the
    other replicas that the documents were not purged, as it does in anti-entropy repair.
 """
@@ -42,7 +42,7 @@ from kvnode.services.backup.lines import line_to_record
 from kvnode.services.context import Component
 from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
-from kvnode.views.backup import LINES_MAX, Batch, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, Batch, RestoreResult
 
 #: How long the other replicas have to store a batch.
 DELIVERY_TIMEOUT_S: Final = 5.0
@@ -80,9 +80,9 @@ class Restorer(Component):
         }
         if self._replica.disk_low:
             reason = f"{self._node} is low on disk"
-            return RestoreResult(missed=len(records), reason=reason, is_full=True)
+            return RestoreResult(failed=len(records), reason=reason, is_disk_full=True)
         if reason := self._unavailable_reason(partitions):
-            return RestoreResult(missed=len(records), reason=reason)
+            return RestoreResult(failed=len(records), reason=reason)
         alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
         stored: list[_RestoredRecord] = []
         counts: Counter[str] = Counter()
@@ -94,14 +94,14 @@ class Restorer(Component):
                     result = self._merge_locally(document_id, encoded, alive_ms)
                 except StoreError:
                     # The layout has changed in the meantime, or the partition has been fenced.
-                    result = "missed"
+                    result = "failed"
                 if isinstance(result, _RestoredRecord):
                     stored.append(result)
                 else:
                     counts[result] += 1
             await asyncio.sleep(0)
         reason = await self._replicate(stored, counts)
-        if counts["missed"] and not reason:
+        if counts["failed"] and not reason:
             reason = (
                 self._unavailable_reason(partitions) or f"{self._node} could not store every record"
             )
@@ -113,9 +113,9 @@ class Restorer(Component):
         Raises Malformed if the batch is invalid, or Refused if a record needs a data format that
         the cluster has not enabled yet.
         """
-        if len(batch.lines) > LINES_MAX:
+        if len(batch.lines) > LINES_PER_BATCH_MAX:
             raise Malformed(
-                f"too many lines: {len(batch.lines)}; send at most {LINES_MAX} per batch"
+                f"too many lines: {len(batch.lines)}; send at most {LINES_PER_BATCH_MAX} per batch"
             )
         try:
             records = [line_to_record(line) for line in batch.lines]
@@ -164,17 +164,17 @@ class Restorer(Component):
         if before is None and not lifecycle.cannot_have_been_purged(partition, alive_ms):
             admission = lifecycle.admit(partition, lifetime, vouched=False)
             if admission is Admission.MAYBE_PURGED:
-                return "held_back"
+                return "possibly_deleted"
         replica.merge_verified(document_id, encoded, vouched=before is None)
         held = replica.records.latest(document_id)
         if held is None:
-            return "ended"
+            return "expired"
         if lifetime.family is DELETED:
             outcome = "deletions"
         elif lifetime_of(held).family is DELETED:
             outcome = "still_deleted"
         else:
-            outcome = "restored" if before is None else "known"
+            outcome = "restored" if before is None else "already_present"
         purged_up_to = lifecycle.purge_state(partition).purged_up_to
         return _RestoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
@@ -196,7 +196,7 @@ class Restorer(Component):
             for owner in record.failed_replicas:
                 self._replica.hints.schedule_repair(owner, record.partition)
             region = self._region_without_majority(record)
-            counts["missed" if region else record.outcome] += 1
+            counts["failed" if region else record.outcome] += 1
             if region and not reason:
                 failed_replicas, region_of = record.failed_replicas.items(), self._rings.region_of
                 owner, lost = next(
@@ -242,7 +242,7 @@ class Restorer(Component):
             verify(record.document_id, held)
             self._replica.merge_verified(record.document_id, held)
             is_deleted = lifetime_of(held).family is DELETED
-            if is_deleted and record.outcome in {"restored", "known"}:
+            if is_deleted and record.outcome in {"restored", "already_present"}:
                 record.outcome = "still_deleted"
 
     def _region_without_majority(self, record: _RestoredRecord) -> str:

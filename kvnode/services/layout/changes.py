@@ -26,7 +26,13 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, start_layout_change
 from kvnode.topology.settings import WEIGHT_MAX, NodeSettings, is_loopback
-from kvnode.views.layout import PHASE_DESCRIPTIONS, CommitRequest, PlanView, Staged, plan_change
+from kvnode.views.layout import (
+    PHASE_DESCRIPTIONS,
+    CommitRequest,
+    PlanView,
+    StagedChanges,
+    plan_change,
+)
 
 INTERVAL_S: Final = 0.25
 #: The errors for attempts to cancel the two kinds of job.
@@ -57,7 +63,7 @@ class LayoutChanges(Component):
         self._transfer = transfer
         self._ledger = ledger
         self._connect_to_node = connect
-        self.staged = Staged()
+        self.staged = StagedChanges()
         #: The total number of replica moves in the current change, as far as this process has seen.
         self.moves_total = 0
         self._change_job: Job | None = None
@@ -76,7 +82,7 @@ class LayoutChanges(Component):
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
         return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
-    def stage(self, addition: Staged) -> Staged:
+    def stage(self, addition: StagedChanges) -> StagedChanges:
         """Add to the staged layout change, and return the combined change.
 
         Raises Malformed or Refused if the change would be invalid.
@@ -88,7 +94,7 @@ class LayoutChanges(Component):
                 )
         for new_node in addition.add:
             self._check_new_node(new_node)
-        staged = self.staged.joined(addition)
+        staged = self.staged.merge(addition)
         if staged:
             self._initial_layout_of_change(staged)
         self.staged = staged
@@ -121,16 +127,16 @@ class LayoutChanges(Component):
                 raise Refused(f"{new_node.id} is unreachable at {address}; start it first")
         return self._start_change(staged)
 
-    def revert(self) -> Staged:
+    def revert(self) -> StagedChanges:
         """Discard the staged change."""
-        self.staged = Staged()
+        self.staged = StagedChanges()
         return self.staged
 
     def leave(self, name: str) -> Job:
         """Start a change that removes one node from the region. Raises Refused."""
         if self.staged:
             raise Refused("another change is staged on this node; commit or revert it first")
-        return self._start_change(Staged(remove=(NodeId(name),)))
+        return self._start_change(StagedChanges(remove=(NodeId(name),)))
 
     def replace(self, name: str) -> Job:
         """Stop serving this node's partitions until they are rebuilt from its peers (rule 4).
@@ -191,12 +197,12 @@ class LayoutChanges(Component):
             if other != name:
                 raise Refused(f"port {port} of {name} is used by {other}; choose a different port")
 
-    def _require_staged_change(self) -> Staged:
+    def _require_staged_change(self) -> StagedChanges:
         if not self.staged:
             raise Refused("nothing is staged on this node; run `stele layout stage` first")
         return self.staged
 
-    def _initial_layout_of_change(self, staged: Staged) -> Layout:
+    def _initial_layout_of_change(self, staged: StagedChanges) -> Layout:
         """Return the first layout of a staged change. Raises Refused if the change is invalid."""
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
@@ -204,10 +210,10 @@ class LayoutChanges(Component):
         except ValueError as error:
             raise Refused(str(error)) from error
 
-    def _start_change(self, staged: Staged) -> Job:
+    def _start_change(self, staged: StagedChanges) -> Job:
         first = self._initial_layout_of_change(staged)
         self._layouts.begin(first)
-        self.staged = Staged()
+        self.staged = StagedChanges()
         self.moves_total = first.moves_left()
         self._change_job = self._jobs.begin(
             "layout", self.moves_total, _CANNOT_CANCEL_CHANGE_MESSAGE

@@ -102,9 +102,9 @@ class ClockWatch(Component):
         Raises Refused if the clock is known to be wrong.
         """
         before = self.view()
-        if before.trouble:
+        if before.problem:
             raise Refused(
-                f"can't confirm the time on {self._node}: {before.trouble}; correct it first"
+                f"can't confirm the time on {self._node}: {before.problem}; correct it first"
             )
         self._clock_guard.confirm()
         if self._replica.store_clock_checkpoint():

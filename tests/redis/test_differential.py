@@ -11,7 +11,7 @@ from itertools import count
 
 import pytest
 import uvloop
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from docservice.redis.arguments import to_idempotency_key
@@ -102,6 +102,17 @@ def comparable(words, reply):
     return reply
 
 
+def has_nx_option(options):
+    """Whether NX is an option of a SET. In ``EX NX EX 5`` it is a TTL, which the next replaces."""
+    remaining = map(bytes.upper, options)
+    for option in remaining:
+        if option == b"NX":
+            return True
+        if option in (b"EX", b"PX"):
+            next(remaining, None)
+    return False
+
+
 async def write_once_part(real, sequence):
     """Run the commands that overwrite nothing on the real server. Yields each with its reply."""
     first = {}
@@ -109,7 +120,7 @@ async def write_once_part(real, sequence):
         name = words[0].upper()
         is_write = name.startswith((b"SET", b"PSET")) and len(words) > 2
         if is_write and words[1] in first:
-            is_exclusive = name == b"SETNX" or b"NX" in map(bytes.upper, words[3:])
+            is_exclusive = name == b"SETNX" or has_nx_option(words[3:])
             exists = await real.call("EXISTS", words[1]) == b":1\r\n"
             if not exists:
                 continue
@@ -137,6 +148,7 @@ async def compare(reference, protocol, sequence, is_pipelined):
 
 @pytest.mark.parametrize("protocol", [b"2", b"3"], ids=["RESP2", "RESP3"])
 @given(sequence=SEQUENCES, is_pipelined=st.booleans())
+@example(sequence=[b"SET a v".split(), b"SET a w EX NX EX 100000".split()], is_pipelined=False)
 def test_replies_equal_those_of_a_real_server(reference, protocol, sequence, is_pipelined):
     uvloop.run(compare(reference, protocol, sequence, is_pipelined))
 

@@ -339,19 +339,47 @@ def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSetti
     """Return the settings of the named nodes. Raises UsageError for an unknown name.
 
     A name may also be that of a host with several nodes: ``a1`` selects ``a1-1``, ``a1-2`` and so
-    on. The name ``edge`` (the load balancer) is skipped.
+    on.
     """
     nodes = {node.id: node for node in var.settings().node}
     selected: dict[str, NodeSettings] = {}
     for name in names:
-        if name == EDGE:
-            continue
         matches = (
             [name] if name in nodes else [node_id for node_id in nodes if host_of(node_id) == name]
         )
+        if not matches and name == EDGE:
+            raise UsageError(
+                f"{EDGE} is the load balancer, not a node. Name one of the nodes: "
+                f"{', '.join(nodes)}."
+            )
         if not matches:
             raise UsageError(
                 f"{var.cluster_file} has no node {name}; its nodes are {', '.join(nodes)}."
             )
         selected |= {node_id: nodes[node_id] for node_id in matches}
     return list(selected.values())
+
+
+def single_node_by_name(var: ClusterDirectory, name: str) -> NodeSettings:
+    """Return the settings of one named node. Raises UsageError for a host with several nodes."""
+    nodes = nodes_by_name(var, [name])
+    if len(nodes) > 1:
+        raise UsageError(
+            f"{name} is a host with several nodes ({', '.join(node.id for node in nodes)}), but "
+            "this command takes a single node. Run it for each node in turn."
+        )
+    return nodes[0]
+
+
+def resolve_process_names(var: ClusterDirectory, names: Sequence[str]) -> list[str]:
+    """Return the ids of the named nodes, and ``edge`` if the load balancer is named.
+
+    Raises UsageError for an unknown name. Only a local cluster runs its own load balancer.
+    """
+    resolved: list[str] = []
+    for name in names:
+        if name == EDGE and not var.is_remote:
+            resolved.append(name)
+        else:
+            resolved += [node.id for node in nodes_by_name(var, [name])]
+    return list(dict.fromkeys(resolved))

@@ -20,7 +20,7 @@ from cluster.commands.options import (
 )
 from cluster.commands.status import print_lifecycle_result
 from cluster.commands.tables import FittingTable, format_range, node_table
-from cluster.directory import nodes_by_name
+from cluster.directory import nodes_by_name, single_node_by_name
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.hosts import members as changes
 from cluster.hosts.plan import HostSpec
@@ -138,7 +138,13 @@ def stage(
         raise UsageError(
             f"the nodes of {call.var.root} run on other hosts. Use `stele add {add[0]}=HOST`."
         )
-    members = nodes_by_name(call.var, [*(remove or []), *weights])
+    removed = nodes_by_name(call.var, remove or [])
+    weights = {
+        node.node_id: node_weight
+        for name, node_weight in weights.items()
+        for node in nodes_by_name(call.var, [name])
+    }
+    members = [*removed, *nodes_by_name(call.var, [*weights])]
     new = [
         HostSpec(name, "", "", region or "", zone or "", new_weight or 1.0) for name in add or []
     ]
@@ -147,7 +153,7 @@ def stage(
         [*members, *(changes.plan_host(settings, spec).nodes[0] for spec in new)]
     )
     added = changes.add_local_nodes(call.var, new, call.console) if new else []
-    change = StagedChanges(tuple(added), tuple(map(NodeId, remove or [])), weights)
+    change = StagedChanges(tuple(added), tuple(node.node_id for node in removed), weights)
     staged = send_admin_request(
         jobs.layout_change_initiator(call.settings, target_region),
         "layout/stage",
@@ -214,8 +220,8 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
 
     The node can be stopped afterwards. If the command is interrupted, run it again to resume.
     """
-    leaving, settings = nodes_by_name(call.var, [node]), call.settings
-    region = _common_region(leaving)
+    leaving, settings = single_node_by_name(call.var, node), call.settings
+    node, region = leaving.id, leaving.region
     if region in changes.gone_regions(settings):
         region_node_ids = " ".join(node.id for node in settings.region_nodes(region))
         raise CommandError(

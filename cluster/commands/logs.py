@@ -17,7 +17,7 @@ from cluster.commands.options import (
     complete_node,
 )
 from cluster.commands.tables import event_line
-from cluster.directory import nodes_by_name
+from cluster.directory import resolve_process_names
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local.logfiles import LogFile
 from cluster.terminal import print_json, print_stderr, printable, watch
@@ -145,7 +145,7 @@ def show_logs(
     machine.
     """
     node_ids = [node.id for node in call.settings.node]
-    nodes_by_name(call.var, [name for name in nodes or () if name != EDGE])
+    names = resolve_process_names(call.var, nodes or ())
     if call.var.is_remote:
         remote_command = call.var.command(" ".join(("stele logs", *(nodes or node_ids[:1]))))
         raise UsageError(
@@ -155,7 +155,7 @@ def show_logs(
         )
     files: dict[str, LogFile] = {}
     with ExitStack() as opened:
-        for name in dict.fromkeys(nodes or [*node_ids, EDGE]):
+        for name in names or [*node_ids, EDGE]:
             with suppress(FileNotFoundError):
                 files[name] = opened.enter_context(closing(LogFile(call.var.log_file(name))))
         _print_lines(
@@ -167,7 +167,7 @@ def show_logs(
 
         if follow:
             watch(print_new, _POLL_INTERVAL_S)
-    missing = [name for name in nodes or () if name not in files]
+    missing = [name for name in names if name not in files]
     for name in missing:
         print_stderr(
             f"{name} has no log in {call.var.log_file(name).parent}: it was never started here"

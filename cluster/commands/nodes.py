@@ -132,7 +132,7 @@ def clean(call: Invocation) -> None:
 
 def start(call: Invocation, nodes: ProcessesArgument) -> None:
     """Start the named nodes of a local cluster."""
-    _require_local(call, "start", nodes)
+    nodes = _local_process_names(call, "start", nodes)
     _start(call, nodes)
 
 
@@ -145,14 +145,14 @@ def stop(
 
     Each node is taken out of the load balancer's rotation first, and then shut down.
     """
-    _require_local(call, "stop", nodes)
+    nodes = _local_process_names(call, "stop", nodes)
     launch.stop(call.var, nodes, call.console, kill=kill)
     print_lifecycle_result(call)
 
 
 def restart(call: Invocation, nodes: ProcessesArgument) -> None:
     """Restart the named nodes, for example to apply changes to cluster.toml."""
-    _require_local(call, "restart", nodes)
+    nodes = _local_process_names(call, "restart", nodes)
     stop_for_restart(call, nodes)
     _start(call, nodes)
 
@@ -166,10 +166,11 @@ def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready
         call.report(ready)
 
 
-def _require_local(call: Invocation, verb: str, nodes: Sequence[str]) -> None:
-    """Raise UsageError if a node is unknown, or if the cluster runs on other hosts."""
-    directory.nodes_by_name(call.var, nodes)
+def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> list[str]:
+    """Resolve NODE arguments. Raises UsageError for an unknown name or a remote cluster."""
+    names = directory.resolve_process_names(call.var, nodes)
     call.var.require_local(f"stele {verb} {' '.join(nodes)}")
+    return names
 
 
 def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:

@@ -184,7 +184,7 @@ def trust(
 
     Documents that were deleted while the node was offline may reappear.
     """
-    (selected,) = directory.nodes_by_name(call.var, [node])
+    selected = directory.single_node_by_name(call.var, node)
     if not yes:
         raise CommandError(
             f"documents that were deleted while {node} was offline may come back. To proceed, run "

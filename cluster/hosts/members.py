@@ -266,6 +266,8 @@ def _changed_settings(
 def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> None:
     """Remove nodes from the cluster's files. They must be stopped, and must not be members."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
+    # A host's name stands for all of its nodes.
+    names = [node.id for node in nodes]
     with var.files_locked():
         for node in nodes:
             if processes.find(var, node.id) or is_running(node):

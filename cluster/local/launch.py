@@ -127,7 +127,6 @@ def process_names(settings: ClusterSettings, console: Console) -> list[str]:
 
 def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
     """Start nodes or the load balancer by name, and return the processes that are not ready yet."""
-    nodes_by_name(var, names)
     with interruptible(), var.locked(), start_with_rollback(var, names, console) as started:
         startup.wait_until_ready(started, START_TIMEOUT_S, console)
         return [process for process in started if process.unready_reason is not None]
@@ -184,7 +183,7 @@ def archive_old_data(var: ClusterDirectory, names: Iterable[str], console: Conso
 
 def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill: bool) -> None:
     """Stop nodes or the load balancer. Unless ``kill`` is set, nodes are drained first."""
-    nodes = nodes_by_name(var, names)
+    nodes = _nodes_among(var, names)
     with var.locked():
         check_started_from_directory(var, nodes)
         stop_signal = signal.SIGKILL if kill else signal.SIGTERM
@@ -288,7 +287,7 @@ def _check_and_prepare_start(
 ) -> None:
     """Check the secret and the ports, and write the load balancer's configuration."""
     read_secret(var.secret_file)
-    nodes, port_advice = nodes_by_name(var, names), f"change the port in {var.cluster_file}"
+    nodes, port_advice = _nodes_among(var, names), f"change the port in {var.cluster_file}"
     check_started_from_directory(var, nodes)
     processes.check_ports_free(node_ports(nodes), port_advice)
     offset = f"change redis.port_offset in {var.cluster_file}"
@@ -304,6 +303,11 @@ def _check_and_prepare_start(
         raise CommandError(f"{_NO_ENVOY_MESSAGE}.")
     processes.check_ports_free(edge_ports(settings), port_advice)
     balancer.prepare_edge(var, settings)
+
+
+def _nodes_among(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
+    """Return the settings of the named processes that are nodes, and not the load balancer."""
+    return nodes_by_name(var, [name for name in names if name != EDGE])
 
 
 def _stop(

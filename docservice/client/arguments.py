@@ -100,9 +100,9 @@ def one_given(other: object, name: str, given: str) -> None:
     """Raise TypeError if a call passes both of two mutually exclusive arguments.
 
     Args:
-        other: The value of the argument to check, which must be None.
-        name: The name of that argument.
-        given: The name of the argument that the call is known to pass.
+        other: The value of the second argument. Any value but None raises the error.
+        name: The name of the second argument.
+        given: The name of the first argument, which the caller has passed.
     """
     if other is not None:
         raise TypeError(f"both {name} and {given} are given; pass only one of them")
@@ -178,8 +178,8 @@ def options(given: Iterable[str], allowed: Collection[str]) -> None:
 def many(values: object, name: str, single: str) -> None:
     """Raise TypeError if a bulk method is given a single value instead of an iterable of values.
 
-    A mapping that looks like one document counts as a single value, because iterating over it would
-    store or delete its field names. Other mappings, such as ``dict.fromkeys(texts)``, are accepted.
+    A dict of one document's fields counts as a single value, because iterating over it would yield
+    the field names. Other mappings, such as ``dict.fromkeys(texts)``, are accepted.
 
     Args:
         name: The name of the argument.

@@ -110,7 +110,7 @@ class TokenSource(ABC):
         return header
 
     def _use_token(self, token: object) -> Bearer:
-        """Validate a token that the user's token function returned, and cache its header."""
+        """Validate the result of the user's token function, and cache it as the current header."""
         self._header = _to_bearer_header(token, "the token that the function returned")
         return self._header
 

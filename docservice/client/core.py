@@ -522,8 +522,8 @@ class ClientCore(ABC):
     ) -> Answer:
         """Send a request to one server, and resend it once if the server rejects a token.
 
-        A rejected bearer token is renewed. A rejected session token is dropped, but only if it
-        belongs to the default session. Raises SteleError.
+        A rejected bearer token is renewed first. A rejected session token is dropped first, unless
+        the program started the session itself. Raises SteleError.
         """
         try:
             return await self._send_once(transport, endpoint, request, headers, deadline_s)

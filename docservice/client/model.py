@@ -73,9 +73,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
     """A document with attributes or binary content.
 
-    This is a subclass so that ``Document`` keeps its five fields. The output of
-    ``dataclasses.asdict``, JSON encoders and schema generators for a text document is then the same
-    in every release.
+    This is a subclass so that ``Document`` needs no new field. A plain text document thus keeps the
+    same fields in every release, for ``dataclasses.asdict``, JSON encoders and schema generators.
     """
 
     content: str | bytes  # type: ignore[assignment]

@@ -81,7 +81,7 @@ class Budget:
         self.spent_count = 0
 
     def earn(self) -> None:
-        """Add ``budget_share`` retries to the budget. Call this once for each request."""
+        """Add a fraction of a retry (``budget_share``) to the budget, once for each request."""
         if self._retries_left < self._retrying.budget_max:
             with STATE_LOCK:
                 earned = self._retries_left + self._retrying.budget_share

@@ -42,7 +42,8 @@ RECENT_S: Final = 60.0
 def name_of(key: str) -> str:
     """Return a placeholder id for a document that is known only by its idempotency key.
 
-    A session uses the placeholder until it learns the real id. The two can never be confused.
+    A session uses the placeholder until it learns the real id. A placeholder never equals a real
+    id.
     """
     return f"key {key}"
 
@@ -55,7 +56,7 @@ class Header:
         self._chars_max = chars_max
 
     def add(self, tokens: Iterable[str]) -> bool:
-        """Add the tokens of a document if they all fit, and return whether they did."""
+        """Add a document's session tokens if they all fit, and return whether they were added."""
         new = [token for token in tokens if token not in self._tokens]
         if new:
             extended = self._tokens | dict.fromkeys(new)
@@ -195,7 +196,7 @@ class Session:
             _evict_oldest(self._ids_by_key, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
-        """Drop the session state of all documents that have one of these comma-separated tokens."""
+        """Forget every document that has one of ``tokens``, a comma-separated list."""
         rejected = tokens.split(",")
         with STATE_LOCK:
             for document_id, known in list(self._tokens.items()):

@@ -173,8 +173,8 @@ class _BulkResponse(msgspec.Struct, frozen=True):
 def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocument) -> Operation:
     """Build the operation that creates a document. Raises ProblemError for invalid values.
 
-    A document without an idempotency key gets a random one. ``refused`` is the exception class to
-    raise for an invalid key, so that the error matches the server's.
+    A document without an idempotency key gets a random one. An invalid key raises the exception
+    class ``refused``. Callers pass the class that a server would use for their request.
     """
     ttl_seconds = document.ttl_seconds
     content = _content_fields(document.content)
@@ -402,7 +402,8 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
     """Return the document id of each operation, for looking up session tokens.
 
-    An operation that uses an idempotency key gives a placeholder id. Creates are skipped.
+    If an operation addresses its document by key, a placeholder id is returned. Creates are
+    skipped.
     """
     return tuple(
         name
@@ -461,9 +462,9 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
 
 
 def shows(result: Result) -> bool:
-    """Whether a result reveals a document's state: either that it exists, or that it is deleted.
+    """Whether a result reveals that a document exists or is deleted.
 
-    The session token of a response covers only such results.
+    A response's session token covers only the documents with such a result.
     """
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
@@ -497,9 +498,10 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Build the error to raise instead of a read result that is older than the session's state.
+    """Build the error for a stale read, in which the session has already seen a newer state.
 
-    A stale document becomes Deleted, and a stale NotFound becomes SessionUnreachable.
+    If the read returned a document, the error is Deleted. If it returned NotFound, the error is
+    SessionUnreachable.
     """
     if isinstance(result, Document):
         return refusal(Deleted, "this session has already seen that the document is deleted")

@@ -55,7 +55,7 @@ class Worker(Generic[Opened]):
 
     @property
     def is_here(self) -> bool:
-        """Whether the worker was started by this process, and not inherited through a fork."""
+        """Whether this process started the worker. It is False in a forked child."""
         return self._pid == os.getpid()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:

@@ -42,7 +42,7 @@ from kvnode.work import Work, start
 
 BACKLOG_BYTES: Final = 64 * 1024
 STALLED_BACKLOG_BYTES: Final = 8 * 1024 * 1024
-#: How much a command may exceed the size of the largest value. This is enough for 1,000 keys.
+#: The room for keys in one command, in addition to the largest value. It is enough for 1,000 keys.
 KEYS_BYTES_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
@@ -273,7 +273,10 @@ class Connection(ClientSocket):
         self._process_commands()
 
     def _next_command(self) -> list[bytes] | None:
-        """Return the next command; [] if it was rejected, or None if more input is needed."""
+        """Parse the next command from the input.
+
+        Returns None if more input is needed, and an empty list if the command was rejected.
+        """
         try:
             return self._parser.next()
         except CommandTooLarge as large:
@@ -316,9 +319,10 @@ class Connection(ClientSocket):
         return True
 
     def _reserve_pipelined(self, command: Command, arguments: list[bytes]) -> int:
-        """Reserve memory for a pipelined command. Returns its size, or 0 if the command must wait.
+        """Reserve memory for a command that is to run alongside the connection's earlier commands.
 
-        Pipelined commands get at most half of the memory, so that they do not starve other clients.
+        Returns the number of bytes reserved, or 0 if the command must wait. Such commands may fill
+        at most half of the memory limit, so that they do not starve other clients.
         """
         if None in self._busy_keys:
             return 0

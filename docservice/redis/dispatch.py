@@ -52,7 +52,8 @@ class ClientCommand(msgspec.Struct, frozen=True):
 class KeyCommand(msgspec.Struct, frozen=True):
     """A Redis command that operates on keys.
 
-    Its first argument is a key. If ``takes_many_keys`` is true, all are keys, as in MGET.
+    Its first argument is a key. If ``takes_many_keys`` is true, all its arguments are keys, as in
+    MGET.
     """
 
     name: str

@@ -114,7 +114,7 @@ class KeyCommands:
         return integer(await self._remaining_ttl_ms(documents, arguments[1]))
 
     async def _remaining_ttl_ms(self, documents: DocumentService, key: bytes) -> int:
-        """Return the remaining TTL, -1 for a key without one, or -2 for a key without a value."""
+        """Return a key's remaining TTL, or -1 if it has no TTL, or -2 if it does not exist."""
         create = await self._read(
             documents, _document_id_of_key(documents, key), self._deadline_s()
         )

@@ -58,7 +58,7 @@ class RedisMetrics(Collector):
         return count
 
     def add_to_traffic(self, other: Traffic) -> Traffic:
-        """Return ``other`` with the counts of Redis reads, creates and deletes added to it."""
+        """Add the counts of Redis reads, creates and deletes to ``other``, and return the sum."""
         counts = [count for group in self._histograms_by_kind.values() for count in group]
         totals = {
             kind: sum(sum(count.counts) for count in group)

@@ -86,7 +86,7 @@ def text(lines: bytes, protocol: int) -> bytes:
 
 
 def error_code(error: Exception) -> str:
-    """Return an error's label in metrics, which is INTERNAL_ERROR_CODE for unexpected errors."""
+    """Return the metric label for an error. Unexpected errors get INTERNAL_ERROR_CODE."""
     return error.code if isinstance(error, CommandError | StoreError) else INTERNAL_ERROR_CODE
 
 

@@ -68,6 +68,7 @@ class Lost(msgspec.Struct):
     code: str
     detail: str
     sent: bool
+    #: Further fields of the peer's error response: the acknowledgements received and required.
     extra: Fields = []
 
 
@@ -319,7 +320,7 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def refuse(self, refusal: Refusal) -> None:
-        """Send the peer a rejection, and close. This does not count as a protocol error."""
+        """Send the peer a rejection, and close the connection without counting a protocol error."""
         self.refusal = self.refusal or refusal
         self.send([Op.REFUSED, *refusal], 0)
         self.close(refusal.reason)
@@ -334,7 +335,7 @@ class Connection(asyncio.Protocol):
         """Drop the socket of a cancelled connection attempt. The event loop has already closed it.
 
         The attempt may have connected just as it was cancelled. In that case uvloop never calls
-        ``connection_lost``, and writing the queued HELLO would raise.
+        ``connection_lost``, and writing the queued HELLO would raise an exception.
         """
         self._close_reason = self._close_reason or "dial cancelled"
         self._transport = None

@@ -1,7 +1,7 @@
 """Routes each request from another node to the handler of its operation.
 
-Each mechanism defines its handlers next to the code that sends the same operations. ``kvnode.node``
-combines them into one table.
+An operation's handler is defined next to the code that sends that operation. ``kvnode.node``
+combines all handlers into one table.
 
 Rules
 -----
@@ -122,7 +122,7 @@ class Dispatch:
     def _handle_traced(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
-        """Unwrap a TRACED request and execute it, with one span for each of its traces."""
+        """Execute the request inside a TRACED message, and add a span to each of its traces."""
         contexts, op, *fields = fields
         if op not in _TRACEABLE_OPS:
             raise ValueError(f"operation {op} cannot be traced")

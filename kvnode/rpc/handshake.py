@@ -7,10 +7,10 @@ Rules
 1. The proof is an HMAC. It covers both nonces, so it cannot be replayed. It covers the sender's
    role (dialer or acceptor), so it cannot be reflected back. It also covers any fields that later
    releases add to HELLO.
-2. Two nodes with different layouts for the same epoch of a region have read different cluster
-   files. They would route documents differently, so they reject each other. Different epochs are
-   accepted, because the node with the older layout will soon receive the newer one
-   (``kvnode.services.layout.phases``).
+2. If two nodes have different layouts of a region under the same epoch (version number), they have
+   read different cluster files. They would route documents differently, so they reject each other.
+   Different epochs are accepted, because the node with the older layout will soon receive the newer
+   one (``kvnode.services.layout.phases``).
 3. A rejection has a code, and a reason for the operator. They reveal only which field differed.
 4. On a link without TLS, the peer may run an older release that rejects unknown fields in HELLO. On
    such links the nonce starts with FEATURE_NONCE_PREFIX and carries the sender's feature flags.
@@ -220,7 +220,7 @@ def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
 
 
 def _embed_features(nonce: bytes, features: Sequence[str]) -> bytes:
-    """Encode feature flags in a nonce, where older releases ignore them."""
+    """Encode feature flags in a handshake nonce, so that older releases do not notice them."""
     bits = sum(_FEATURE_BITS.get(feature, 0) for feature in features)
     return (
         FEATURE_NONCE_PREFIX + bytes([bits]) + nonce[len(FEATURE_NONCE_PREFIX) + 1 :]
@@ -230,18 +230,19 @@ def _embed_features(nonce: bytes, features: Sequence[str]) -> bytes:
 
 
 def _extract_features(nonce: bytes) -> frozenset[str]:
-    """Return the features that are encoded in a nonce after FEATURE_NONCE_PREFIX, if any.
+    """Decode the feature flags in a handshake nonce that starts with FEATURE_NONCE_PREFIX.
 
-    A random nonce starts with FEATURE_NONCE_PREFIX only once in 2 ** 48 times.
+    An older release sends a random nonce, which has that prefix only once in 2 ** 48 times.
     """
     bits = nonce[len(FEATURE_NONCE_PREFIX)] if nonce.startswith(FEATURE_NONCE_PREFIX) else 0
     return frozenset(feature for feature, bit in _FEATURE_BITS.items() if bits & bit)
 
 
 def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
-    """Check that a certificate belongs to ``peer``. Returns "" if so, or else its actual subject.
+    """Check that a certificate belongs to ``peer``.
 
-    A document service may use any certificate of the cluster.
+    Returns "" if it does. Otherwise returns the certificate's subject, for an error message. A
+    document service may use any certificate of the cluster.
     """
     subject = subject_of(certificate)
     if subject is None or subject.cluster_id != cluster_id:

@@ -76,7 +76,7 @@ class LinkOwner(Protocol):
     on_peer_change: Callable[[NodeId, bool, str], None]
 
     async def connect(self, node: NodeId) -> bool:
-        """Dial a node once, and wait until the connection closes. Returns whether it had opened."""
+        """Dial a node once. Return False on failure, or True once the connection has closed."""
 
 
 class Dialer:
@@ -103,7 +103,7 @@ class Dialer:
         return sorted(nodes, key=lambda node: (node < self._transport.name, node))
 
     def schedule_dial(self, node: NodeId) -> None:
-        """Start dialling a peer. The dial is delayed if the peer may turn out to need no link."""
+        """Start dialling a peer, after a delay if its connection may prove unnecessary (rule 3)."""
         if self._transport.may_go_idle(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
@@ -241,12 +241,12 @@ class IdlePeers:
             self.reconnect(node)
 
     def reconnect_all(self) -> None:
-        """Reconnect to all idle peers, one at a time, so that each can be sent a message."""
+        """Reconnect to all idle peers in quick succession, so that each can be sent a message."""
         for index, node in enumerate(self._transport.dialer.in_dial_order(self._peers)):
             self._loop.call_later(index * _DIAL_SPACING_S, self.reconnect, node)
 
     def apply_communication_policy(self) -> None:
-        """Mark idle peers as disconnected if ``may_communicate`` now excludes them."""
+        """Mark idle peers as disconnected if ``may_communicate`` now bans them."""
         for node in list(self._peers):
             # On a new link, the two nodes may still exchange the state that permits communication.
             if node not in self._links and not self._transport.may_communicate(node):
@@ -260,7 +260,10 @@ class IdlePeers:
     # Requests
 
     def needs_link(self, peer: NodeId) -> bool:
-        """Return whether a peer needs a link: it is not idle, or requests are queued for it."""
+        """Return whether a peer needs an open connection.
+
+        An idle peer needs one only while it is being reconnected, for example for a queued request.
+        """
         return peer not in self._peers or peer in self._reconnecting
 
     def reconnect(self, peer: NodeId) -> None:

@@ -113,7 +113,7 @@ class LivenessMonitor:
         raise NotImplementedError
 
     def _coalesce(self, due_s: float) -> float:
-        """Round a due time down, so that all links of a process wake up together."""
+        """Round a timer's due time down, so that the timers of all connections fire together."""
         return due_s if self._coalescing is None else self._coalescing.round_down(due_s)
 
     def _abort_if_stalled(self, now_s: float) -> bool:
@@ -190,7 +190,7 @@ class ProbeMonitor(LivenessMonitor):
             self._schedule()
 
     def on_partial_frame(self) -> None:
-        """Schedule a check for a stalled frame, because the link may have no other timer."""
+        """Start a timer, if there is none, to detect a frame that is never completed."""
         if self._timer is None:
             self._schedule()
 
@@ -235,8 +235,8 @@ class ProbeMonitor(LivenessMonitor):
     def _disconnect_due_s(self) -> float:
         """Return the time at which a suspect peer is disconnected, unless it responds.
 
-        A request with a short deadline can raise the suspicion early. That does not shorten the
-        time that the peer has to respond.
+        A peer becomes suspect early if a request with a short deadline times out. Such a peer still
+        gets the full time to respond.
         """
         assert self._suspected_since_s is not None
         return SUSPECT_TIMEOUT_S + max(

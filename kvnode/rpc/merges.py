@@ -1,6 +1,6 @@
 """Sends records to peers, combining all records for one peer into one request.
 
-A *merge* is a request that a replica store a record. Under load, most of its cost is per-message
+A MERGE request asks a replica to store records. Under load, most of its cost is per-message
 overhead: the pending request, its deadline, a header and a response. A batch pays for each of these
 only once. The receiver puts all records of a batch in one group commit, and responds when all of
 them are durable.
@@ -37,8 +37,8 @@ _RECORD_OVERHEAD_BYTES: Final = 32
 #: operation.
 _BatchKey = tuple[NodeId, NodeId | None, int | None, Op]
 
-#: The records of a batch that were not stored as sent, by position: the record that the target
-#: holds now, or the reason why it could not merge.
+#: Lists the records of a batch that were not stored as sent. It maps the index of each one to the
+#: different record that the replica now has, or to the error.
 Exceptions = Mapping[int, bytes | Lost]
 
 
@@ -53,7 +53,7 @@ class Sender(Protocol):
 
 
 class FutureSender:
-    """A ``Sender`` of one record that exposes the outcome as a future."""
+    """A ``Sender`` for a single record. Its future, ``outcome``, receives the replica's result."""
 
     def __init__(self) -> None:
         self.outcome: asyncio.Future[bytes | Lost | None] = (
@@ -145,8 +145,10 @@ class MergeBatcher:
 
         Args:
             flat: Alternating ids and encoded records, at most MERGE_RECORDS_MAX of each.
-            awaited: The sender waits for this many targets, counted from the first. The others may
-                delay their commit.
+            awaited: The sender waits for the first ``awaited`` targets. The other targets may delay
+                their commit.
+            sender_purged: This node's purge mark, if it has just compared the partition with the
+                target (see PROTOCOL.md).
             span: The span of a traced request.
             op: MERGE or VOTE_MERGE.
         """
@@ -223,8 +225,8 @@ class MergeBatcher:
 def _parse_merge_response(response: Fields) -> Exceptions:
     """Parse a MERGE response, which lists the records that were not stored as sent.
 
-    Maps each such record's index to the replica's own record, or to an error. Raises TypeError or
-    ValueError.
+    Returns a mapping by record index. Each value is an error, or the different record that the
+    replica now has. Raises TypeError or ValueError.
     """
     (rows,) = response
     exceptions: dict[int, bytes | Lost] = {}

@@ -1,14 +1,14 @@
 """The RPC operations: their numbers, and the types of their responses.
 
-PROTOCOL.md lists the fields of each operation. The module that sends an operation packs its fields,
-and the handler next to it unpacks them. The responses of coordinators are an exception: several
-modules read them, so their encoders and decoders are here.
+PROTOCOL.md lists the fields of each operation. Usually one module both encodes an operation's
+fields and decodes them. A coordinator's responses are read by several modules, so their encoders
+and decoders are here.
 
 Rules
 -----
 1. The numbers are on the wire, so never reuse one.
 2. A buggy peer, or an untested release, may respond with anything. The connection validates each
-   response before passing it on (``validate_response``), and reports a malformed one as lost.
+   response before passing it on (``validate_response``), and fails the request if it is malformed.
    Callers therefore need no checks of their own, which matters because an exception in a service
    stops the node.
 """
@@ -26,23 +26,30 @@ from kvnode.store import Fetched, Stored, Taken
 
 @unique
 class Op(IntEnum):
-    """The operation number, which is the first element of each message.
+    """The RPC operations. An operation's number is the first element of each message.
 
-    Do not assign 43, because other releases have used it.
+    The names are public too: in lower case, they are used in metric labels and span names. Do not
+    assign the number 43, because other releases have used it.
     """
 
     REPLY = 0
     FAILED = 1
     HELLO = 2
+    #: Proves that the sender knows the cluster secret.
     PROOF = 3
+    #: Rejects the connection, and gives the reason.
     REFUSED = 4
+    #: A liveness probe.
     PULSE = 5
 
     # Between replicas.
+    #: Stores records on a replica.
     MERGE = 16
     FETCH = 17
+    #: Asks a replica to vote on which content is stored for an idempotency key.
     VOTE = 20
-    #: Only to nodes with the feature "vote-merge" (kvnode.coordinator.fast_election).
+    #: VOTE and MERGE in one request (kvnode.coordinator.fast_election). It is sent only to nodes
+    #: with the feature "vote-merge".
     VOTE_MERGE = 64
 
     # Read-once (kvnode.replica.reservations). Only in cluster format 5, as is TAKE.
@@ -52,23 +59,32 @@ class Op(IntEnum):
 
     # Membership and failure detection (kvnode.services.membership.gossip).
     GOSSIP = 18
+    #: Pushes membership updates.
     NEWS = 19
+    #: Compares hashes of the membership state, to skip GOSSIP if they are equal.
     SUMMARY = 41
+    #: Asks for newer heartbeats of unresponsive nodes.
     DOUBT = 42
 
     # Idle links (kvnode.rpc.links, kvnode.services.membership.neighbours).
+    #: Proposes to close an idle link.
     REST = 44
+    #: Subscribes to the list of live nodes in the receiver's region.
     FOLLOW = 45
+    #: Sends that list to a subscriber when it changes.
     SEEN = 46
+    #: Reports that a node of another region has become unresponsive.
     SILENT = 50
 
     # Anti-entropy (kvnode.services.repair.exchange).
     COMPARE = 21
     TREE = 22
     BUCKETS = 23
+    #: Lists the ids and digests of the records in a range.
     PAGE = 24
 
     # Purging tombstones (kvnode.services.removal.purge).
+    #: Proposes a purge, which the receiver may veto.
     PROMISE = 25
     PURGED = 26
 
@@ -76,13 +92,18 @@ class Op(IntEnum):
     CHECKIN = 27
 
     # Between regions (kvnode.services.regions).
+    #: Replicates a batch of records to another region.
     SHIP = 28
     WATERMARK = 29
+    #: Sends the watermarks of many nodes at once, in a large cluster.
     REPORT = 47
+    #: Asks whether anti-entropy repair of partitions has run since an earlier such request.
     COMPARED_SINCE = 30
+    #: Announces which regions are declared gone.
     STANDING = 36
 
     # Client requests that involve other regions (kvnode.coordinator.regions).
+    #: A read and a write that the receiver coordinates in its own region only.
     READ_HERE = 31
     WRITE_HERE = 35
 
@@ -107,6 +128,7 @@ class Op(IntEnum):
 
     # For operators (kvnode.replica.handlers and kvnode.admin.traces).
     INSPECT = 48
+    #: Fetches recorded spans.
     TRACES = 49
 
     # For ``stele erase`` (kvnode.services.removal.receipts).
@@ -133,7 +155,7 @@ class ReserveResult(IntEnum):
     GRANTED = 0
     #: Try again: another take has the reservation, or the request names an outdated layout.
     BUSY = 1
-    #: The replica has a tombstone, or has no vote.
+    #: The replica has a tombstone, or may not take part in the quorum.
     REFUSED = 2
 
 
@@ -147,9 +169,9 @@ Fields = list[Any]
 
 
 def _response_type(**types: object) -> type[msgspec.Struct]:
-    """Define a response type with these fields, in this order.
+    """Define the type of an RPC response, with the given fields in the given order.
 
-    A tuple type would be equivalent, but takes four times as long to validate.
+    The type is a Struct, because a tuple type would take four times as long to validate.
     """
     return msgspec.defstruct(
         "Fields", list(types.items()), array_like=True, forbid_unknown_fields=True

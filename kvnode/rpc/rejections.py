@@ -19,7 +19,10 @@ _PEERS_MAX: Final = 256
 
 
 class Refusal(NamedTuple):
-    """The content of a REFUSED message: a reason for operators, and a code for programs."""
+    """The rejection of a connection: a reason for operators, and a code for programs.
+
+    The REFUSED message carries both fields.
+    """
 
     reason: str
     code: Rejection

@@ -85,6 +85,7 @@ class Answer(NamedTuple):
 
     @property
     def is_unanswered(self) -> bool:
+        """Whether all nodes were skipped, for example as unreachable or overloaded."""
         return isinstance(self.outcome, Lost) and self.outcome.code in _FAILOVER_CODES
 
 

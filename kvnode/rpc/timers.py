@@ -37,7 +37,7 @@ class Coalescing:
         return due_s - (due_s - self._grid_offset_s) % COALESCING_S
 
     def align_delay_s(self, now_s: float, pause_s: float) -> float:
-        """Adjust a delay from ``now_s`` to end at the nearest time at which coalesced timers fire.
+        """Round a delay, so that the timer fires together with the other coalesced timers.
 
         A delay below 1.5 * COALESCING_S is returned unchanged, because rounding could make it zero.
         """
@@ -60,9 +60,9 @@ class DeadlineSweep:
     """Expires entries at their deadlines, with a single timer.
 
     Args:
-        on_late: Called after each sweep that finds any entries. Its argument is whether any of them
-            have expired.
-        interval_max_s: The longest time between sweeps while there are entries.
+        on_late: Called whenever the timer fires and there are entries. The argument is true if any
+            entry has just expired.
+        interval_max_s: While there are entries, the timer fires at least this often.
     """
 
     def __init__(

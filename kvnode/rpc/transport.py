@@ -8,9 +8,9 @@ Rules
 3. A request to a disconnected peer fails immediately. The failure is passed to the callback, not
    raised.
 4. ``may_communicate`` can ban communication with a peer. A banned peer may have a *link* (a
-   connection), but is not *connected* (usable for requests). The link carries only the state that
-   could lift the ban (``broadcast``), and other requests on it are rejected. If a connected peer is
-   banned, its connection is closed, so that no request in flight arrives later.
+   connection), but is not *connected* (usable for requests). Such a link carries only cluster-wide
+   state, which may lift the ban (``broadcast``). Other requests on it are rejected. If a connected
+   peer is banned, its connection is closed, so that no request in flight arrives later.
 5. The node at a peer's address must prove that it is that peer. A rejected peer is sent the reason,
    and both ends report it (``kvnode.rpc.rejections``).
 6. In a secure cluster, a peer's certificate determines its identity, and its HELLO must match. A
@@ -88,7 +88,7 @@ class Transport:
             peer gets a new connection. The reason is empty if the peer was merely idle.
         on_linked: Called with the peer and its layout versions for each new connection, before
             anything else is sent on it.
-        may_communicate: Returns whether a linked peer may be connected (rule 4).
+        may_communicate: Returns False for a peer that is banned from exchanging requests (rule 4).
         on_refused: Called with (peer, reason) after a failed handshake, at a limited rate. The name
             may be empty or unauthenticated.
         on_peer_unresponsive: Called when a watched peer becomes unresponsive.
@@ -245,7 +245,7 @@ class Transport:
         }
 
     def reject_replaced_hosts(self) -> None:
-        """Close each link that leads to the former host of a replaced node."""
+        """Close all links to the old hosts of nodes that have been replaced on a new host."""
         for node, link in list(self.links.items()):
             if reason := self.check_replaced_host(node, link):
                 link.refuse(Refusal(reason, Rejection.HOST_REPLACED))
@@ -271,7 +271,10 @@ class Transport:
         return {peer: link.handshake.peer_format for link, peer in self._peer_names.items()}
 
     def connected(self, node: NodeId) -> bool:
-        """Return whether requests can be sent to ``node``. Its link may need reopening first."""
+        """Return whether requests can be sent to ``node``.
+
+        This is also true for an idle peer, whose connection is reopened on demand.
+        """
         return node in self.peers or node in self.idle_peers
 
     def linked(self, node: NodeId) -> bool:
@@ -279,7 +282,7 @@ class Transport:
         return node in self.peers
 
     def is_persistent(self, node: NodeId) -> bool:
-        """Return whether ``node`` has an open link that is never closed for being idle."""
+        """Return whether ``node`` has an open link that stays open even when it is unused."""
         return node in self.peers and self.idle_peers.is_persistent(node)
 
     def connected_peers(self) -> list[NodeId]:
@@ -287,19 +290,24 @@ class Transport:
         return [*self.peers, *self.idle_peers]
 
     def linked_peers(self) -> list[NodeId]:
-        """Return the connected peers that have an open link."""
+        """Return the peers that can be sent requests on a connection that is already open."""
         return list(self.peers)
 
     def persistent_peers(self) -> list[NodeId]:
-        """Return the connected peers whose links are never closed for being idle.
+        """Return the connected peers whose links stay open even when they are unused.
 
-        Send periodic messages only to these peers. Messages to the others would keep their links
-        from becoming idle.
+        Send periodic messages only to these peers. Such messages would prevent the other peers'
+        links from being closed as idle.
         """
         return [node for node in self.peers if self.idle_peers.is_persistent(node)]
 
     @property
     def is_secure(self) -> bool:
+        """Whether the cluster is a secure one, whose links use TLS.
+
+        This tests ``release``, which only the processes of a secure cluster set. The simulation
+        sets it without real TLS contexts.
+        """
         return bool(self._release)
 
     def watch(self, nodes: Collection[NodeId]) -> None:
@@ -363,7 +371,7 @@ class Transport:
             link.request(op, deadline_s, fields, size_bytes, partial(_close_on_failure, link))
 
     def apply_communication_policy(self) -> None:
-        """Connect or disconnect each peer according to the current ``may_communicate``."""
+        """Disconnect the peers that ``may_communicate`` now bans, and connect those it allows."""
         for node, link in list(self.links.items()):
             connected = self.peers.get(node) is link
             if connected == self.may_communicate(node):
@@ -448,7 +456,7 @@ class Transport:
         return supported < self._required_format
 
     def _reject_if_duplicate(self, node: NodeId, connection: Connection) -> bool:
-        """Reject a connection if another host or process has taken the name ``node``.
+        """Reject a connection from a second host or process that also claims to be ``node``.
 
         Returns whether it was rejected.
         """
@@ -465,7 +473,7 @@ class Transport:
         return bool(reason)
 
     def request_received(self, connection: Connection, message: Message) -> None:
-        """Pass a request to ``on_request``, unless ``may_communicate`` excludes the peer."""
+        """Pass a request to ``on_request``, or reject it if the peer is banned (rule 4)."""
         peer = self._peer_names[connection]
         is_allowed = (
             peer.startswith(CLIENT_PREFIX)
@@ -522,7 +530,7 @@ class Transport:
     # Internals
 
     def _unlink(self, node: NodeId) -> None:
-        """Remove a link. If the peer is responsible for redialling, start waiting for it."""
+        """Remove a node's link. If it is that node's job to redial, start waiting for its call."""
         del self.links[node]
         if not self.dialer.is_dialer_for(node):
             self.dialer.dial(node)
@@ -539,7 +547,10 @@ class Transport:
         return f"{who} responds at the address of {expected}" if subject else ""
 
     def _certificate_mismatch(self, connection: Connection, peer: str) -> str:
-        """Return "" if the connection's certificate belongs to ``peer``, or else its subject."""
+        """Check that the connection's certificate belongs to ``peer``.
+
+        Returns "" if it does, or if TLS is off. Otherwise returns the certificate's subject.
+        """
         return (
             certificate_mismatch(connection.certificate, self._cluster_id, peer)
             if self._tls
@@ -602,7 +613,7 @@ class Transport:
         return connection
 
     async def connect(self, node: NodeId) -> bool:
-        """Dial a node once, and wait until the connection closes. Returns whether it had opened."""
+        """Dial a node once. Return False on failure, or True once the connection has closed."""
         host, port = self._addresses[node]
         connection = self._new_connection(dialer=True)
         self._dialled_peers[connection] = node
@@ -628,7 +639,7 @@ class Transport:
 def advertised_features(name: str) -> Sequence[str]:
     """Return the protocol features that the process ``name`` advertises in its handshakes.
 
-    A document service does not advertise NODE_FEATURES.
+    A document service omits the features that only nodes support (NODE_FEATURES).
     """
     is_client = name.startswith(CLIENT_PREFIX)
     return [feature for feature in FEATURES if not (is_client and feature in NODE_FEATURES)]

@@ -123,7 +123,10 @@ def certificate_subject(certificate: str) -> Subject | None:
 
 
 def certificate_hosts(certificate: str) -> set[str]:
-    """Return a node certificate's host names and addresses, except those that all nodes have."""
+    """Return the host names and addresses that are specific to a node's certificate.
+
+    This omits the names in every node's certificate, such as localhost.
+    """
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     hosts = set(names.get_values_for_type(x509.DNSName))

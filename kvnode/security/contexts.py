@@ -27,7 +27,8 @@ class NodeContexts:
     """The TLS contexts of one node or document service.
 
     Args:
-        certificate: If not empty, the certificate for the HTTP API, used instead of ``own``.
+        own: This process's certificate and key from the cluster's CA.
+        certificate: An optional separate certificate for the HTTP API.
 
     Raises:
         ssl.SSLError: A certificate or key is invalid, or they do not match.
@@ -54,7 +55,11 @@ class NodeContexts:
     def _use_newest(
         self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
     ) -> None:
-        """Switch a connection to the newest context. Runs in every handshake, even without SNI."""
+        """Switch a new connection to the newest TLS context, which has the current certificate.
+
+        This is the SNI callback. OpenSSL calls it in every handshake, even if the client sends no
+        server name.
+        """
         connection.context = self._newest_contexts[index]
 
     def _build(self, own: Credentials, certificate: str, key: str) -> tuple[ssl.SSLContext, ...]:
@@ -92,9 +97,9 @@ def client_context(
 
     Args:
         own: The operator's client certificate.
-        allow_expired: Accept an expired certificate, so that it can be renewed. This adds no risk:
-            the file that holds a node's expired certificate also holds the cluster secret, which
-            never expires.
+        allow_expired: Accept a node's expired certificate, so that it can be renewed. This adds no
+            risk. The certificate is stored in one file with the cluster secret, so a thief would
+            have the secret too, and the secret never expires.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

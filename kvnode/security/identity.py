@@ -59,7 +59,10 @@ def is_valid_name(text: str) -> bool:
 
 
 def operator_revocation_name(name: str) -> str:
-    """Return an operator's name in the revocation list. It cannot collide with a token's name."""
+    """Return the name under which an operator is stored in the revocation list.
+
+    The name has a prefix, so that it cannot collide with a token's name.
+    """
     return f"operator:{name}"
 
 

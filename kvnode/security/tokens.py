@@ -154,7 +154,10 @@ class Signer:
         return self.sign_unvalidated(grant)
 
     def sign_unvalidated(self, grant: Grant) -> str:
-        """Sign a grant without validating it. This allows names from an identity provider."""
+        """Issue the token for a grant without checking its names, scopes or lifetime.
+
+        Use this for names from an identity provider, which need not follow the cluster's rules.
+        """
         claims = {
             "iss": self._issuer,
             "aud": AUDIENCE,

@@ -70,7 +70,7 @@ _CandidatesByCost = tuple[_NodeMask, _NodeMask, _NodeMask]
 
 
 class _SpreadLimits(msgspec.Struct, frozen=True):
-    """How many owners a partition has, and how many of them may share a zone or a host."""
+    """A partition's number of replicas, and how many of them may share a zone or a host."""
 
     owners: int
     zone_max: int
@@ -238,7 +238,7 @@ def _quotas(
         heapreplace(bids, (load_per_weight(node, quotas[node] + 1), node))
 
     def smallest_full_group(node: int) -> tuple[str, int]:
-        """Return a node's smallest group (host, zone or region) that has no room left."""
+        """Return the node's host, zone or region, whichever is the first to have no room left."""
         return next(group for group in groups[node] if not left[group])
 
     won = {
@@ -260,8 +260,9 @@ def _quotas(
 class _Assignment:
     """Assigns nodes to the replica slots of each partition, using minimum-cost flow.
 
-    The cost counts moved replicas. Adding a node to a partition costs 1, or 0 if the node held the
-    partition in the previous assignment. Undoing an addition that cost 1 costs -1.
+    The cost is the number of replicas that must be copied. Giving a partition to a node costs 1, or
+    0 if the node already held it in the previous assignment. Reverting a move of cost 1 has cost
+    -1.
     """
 
     def __init__(
@@ -313,9 +314,10 @@ class _Assignment:
         self._nodes_without_direct_move: _NodeMask = 0
 
     def fill(self, quotas: Sequence[int]) -> None:
-        """Fill empty slots until none is left, or every node has reached its quota.
+        """Fill empty replica slots until none is left, or every node has reached its quota.
 
-        The quotas must be feasible, which guarantees that a path exists whenever one is needed.
+        The quotas must be achievable. Then there is always a chain of moves that fills the next
+        slot.
         """
         empty = self._slots_per_partition * len(self.holders) - sum(self.loads)
         missing = [max(0, quota - load) for quota, load in zip(quotas, self.loads, strict=True)]
@@ -481,10 +483,10 @@ def _filter_missing_counts(nodes: _NodeMask, missing: Sequence[int]) -> list[int
 
 
 def _draw_weighted_node(missing: Sequence[int]) -> int:
-    """Draw a node pseudo-randomly, weighted by the number of replicas that it lacks.
+    """Choose a node pseudo-randomly, weighted by how far it is below its quota of replicas.
 
-    Always choosing the neediest node would make the same few groups of nodes share all partitions.
-    A failed node's load would then fall on two nodes instead of on all.
+    Always choosing the node that is furthest below would put all partitions on the same few groups
+    of nodes. A failed node's load would then fall on two nodes instead of on all.
     """
     cumulative = list(accumulate(missing))
     return bisect(cumulative, stable_hash(cumulative[-1], "urn") % cumulative[-1])

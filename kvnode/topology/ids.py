@@ -53,7 +53,7 @@ def partition_of(document_id: bytes, partitions: int) -> PartitionId:
 
 
 def partition_of_tail(tail: int, partitions: int) -> PartitionId:
-    """Return the partition of the ids that end with these 16 bits."""
+    """Return the partition of a document, given the last 16 bits of its id (the tail)."""
     return PartitionId(tail * partitions >> 16)
 
 

@@ -58,12 +58,20 @@ _Index = Annotated[int, Meta(ge=0)]
 
 
 class Phase(IntEnum):
-    """The phases of one rebalancing step. The numbers are used on the wire and on disk."""
+    """The phases of one rebalancing step.
 
+    The numbers are used on the wire and on disk, and the names in the admin API's JSON.
+    """
+
+    #: No rebalancing is in progress.
     STABLE = 0
+    #: The new owner copies the partition.
     FILL = 1
+    #: The new owner runs anti-entropy repair with each old owner.
     LEVEL = 2
+    #: Reads move to the new owners.
     SWITCH = 3
+    #: The departing owner hands over its data, and then drops it.
     RETIRE = 4
 
 
@@ -132,7 +140,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return self.phase is Phase.STABLE
 
     def order(self) -> tuple[int, bytes]:
-        """Return a sort key by which newer layouts are greater: the epoch, then the digest."""
+        """Return a sort key that orders layouts from old to new: the epoch, then the digest."""
         return self.epoch, self.digest()
 
     def digest(self) -> bytes:
@@ -214,7 +222,10 @@ def decode_layout(encoded: bytes) -> Layout:
 
 
 def _check_owners(layout: Layout) -> None:
-    """Raise ValueError if a layout's owner lists are invalid. Quorums might then not overlap."""
+    """Raise ValueError if a layout's owner lists are invalid.
+
+    With invalid lists, the quorums of consecutive phases might not overlap.
+    """
     rows = zip(layout.old, layout.new, layout.target, strict=True)
     for partition, (old, new, target) in enumerate(rows):
         for replicas in (old, new, target):
@@ -289,9 +300,10 @@ def start_layout_change(
 
 
 def next_phase_layout(layout: Layout, done: Container[NodeId]) -> Layout | None:
-    """Return the layout of the next rebalancing phase once all members are in ``done``.
+    """Return the layout of the next rebalancing phase, if all members have finished this one.
 
-    Returns None if a member is missing, or if no rebalancing is in progress.
+    ``done`` contains the members that have finished. Returns None if a member is missing from it,
+    or if no rebalancing is in progress.
     """
     if layout.is_stable or not all(node in done for node in layout.ids):
         return None
@@ -320,9 +332,9 @@ def _next_step(layout: Layout) -> Layout:
 
 
 def _move_one_owner(replicas: tuple[NodeId, ...], target: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-    """Return ``replicas`` with one departing node replaced by a new node from ``target``.
+    """Move a partition's replica list one step towards ``target``, by replacing one node.
 
-    If both have the same nodes, ``target`` is returned.
+    If both lists already have the same nodes, ``target`` is returned.
     """
     gained = next((node for node in target if node not in replicas), None)
     if gained is None:

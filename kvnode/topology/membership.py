@@ -76,7 +76,10 @@ class Status(IntEnum):
 class LivenessQuery(
     msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
 ):
-    """A gossip query for a newer heartbeat of an unresponsive member."""
+    """A gossip message that asks whether any node has a newer heartbeat of a member.
+
+    It is sent when that member is unresponsive.
+    """
 
     node: _Name
     #: The number of times that the member has started; 0 if it has never been seen.
@@ -90,7 +93,7 @@ class LivenessQuery(
 
 
 class Version(LivenessQuery, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """One row of a gossip digest: how recent the sender's information about a member is."""
+    """One row of a gossip digest: the version of a member's state that the sender has."""
 
     status: Status
 
@@ -112,7 +115,7 @@ LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_M
 
 
 class MemberChanged(msgspec.Struct, frozen=True, gc=False):
-    """A member's status changed after ``silent_s`` seconds without a new heartbeat."""
+    """A change of a member's status. ``silent_s`` is how long the member had been inactive."""
 
     node: NodeId
     before: Status
@@ -166,8 +169,9 @@ class Membership:
     def own(self) -> Member:
         """Return this node's own membership state.
 
-        If peers know a later incarnation (start count) of this node, the state has that
-        incarnation. This means that the node was started from an old copy of its data directory.
+        Its incarnation (start count) is normally the one passed to the constructor. It is higher if
+        peers have reported a higher one, which happens after a start from an old copy of the data
+        directory.
         """
         return self._members[self.node]
 
@@ -234,7 +238,7 @@ class Membership:
         )
 
     def answer_liveness_queries(self, queries: Iterable[LivenessQuery]) -> tuple[Member, ...]:
-        """Answer liveness queries: return the queried members that have a newer heartbeat here."""
+        """Return the state of each queried member whose heartbeat is newer than in the query."""
         known = [(query, self._members.get(query.node)) for query in queries]
         return tuple(
             member
@@ -289,7 +293,7 @@ class Membership:
         return has_newer_heartbeat and is_queried
 
     def refute(self, incarnation: int, heartbeat: int) -> None:
-        """Announce that this node is alive, with a heartbeat newer than the one given."""
+        """Refute a suspicion of this node, by announcing a heartbeat newer than the given one."""
         own = self.own()
         if (incarnation, heartbeat) >= own.heartbeat_version:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)

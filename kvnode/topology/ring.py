@@ -81,13 +81,18 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return self._move(partition).filling
 
     def voters(self, partition: PartitionId) -> tuple[NodeId, ...]:
+        """Return the replicas of a partition that count towards a quorum.
+
+        This omits new replicas that are still copying the partition's data.
+        """
         filling = self.filling(partition)
         return tuple(node for node in self.owners[partition] if node not in filling)
 
     def extra_acks(self, partition: PartitionId) -> int:
-        """Return how many acknowledgements beyond W a write needs while its partition is moving.
+        """Return how many extra acknowledgements a write needs while its partition is being moved.
 
-        With them, the write reaches W of the old replicas and also W of the new ones.
+        They are added to the write quorum. The write then reaches a quorum of the old replicas and
+        also a quorum of the new ones.
         """
         move = self.moves.get(partition)
         return 0 if move is None else len(self.voters(partition)) - len(move.readers)
@@ -104,7 +109,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return found
 
     def quorum_share(self, required: int, is_up: Callable[[NodeId], bool]) -> float:
-        """Return the fraction of partitions with at least ``required`` replicas up for reads."""
+        """Return the fraction of partitions that have at least ``required`` live read replicas."""
         served = 0
         for partition, primaries in enumerate(self.owners):
             move = self.moves.get(partition)
@@ -122,10 +127,10 @@ def fallback_nodes(
 ) -> tuple[NodeId, ...]:
     """Return the nodes that can substitute for a partition's replicas, in order of use.
 
-    Zones that hold the fewest replicas and earlier fallback nodes come first, which spreads the
-    copies over more zones. Within a zone, the order differs between partitions, so a failed node's
-    load is spread over all others. In a large region, only an evenly spaced sample of the members
-    is returned.
+    Each next node comes from the zone with the fewest copies so far, counting both the replicas and
+    the nodes earlier in the list. This spreads the copies over more zones. Within a zone, the order
+    differs between partitions, so a failed node's load is spread over all others. In a large
+    region, only an evenly spaced sample of the members is returned.
 
     This costs one hash per fallback node, so callers cache the result with the ring.
     """

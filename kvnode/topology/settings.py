@@ -213,8 +213,8 @@ class NodeSettings(_Table, frozen=True, kw_only=True, dict=True):
     def cluster_id(self) -> str:
         """The id of the cluster whose file lists this node; empty if unknown.
 
-        ``ClusterSettings`` sets this value; it is not a key of ``[[node]]``. Requests to the node
-        include it. If a node of another cluster is listening on that port, it then rejects them.
+        ``ClusterSettings`` sets this value; it is not a key of ``[[node]]``. Admin requests include
+        the id, so that they are rejected if a node of another cluster is using the port.
         """
         known: str = self.__dict__.get("cluster_id", "")
         return known

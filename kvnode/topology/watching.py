@@ -72,7 +72,10 @@ def remote_monitoring_order(
 
 
 def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
-    """Choose which of ``nodes`` monitor the remote ``region``. Each region gets its own choice."""
+    """Choose the nodes that monitor the remote ``region``, from the local ``nodes``.
+
+    The choice differs between remote regions.
+    """
     return nsmallest(
         REGION_MONITOR_COUNT, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0)
     )

@@ -83,7 +83,10 @@ class Capacity:
         return min(self.connections_max, CONNECTIONS_MIN)
 
     def reserve_memory(self, size: int) -> bool:
-        """Reserve memory for a client. Returns False and counts a rejection if there is none."""
+        """Reserve ``size`` bytes for a client. If too few are left, count a rejection.
+
+        Returns whether the memory was reserved.
+        """
         if self.held_bytes + size > self.held_bytes_max or (
             size > SMALL_REQUEST_BYTES and not self._has_memory(size)
         ):

@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. Available memory is the smallest of three: the machine's, that of the process's cgroups (such as
-   a container's), and the process's rlimits. The page cache counts as free, because the kernel
-   reclaims it on demand.
+1. Three things limit the available memory: the machine, the process's cgroups (such as a
+   container's), and the process's rlimits. The tightest limit applies. The page cache counts as
+   free, because the kernel reclaims it on demand.
 2. The usual limit of 1,024 open files is a soft limit that only protects programs that use
    ``select``. A process raises it to the hard limit at start-up, before it uses LevelDB, which
    reads the limit only once.
@@ -141,9 +141,10 @@ def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> in
 def rejection_slots_within_file_limit(
     settings: ClusterSettings, limit: int, *, tables: bool
 ) -> int:
-    """Return how many connections beyond the limit may stay open to receive an error.
+    """Return how many rejected connections may stay open long enough to receive an error.
 
-    ``limit`` is the process's limit on open files.
+    These come on top of ``http.connections_max``. ``limit`` is the process's limit on open files,
+    and ``tables`` is whether LevelDB needs a share of that limit.
     """
     available = connections_within_file_limit(limit, len(settings.node), tables=tables)
     return min(

@@ -5,9 +5,9 @@ deadlines of all connections.
 
 Rules
 -----
-1. At the connection limit, a new connection evicts the longest idle one, provided that it has been
-   idle for EVICT_AFTER_IDLE_S. Clients keep connections that they do not need, and could otherwise
-   fill a node without using it.
+1. At the connection limit, a new connection evicts the connection that has been idle longest, if
+   that is at least EVICT_AFTER_IDLE_S. Clients keep connections that they do not need, and could
+   otherwise fill a node without using it.
 2. If none can be evicted, the new connection gets an error, and stays open briefly so that the
    client can read it. When the number of such connections approaches
    ``Capacity.rejection_slots_max``, the oldest is closed. Beyond that limit, a new connection is
@@ -36,7 +36,7 @@ _SWEEPS_PER_TIMEOUT: Final = 4
 _BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
 _LINGERING_CLIENTS_MAX: Final = 8
-#: The fraction of ``rejection_slots_max`` that may be waiting for the client to close.
+#: The fraction of ``rejection_slots_max`` at which the oldest rejected connection is closed.
 _CLOSING_FRACTION_MAX: Final = 0.75
 #: A connection may be evicted after this idle time. Shorter pauses are normal in active use.
 EVICT_AFTER_IDLE_S: Final = 2.0
@@ -133,7 +133,7 @@ class ClientListener:
         self.draining = False
         #: Returns whether clients should move to other nodes, because this one is about to stop.
         self._should_shed_clients: Callable[[], bool] = lambda: False
-        #: Whether each connection is closed after its next response, for either of those reasons.
+        #: Whether each connection is closed after its next response, to stop or to shed clients.
         self.closes_after_response = False
         #: The addresses of clients that sent requests while being shed, with the time; newest last.
         self._lingering_clients: dict[str, float] = {}

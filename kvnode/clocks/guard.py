@@ -1,4 +1,4 @@
-"""``ClockGuard`` decides whether the wall clock is wrong, and which time has certainly passed.
+"""``ClockGuard`` detects a wrong wall clock, and provides a time that has certainly passed.
 
 Rules
 -----
@@ -14,8 +14,9 @@ Rules
    jump. A node that restarts among running peers therefore does not wait, and an operator's
    confirmation spreads.
 5. A node without a stored checkpoint cannot know whether it started during a jump. It adopts the
-   jump of the first peer that does know. Until then, or until ``PEER_JUMP_WAIT_MS`` has passed, it
-   reports no jump for other nodes to adopt.
+   jump of the first peer that does know. Until then, it reports its own jump as unknown, so that no
+   peer adopts it. It waits for at most ``PEER_JUMP_WAIT_MS`` after its clock first agrees with its
+   peers' clocks.
 """
 
 from collections.abc import Callable
@@ -46,7 +47,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     #: The wall clock without its unconfirmed jump.
     confirmed_wall_ms: int
-    #: The fields of the same names in ``Jump``.
+    #: Copies of ``Jump.waiting_ms`` and ``Jump.waited_ms``.
     waiting_ms: int
     waited_ms: int
 
@@ -102,9 +103,10 @@ class ClockGuard:
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
     def latest_ms(self) -> int:
-        """Return the wall clock as if any unconfirmed backward jump had not happened.
+        """Return the current Unix time, ignoring any recent backward jump of the clock.
 
-        This is the later of the two possible times, so use it for deadlines.
+        Until a backward jump is accepted as correct, the true time may be either the wall clock or
+        the time without the jump. This method returns the later one, so use it for deadlines.
         """
         return self.wall_ms() - min(self.jump_ms, 0)
 
@@ -217,10 +219,11 @@ class ClockGuard:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
     def jump_to_report_ms(self) -> int | None:
-        """Return the size of this clock's unconfirmed jump, for the reply to a peer's clock probe.
+        """Return how far this clock has jumped, for the reply to a peer's clock probe.
 
-        Returns None if this clock is wrong or the size is unknown, because the peer might otherwise
-        adopt a wrong value (rule 4).
+        A jump counts only until it is accepted as correct. Returns None if this clock is wrong or
+        the size of the jump is unknown, because the peer might otherwise adopt a wrong value
+        (rule 4).
         """
         self.check()
         return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None

@@ -1,9 +1,9 @@
 """Estimates the clock skew between this process and its peers, and defines the clock probe.
 
-A probe is a SUMMARY request that carries the constant ``PROBE`` in place of a real summary. Every
-release responds to SUMMARY with its wall clock. A release that knows the probe appends its
-unconfirmed jump (``kvnode.clocks.jumps``). The probe is not a separate operation, because older
-nodes close the connection when they receive an unknown operation.
+A probe reuses the SUMMARY request, with the constant ``PROBE`` as its payload. Every release
+responds to SUMMARY with its wall clock. A release that knows the probe appends its unconfirmed jump
+(``kvnode.clocks.jumps``). The probe is not a separate operation, because older nodes close the
+connection when they receive an unknown operation.
 
 Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
 """
@@ -47,7 +47,7 @@ class Skew(NamedTuple):
 
     @property
     def min_offset_s(self) -> float:
-        """The smallest absolute offset that is consistent with the bounds."""
+        """The minimum distance between the two clocks, in seconds; 0 if they may be equal."""
         return max(self.low_ms, -self.high_ms, 0) / 1000
 
 

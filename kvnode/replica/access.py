@@ -136,11 +136,11 @@ class AccessRegistry:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
     def address_if_moved(self, node: str, place: HostIdentity) -> Address | None:
-        """Return a node's new address if it has moved since a certificate was issued to it.
+        """Return a node's new address if the node has moved since its certificate was issued.
 
-        ``place`` holds the certificate's hosts and issue time. Returns None if the registered
-        address is one of those hosts, or if there is none. An address that is older than the
-        certificate is ignored, because the node may have moved again since.
+        ``place`` holds the certificate's hosts and issue time. Returns None if no address is
+        registered, or if the certificate already lists that host. An address that was registered
+        before the certificate was issued is ignored, because the node may have moved again since.
         """
         at = self.addresses.get(node)
         if at is None or place.has_host(at.host):

@@ -13,8 +13,8 @@ Rules
    The node normally knows them from its disk. Otherwise it learns them from the peer, and fences
    itself (stops serving until it is rebuilt). The same incarnation may be confirmed repeatedly.
 3. A disk that lacks one of its own node's incarnations is an old copy or empty. Numbers alone would
-   not reveal that, because an old copy may restart several times before it reaches a peer, and so
-   reach the expected number.
+   not reveal that: an old copy may restart several times before it contacts a peer, and so catch up
+   with the expected number.
 4. Peers gossip the incarnations that they have stored, so a peer that was down learns of them too.
    A gossiped incarnation is stored next to the last directly confirmed one, never in its place: it
    may belong to an old copy that another peer accepted for lack of better information.
@@ -128,11 +128,12 @@ class Incarnations:
         )
 
     def verify_disk_from_peer(self, remembered: Sequence[Incarnation]) -> None:
-        """Clear this disk's "possibly stale" mark if a peer can show whether it is stale (rule 5).
+        """Stop treating this disk as possibly stale, if a peer's report is conclusive (rule 5).
 
-        ``remembered`` lists the starts (incarnations) of this node that the peer has stored. If one
-        predates the copying of the files, the peer would know of any later start too. If one is
-        unknown here, the disk is stale, and the node handles that by fencing itself.
+        ``remembered`` lists the starts (incarnations) of this node that the peer has stored. There
+        are two conclusive cases. If the peer knows a start from before the files were copied, it
+        would also know any later start. If it knows a start that this disk lacks, the disk is
+        stale, and the node stops serving until it is rebuilt.
         """
         if any(
             incarnation.number < self._incarnation_at_copy_detection
@@ -157,10 +158,11 @@ class Incarnations:
     def check_in(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
-        """Store a peer's new start (incarnation), unless its disk lacks an earlier start (rule 2).
+        """Record that a peer has started, unless its disk turns out to be stale (rule 2).
 
-        ``known`` lists the earlier starts that the peer has recorded. Returns the starts that are
-        stored here but unknown to the peer. An empty list therefore means success.
+        ``incarnation`` is the peer's new start, and ``known`` lists the earlier starts on its disk.
+        Returns the peer's starts that this node has stored but the peer's disk lacks. The new start
+        is recorded only if that list is empty.
         """
         remembered = self._stored_incarnations(peer)
         unknown = [entry for entry in remembered if entry != incarnation and entry not in known]
@@ -199,10 +201,10 @@ class Incarnations:
     def newest_peer_incarnations(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
     ) -> list[tuple[NodeId, Incarnation]]:
-        """Return the newest stored incarnation of each of ``peers`` (default: all), for gossip.
+        """Return each peer's latest known start (incarnation), to gossip to the node ``listener``.
 
-        ``listener`` is the node that will receive the result. The listener's own incarnation is
-        omitted while this node's disk may be a stale copy (rule 5).
+        ``peers`` defaults to all peers. While this node's disk may be a stale copy, the result
+        omits the entry for ``listener`` itself (rule 5).
         """
         if peers is None:
             peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
@@ -221,7 +223,11 @@ class Incarnations:
         self._engine.put(own_incarnation_key(*incarnation), b"")
 
     def _stored_incarnations(self, peer: NodeId) -> list[Incarnation]:
-        """Return a peer's last confirmed incarnation, followed by any newer gossiped one."""
+        """Return the stored starts (incarnations) of a peer.
+
+        The first is normally the last start that the peer reported itself. A newer one that was
+        learned through gossip may follow.
+        """
         row = self._engine.latest(incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
@@ -281,7 +287,7 @@ class RegionStates:
         ]
 
     def merge(self, declared: Mapping[str, int]) -> list[str]:
-        """Merge the region states in ``state_counters``, and return the regions that changed.
+        """Merge the region states in ``declared``, and return the regions whose state changed.
 
         A state is a counter that is odd while the region is declared gone. The higher value wins.
         """

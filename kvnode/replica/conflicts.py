@@ -1,4 +1,4 @@
-"""Records each conflict in which an idempotency key was used with two bodies, and one was lost.
+"""Logs conflicts: two bodies were sent with one idempotency key, and only one was kept.
 
 Rules
 -----

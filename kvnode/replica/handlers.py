@@ -1,6 +1,6 @@
 """RPC handlers of this node's replica: MERGE, FETCH, VOTE, VOTE_MERGE and INSPECT.
 
-INSPECT shows operators this node's state of a document, without its content. It also reports
+INSPECT shows operators what this node stores for a document, without the content. It also reports
 records that the node does not currently serve, and the reason.
 """
 
@@ -158,7 +158,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One node's state of a document, as reported by INSPECT."""
+    """What one node stores for a document, and whether it serves it. The response to INSPECT."""
 
     #: Whether the node is one of the document's owners.
     owner: bool

@@ -13,16 +13,16 @@ Rules
 2. A record without a TTL or a tombstone is LASTING. The last 16 bits of its id (the *tail*) select
    its leaf. A leaf is thus a short key range, and a partition is a range of leaves. Roots are kept
    up to date, and inner nodes are computed on demand.
-3. EXPIRING and DELETED records are grouped into time buckets (``kvnode.codec``). Each repair
-   session specifies the first bucket to compare for each of these two families. Earlier buckets are
-   being removed.
-4. Leaves are updated lazily, once per batch or when they are read. Each changed leaf and bucket is
-   returned once, to be stored in the same batch as the records.
+3. EXPIRING and DELETED records are grouped into time buckets (``kvnode.codec``). For each of these
+   two kinds (*families*), a repair session specifies the first bucket to compare. Earlier buckets
+   are being removed.
+4. Leaves are updated lazily, once per batch or when they are read. ``pop_changed_digests`` returns
+   each changed leaf and bucket once, to be stored in the same batch as the records.
 5. Batches that change leaves are numbered. Batch n writes its number and its leaves to slot n
    modulo SLOTS. Slots are overwritten, and are deleted only to erase their digests.
-6. A batch writes a snapshot of all leaves, in chunks, if it would overwrite a slot that is still
-   needed, or once there have been as many changes as leaves. Each chunk carries that batch's
-   number.
+6. A batch writes a snapshot of all leaves, in chunks, if it would otherwise overwrite a slot that
+   is still needed. It also does so once the log holds as many changes as there are leaves. Each
+   chunk carries that batch's number.
 7. To restore the leaves, read the snapshot, then apply the changes of later batches in order.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR); Bellare
@@ -146,7 +146,7 @@ class HashForest:
         )
 
     def toggle_in_bucket(self, bucket: Bucket, digest: int) -> None:
-        """Add a record's digest to a bucket, or remove it if it is already there."""
+        """XOR a record's digest into a time bucket. That adds the record, or removes it again."""
         self.restore_bucket(bucket, digest)
         self._changed_buckets[bucket] = None
 
@@ -181,7 +181,7 @@ class HashForest:
 
     @property
     def total(self) -> int:
-        """The XOR of all digests, used to check that the stored rows are consistent."""
+        """The XOR of all records' digests, used to check the Merkle trees at start-up."""
         self._apply_pending_headers()
         return self._total_digest
 

@@ -6,13 +6,13 @@ Rules
 -----
 1. There is at most one hint per document and target. A later write is merged into it, and the hint
    keeps its age.
-2. A hint is stored only if it fits within the per-target and total size limits, or if it erases the
-   content of the hint that it is merged into.
+2. A hint is stored only if it fits within the per-target and total size limits. The limits do not
+   apply to a write that erases the content of an existing hint.
 3. A hint older than the hint window is dropped, provided that a replica has the document. After so
    long an outage, anti-entropy is cheaper than delivering the backlog.
-4. For every lost hint (overflow, expired or corrupt), an anti-entropy repair of that partition with
-   the target is scheduled, if this node is a replica of it too. A node that is not a replica has
-   nothing to compare, and the replicas repair each other anyway.
+4. When a hint is lost (overflow, expired or corrupt), this node schedules an anti-entropy repair of
+   the partition with the target. It does so only if it is a replica of that partition itself. A
+   node that is not a replica has nothing to compare, and the replicas repair each other anyway.
 5. A pending repair is cleared only by an anti-entropy session that started after the last loss.
 6. A pending repair is stored in the same batch as the loss, so a crash cannot lose both the hint
    and the knowledge that it was lost.
@@ -86,7 +86,7 @@ def encode_hint(held_at_ms: int, encoded_record: bytes) -> bytes:
 
 
 def decode_hint(value: bytes) -> tuple[int, bytes]:
-    """Return (held_at_ms, encoded record) from the stored value of a hint."""
+    """Split a hint into the time when it was stored (Unix ms) and its encoded record."""
     return int.from_bytes(value[:HINT_TIMESTAMP_BYTES], "big"), value[HINT_TIMESTAMP_BYTES:]
 
 
@@ -328,10 +328,10 @@ class Hints:
         return oldest_ms is not None and self.is_expired(oldest_ms, now_ms - slack_ms)
 
     def start_age_check(self, target: NodeId, now_ms: int) -> None:
-        """Prepare to scan a target's hints for expired ones, by resetting its ``oldest_ms``.
+        """Prepare to scan a target node's hints for expired ones.
 
-        The scan must call ``update_oldest_hint_time`` for each hint that it keeps, which
-        recomputes ``oldest_ms``.
+        This resets the stored time of the target's oldest hint. The scan must recompute that time,
+        by calling ``update_oldest_hint_time`` for each hint that it keeps.
         """
         self._targets[target].oldest_ms = now_ms
 

@@ -8,9 +8,9 @@ bucket at a time (``kvnode.codec``, ``kvnode.services.removal.purge``).
 
 Rules
 -----
-1. An obsolete record is not stored again: an EXPIRING one whose bucket has passed, or a DELETED one
-   in a purged bucket. The sender still gets a success response. Otherwise two replicas would repair
-   each other forever.
+1. A record is *obsolete* if it is EXPIRING and its bucket has passed, or if it is DELETED and its
+   bucket is purged. An obsolete record is not stored again. The sender still gets a success
+   response. Otherwise two replicas would repair each other forever.
 2. A document that is older than the newest purged tombstone may itself have been deleted and
    purged. If this node lacks it, an incoming copy is MAYBE_PURGED, and is not merged until the
    document's replicas have been consulted. A replica that has compared the whole partition with
@@ -22,8 +22,9 @@ Rules
    document is a later one with the same idempotency key, the tombstone is ignored. The same rule
    applies on the node that holds the tombstone, when a replica sends it the live document. A fenced
    partition therefore keeps its tombstones until it has been repaired.
-4. Anti-entropy excludes obsolete buckets: EXPIRING ones by the initiator's clock, and DELETED ones
-   by both nodes' purge marks. Removal waits longer, by the maximum clock skew.
+4. Anti-entropy skips obsolete buckets. The initiator's clock decides which EXPIRING buckets are
+   obsolete, and both nodes' purge marks decide which DELETED ones are. Removal starts later than
+   that, by the maximum clock skew.
 5. The purge mark only grows, as do the other numbers in a ``PurgeState``.
 6. A replica *promises* a purge (agrees to it in advance) when its buckets match those of the
    proposing replica exactly. Once all have promised, the buckets are purged, and replicas may learn
@@ -123,7 +124,7 @@ class Lifecycle:
         self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
         self._purge_states = [PurgeState()] * partitions
         #: The largest ``newest_deleted_ms`` of any partition, plus the clock skew. Most records are
-        #: newer than this, and so cannot be late.
+        #: newer than this, and so cannot belong to a purged document.
         self.maybe_purged_before_ms = -1
         #: The first bucket that no partition has promised to purge.
         self.max_agreed_purge_bucket = 0
@@ -210,17 +211,21 @@ class Lifecycle:
         return tombstone.deleted_at_ms
 
     def vote_cutoff_ms(self, lifetime: Lifetime) -> int:
-        """Return the time up to which votes on an idempotency key belong to this document.
+        """Return the time that separates this document's idempotency votes from its successor's.
 
-        Later votes belong to the next document that reuses the key. The result is at least the end
-        of the document's time bucket, because no replica removes the document earlier. It is also
-        at least the creation time plus the maximum clock skew, which matters for short TTLs.
+        An idempotency key can be reused once its document is gone. Votes after the returned time
+        belong to the next document with that key. The result is at least the end of the document's
+        time bucket, because no replica removes the document earlier. It is also at least the
+        creation time plus the maximum clock skew, which matters for short TTLs.
         """
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
 
     def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:
-        """Return whether a document that was live at ``alive_ms`` cannot have been purged since."""
+        """Return True if a document cannot have been deleted and purged since ``alive_ms``.
+
+        The document must be known to have been live at that time. A purge removes its tombstone.
+        """
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
 
@@ -268,9 +273,9 @@ class Lifecycle:
         return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
 
     def without_future_progress(self, state: PurgeState) -> PurgeState:
-        """Return a copy of ``state`` whose purge progress does not lie in the future (rule 9).
+        """Return a partition's purge state, with any times in the future moved back (rule 9).
 
-        Such progress is left behind by clocks that were ahead.
+        Such times are left behind by clocks that were ahead.
         """
         if not self.is_future_bucket(max(state.purged_up_to, state.promised)):
             return state
@@ -278,7 +283,7 @@ class Lifecycle:
         bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
         if newest_deleted_ms > now_ms and self.is_future_bucket(bucket):
             # The delete itself has a future timestamp, so the replicas share no past time. New
-            # documents must not count as late.
+            # documents must not count as possibly purged.
             bucket, newest_deleted_ms = 1, now_ms - 2 * self.skew_ms - 1
         elif self.is_future_bucket(bucket):
             bucket = newest_deleted_ms // self.bucket_ms + 1

@@ -13,9 +13,9 @@ Rules
    coordinator that has no copy stores the whole record in the entry.
 3. A cursor advances only over contiguous entries that the region has acknowledged. Entries that all
    regions have acknowledged are deleted.
-4. An entry's timestamp is the wall clock, but never earlier than the previous entry or a watermark
-   that has been sent. A watermark is therefore stored before it is sent. Only ``rewind`` moves
-   these times back, after a clock was ahead.
+4. An entry's timestamp comes from the wall clock. It is never earlier than the previous entry's
+   timestamp, or than a watermark (rule 6) that has been sent. A watermark is therefore stored
+   before it is sent. Only ``rewind`` moves these times back, after a clock was ahead.
 5. The log has a size limit, beyond which the oldest entries are dropped. In the same batch, a
    repair of their partitions is scheduled with each region that lacks them. A node that has lost
    its disk, and thus its log, schedules a repair of all partitions with every region.
@@ -282,7 +282,7 @@ class Outbox:
             self.schedule_repair(region, partition, since_ms)
 
     def abandon_log(self) -> None:
-        """Abandon an unreadable log, and schedule a full repair in its place."""
+        """Skip all entries of an unreadable outbox, and schedule a repair of all partitions."""
         self.schedule_full_repair()
         for region in self.regions:
             self._move_cursor_to_end(region)
@@ -356,7 +356,8 @@ class Outbox:
     def rewind(self, limit_ms: int) -> None:
         """Reset the outbox's timestamps to the wall clock if they are later than ``limit_ms``.
 
-        Pass a time in the future. Any later timestamp must come from a clock that was ahead.
+        This undoes the effect of a clock that was ahead. ``limit_ms`` must be in the future, so
+        that no correct timestamp exceeds it.
         """
         if self._last_timestamp_ms <= limit_ms:
             return

@@ -91,7 +91,7 @@ class _Presence:
 
     @property
     def floor_ms(self) -> int:
-        """UUIDv7 ids with a timestamp up to this one may exist, so they need a disk lookup."""
+        """The UUIDv7 timestamp up to which this filter cannot prove that an id is absent."""
         return int.from_bytes(self._max_id_needing_lookup[:_TIMESTAMP_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
@@ -156,7 +156,11 @@ class _Presence:
         self._new_generation, self._old_generation = set(), self._new_generation
 
     def add_stored(self, document_id: bytes) -> None:
-        """Add a stored id to the Bloom filter, unless it is a UUIDv7 with a plausible timestamp."""
+        """Add the id of an existing record to the Bloom filter.
+
+        UUIDv7 ids are skipped, because their timestamps already show whether they may exist. The
+        exception is an id whose timestamp is implausibly far in the future (rule 5).
+        """
         if document_id[6] >> 4 == _TIME_ORDERED_UUID_VERSION:
             if document_id <= self._last_plausible_id:
                 return

@@ -57,7 +57,10 @@ class Quarantine:
             after = copies[-1].document_id
 
     def add(self, document_id: bytes, encoded: bytes) -> None:
-        """Quarantine a copy in the current batch, unless the document already has one."""
+        """Quarantine a copy of a document, unless one is already in quarantine.
+
+        The write joins the current batch.
+        """
         if self._engine.latest(quarantine_key(document_id)) is None:
             self._put(document_id, self._clock.wall_ms(), State.ASKED, encoded)
             self.counts[State.ASKED] += 1
@@ -101,7 +104,10 @@ class Quarantine:
 
 
 def _decode_copy(value: bytes) -> tuple[int, State, bytes]:
-    """Return (held_at_ms, state, encoded record) from a stored value. Raises CorruptBlock."""
+    """Split a stored row into the time of quarantine, the state and the encoded record.
+
+    Raises CorruptBlock.
+    """
     held_at_ms, state = _COPY_HEADER.unpack_from(value)
     if state not in (State.ASKED, State.ORPHAN):
         raise CorruptBlock(f"a quarantined copy has the invalid state {state}")

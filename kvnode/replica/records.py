@@ -362,8 +362,8 @@ class RecordStore:
     def restore(self) -> bool:
         """Load the totals and the Merkle trees from the database.
 
-        Returns False if the trees do not match their stored total (rule 3). The caller must then
-        run ``rebuild``.
+        Returns False if the XOR of the trees' digests does not match the stored value (rule 3). The
+        caller must then run ``rebuild``.
 
         Raises:
             CannotStart: The database was written with another bucket duration, so its bucket
@@ -417,12 +417,12 @@ class RecordStore:
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
-        """Set the latest plausible id timestamp, for the filter that avoids disk lookups.
+        """Tell the in-memory id filter which id timestamps are implausibly far in the future.
 
-        A stored id with a timestamp after ``horizon_ms`` can force a disk lookup for every create
-        (``kvnode.replica.presence``). In that case this method starts a new scan of all ids, and
-        returns True. The caller must then wait until all writes are durable before it calls
-        ``scan_next_id_page``.
+        The filter saves disk lookups (``kvnode.replica.presence``). One stored id with a timestamp
+        after ``horizon_ms`` can defeat it for every create. In that case this method starts a new
+        scan of all ids, and returns True. The caller must then wait until all writes are durable
+        before it calls ``scan_next_id_page``.
         """
         if self._is_rescanning_future_ids:
             return False

@@ -7,8 +7,8 @@ Rules
 3. Related changes, such as a record and its hint, are made without an ``await`` between them, so
    they are committed in one batch.
 4. A node reports a document as "absent" only if it owns the partition and the lookup succeeded. It
-   reports "unknown" if the record is corrupt, if the partition is fenced, or if it is not an owner
-   and has no hint.
+   reports "unknown" if the record is corrupt or the partition is fenced (rule 6). So does a node
+   that does not own the partition and has no hint.
 5. A copy that may belong to a purged document is not merged. It is quarantined durably until the
    document's owners have been consulted (``kvnode.replica.lifecycle``).
 6. A *fenced* partition is out of service until it is rebuilt. It accepts only *vouched* records:
@@ -222,10 +222,10 @@ class Replica:
     def record_from_hints(self, partition: int, document_id: bytes) -> bytes | None:
         """Return a document's record as merged from this node's hints, or None.
 
-        Returns None if the document may have been purged. A hint normally prevents a purge, but not
-        if this node was unresponsive for longer than the tombstone retention. The node cannot
-        always detect such an outage, so hints older than the retention are ignored. Raises
-        CorruptRecord.
+        Returns None if the document may have been deleted and its tombstone purged. A pending hint
+        normally blocks that purge. But the other nodes purge anyway once this node has been
+        unresponsive for longer than the tombstone retention. The node cannot always detect such an
+        outage, so hints older than the retention are ignored. Raises CorruptRecord.
         """
         held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
         hint = self.hints.merged_record(document_id, held_after_ms)
@@ -255,8 +255,8 @@ class Replica:
         """Verify and merge (id, record) pairs, and call ``done`` once the result is durable.
 
         ``done`` receives a mapping with an entry for each record that was not stored as sent. The
-        same mapping is also returned at once. A large batch takes several commits, and until a
-        record's turn comes the mapping lists it as Overloaded.
+        same mapping is also returned at once. A large batch takes several commits. Records that are
+        still waiting to be merged appear in the mapping as Overloaded.
 
         Args:
             sender_purged: The sender's purge mark, if it has compared the partition with this node.
@@ -340,8 +340,8 @@ class Replica:
     ) -> bytes | None:
         """Merge a verified record into the stored one.
 
-        The caller must have called ``require_write_capacity``. The result must not leave this node
-        before ``when_durable`` has called back.
+        The caller must have called ``require_write_capacity``. It must not send the result to a
+        client or a peer before ``when_durable`` has called back.
 
         Args:
             vouched: Whether the record comes from an owner that has compared this partition with
@@ -702,11 +702,11 @@ class Replica:
         self._engine.barrier(partial(done, voted, stored))
 
     def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
-        """Vote for each record in ``pairs`` as the winning body for its idempotency key.
+        """Vote that each record in ``pairs`` should be the one stored for its idempotency key.
 
-        Returns the positions of the records that did not get the vote, for example because their
-        document already exists. The votes must not leave this node before they are durable. If this
-        raises Overloaded, no vote was cast.
+        Returns the positions of the records that did not get this replica's vote, for example
+        because their document already exists. The caller must not report the votes to another node
+        before they are durable. If this raises Overloaded, no vote was cast.
         """
         self.require_write_capacity()
         contested = []

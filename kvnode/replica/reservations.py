@@ -6,9 +6,10 @@ tombstone with CONSUME, or gives up with RELEASE.
 Rules
 -----
 1. A replica reserves a document for one take at a time, and only while it has no tombstone for it.
-2. A replica votes for a take if its reservation has lasted until the tombstone is durable. Every
-   later RESERVE then finds the tombstone, so a replica votes for at most one take of a document. It
-   does not matter which message brought the tombstone: read repair may be faster than CONSUME.
+2. A replica votes for a take if the take still holds its reservation when the tombstone becomes
+   durable. Every later RESERVE then finds the tombstone, so a replica votes for at most one take of
+   a document. It does not matter which message brought the tombstone: read repair may be faster
+   than CONSUME.
 3. Reservations are kept in memory and expire with their request. Losing one can cost a vote, but
    can never produce a second one.
 4. A replica reserves or votes only if its partition is not fenced, has a lease, and is not on

@@ -15,8 +15,8 @@ Rules
 3. Dropping a record also marks the Merkle trees. An old digest may cover just one record, whose
    content could then be guessed from it.
 4. A mark is removed only by a rewrite that started after the slot's last drop.
-5. Earlier releases set no marks. So at each start the node stores its start count (incarnation). If
-   the previous run did not do so, every slot is marked.
+5. Earlier releases set no marks. To detect them, this module stores the node's start count
+   (incarnation) at each start. If the previous run's count is missing, every slot is marked.
 """
 
 from collections.abc import Iterable

@@ -9,9 +9,10 @@ Rules
 1. The old database's content is merged into the live one, just as a replica merges records from
    peers. The process can therefore be interrupted at any time and repeated.
 2. No set-aside file is modified. LevelDB opens a copy, in which the tables are hard links.
-3. If other nodes have purged since, a document that only the old database has may have been among
-   the purged ones. It is quarantined until its replicas have been consulted. A tombstone in the old
-   database is kept even if its bucket is purged, because no other node may know of it.
+3. Other nodes may have purged tombstones in the meantime. A document that exists only in the old
+   database may then have been deleted, so it is quarantined until its replicas have been consulted.
+   A tombstone in the old database is kept even if its bucket is purged, because no other node may
+   know of it.
 4. The new database was fenced because it was empty. After the merge, its partitions are unfenced. A
    partition stays fenced if it was fenced in the old database, if other nodes have purged since, if
    the layout or the region's state has changed, or if the node no longer owns it
@@ -70,8 +71,9 @@ from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
-#: For each key prefix, a function that chooses between the new and the old row. The earlier vote
-#: stands, and operator-managed values start with an increasing number.
+#: For each key prefix, a function that chooses between the new and the old row. For votes, the old
+#: row wins. Access entries and region states start with an increasing number, so the greater row
+#: wins.
 _ROW_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
     VOTE_PREFIX: lambda _, old: old,
     ACCESS_PREFIX: max,

@@ -7,11 +7,11 @@ Rules
 1. A replica votes for the first body that it sees, and does not change its vote while the key's
    document may exist. Otherwise two bodies could both be elected.
 2. A vote is dropped when its document is removed, so that the key can be reused.
-3. An obsolete record may arrive, or be removed, after the next election for its key has started. A
-   vote is therefore kept if that next election may have counted it. An election counts a vote only
-   if the replica has no record for the key. A second row stores the time at which the vote was last
-   counted. A vote without that row, such as one from an older release, belongs to the obsolete
-   document.
+3. A key may be reused while its old, obsolete record is still arriving or being removed. Dropping
+   the vote at that point could disturb the new election, so a vote is kept if the new election may
+   have counted it. An election counts a vote only if the replica has no record for the key. A
+   second row stores the time at which the vote was last counted. A vote without that row, such as
+   one from an older release, belongs to the obsolete document.
 4. A vote is a fingerprint of the content, so it is dropped as soon as its document is erased. From
    then on, the tombstone decides every election.
 5. The votes of a partition that has moved away are dropped, because deletes no longer reach them.
@@ -44,8 +44,9 @@ class Votes:
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
         """Vote for the body with ``fingerprint``, unless this replica has already voted.
 
-        Returns the fingerprint that this replica voted for, now or earlier. If ``counts`` is true,
-        the current time is stored as the vote's last use in an election (rule 3).
+        Returns the fingerprint that this replica voted for, now or earlier. Pass ``counts=True`` if
+        the coordinator will count this vote. The current time is then stored with the vote
+        (rule 3).
         """
         key = vote_key(document_id)
         voted = self._engine.latest(key)
@@ -79,10 +80,10 @@ class Votes:
         return False
 
     def delete_vote(self, document_id: bytes, until_ms: int) -> bool:
-        """Delete the vote for a removed or erased document, and return whether one was deleted.
+        """Delete the idempotency vote of a removed or erased document. Returns whether it did.
 
-        A vote that an election used after ``until_ms`` is kept, because it belongs to the next
-        document with the same key.
+        A vote that was counted after ``until_ms`` is kept, because it belongs to the next document
+        with the same idempotency key.
         """
         if creation_time_ms(document_id):
             # The id is not derived from a key, so it has no vote.

@@ -20,7 +20,7 @@ from kvnode.topology.rings import Rings
 
 
 class Watermarks:
-    """Tracks the time up to which writes from each other region, and node, have arrived here."""
+    """Tracks, for each remote region and node, the time up to which its writes have arrived."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self.regions = rings.other_regions(node)
@@ -54,7 +54,7 @@ class Watermarks:
             reported_ms[node] = max(reported_ms[node], watermark_ms)
 
     def update_region(self, reported: RegionWatermark) -> None:
-        """Record the watermark that another region has computed over all of its nodes.
+        """Record a remote region's combined watermark, which is the minimum over all its nodes.
 
         It is ignored if it is based on an outdated layout.
         """
@@ -87,7 +87,7 @@ class Watermarks:
         return tuple(self._region_watermarks.values())
 
     def of(self, region: str) -> int:
-        """Return a region's watermark in Unix milliseconds."""
+        """Return the time (Unix ms) up to which a region's writes have arrived here."""
         return max(min(self._reported_ms[region].values()), self._combined_watermark_ms(region))
 
     def _combined_watermark_ms(self, region: str) -> int:

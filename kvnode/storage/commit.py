@@ -13,9 +13,9 @@ Rules
    several clients' writes. A single client is therefore never delayed. A large batch of creates is
    not delayed either, because it has already waited.
 3. Commits for which no client waits start at least DEFERRED_COMMIT_INTERVAL_S apart, at any load. A
-   replica whose copy is not needed for the write quorum (W) can thus put more records under one
-   fsync. With three nodes and 32 connections at W=1, the fsyncs of the two other replicas were half
-   of the cost of a create.
+   replica whose copy is not needed for the write quorum (W) can thus write more records per fsync.
+   With three nodes and 32 connections at W=1, the fsyncs of the two other replicas were half of the
+   cost of a create.
 4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
    ``get`` reads the database, and never sees a value that a crash could lose.
 5. A *barrier* is a callback that fires when all earlier writes are durable. Barriers fire in order.
@@ -48,7 +48,7 @@ Changes = dict[bytes, bytes | None]
 #: event loop's timers resolve milliseconds.
 COMMIT_INTERVAL_S: Final = 0.002
 DEFERRED_COMMIT_INTERVAL_S: Final = 0.008
-#: How long after a commit with several callers more writes are expected.
+#: After concurrent load was last observed, more writes are expected for this long.
 _CONCURRENCY_WINDOW_S: Final = 0.02
 #: A batch of this size is committed without a pause.
 _IMMEDIATE_COMMIT_BYTES: Final = 256 * 1024
@@ -161,16 +161,16 @@ class Engine(ABC):
         """Stop any throttling and any wait for free space, so that shutdown is not delayed."""
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
-        """Call ``done`` once all writes so far are durable, without waiting on a full disk.
+        """Call ``done`` once all writes so far are durable, or earlier if the disk is full.
 
-        If the disk is full, ``note`` is saved outside the database in place of the writes
-        (``kvnode.storage.notes``). The note must describe all changes that ``done`` relies on. Pass
-        None if there are no such changes.
+        On a full disk the writes cannot be committed. The engine then saves ``note``, a few bytes
+        outside the database (``kvnode.storage.notes``), and calls ``done``. The note must describe
+        all changes that ``done`` relies on. Pass None if there are no such changes.
         """
         del note
         self.barrier(done)
 
-    def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - the same
+    def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - optional
         """Replay the changes that were saved outside the database (as notes) on a full disk.
 
         ``put`` is called with the content of each note of this ``kind``. It must add that change to

@@ -166,7 +166,10 @@ def build_write_batch(database: Any, changes: Changes, *, sync: bool) -> Any:  #
 
 
 def create_database(directory: Path, first: Changes) -> None:
-    """Durably create a database with the rows ``first``. Raises CannotStart if one exists."""
+    """Durably create a database whose initial rows are ``first``.
+
+    Raises CannotStart if a database already exists there, or if it cannot be created.
+    """
     if _has_database(directory):
         msg = f"cannot create a database in {directory}: it already contains one"
         raise CannotStart(msg)

@@ -6,8 +6,8 @@ The start count is the node's incarnation in ``kvnode.topology.membership``. It 
 durably before the node contacts any peer. Each incarnation also has a random id, and the disk keeps
 the ids of all incarnations (``kvnode.replica.cluster_state``).
 
-The row starts with the cluster's format number as this node knows it (``kvnode.topology.formats``),
-so raising the number also locks out releases that do not support it.
+The identity row starts with the cluster's format number (``kvnode.topology.formats``). Once that
+number is raised, releases that do not support it refuse to open the database.
 """
 
 from collections.abc import Callable

@@ -66,7 +66,10 @@ def vote_key(document_id: bytes) -> bytes:
 
 
 def vote_time_key(document_id: bytes) -> bytes:
-    """Return the database key that stores when a document's idempotency vote was last counted."""
+    """Return the database key for the time when an election last counted a document's vote.
+
+    Replicas vote on which body is stored for an idempotency key (``kvnode.replica.votes``).
+    """
     return vote_key(document_id) + b"t"
 
 
@@ -99,9 +102,10 @@ def hint_target_of(hint_key: bytes) -> NodeId:
 
 
 def hint_id_tails_between(target: NodeId, start: bytes, stop: bytes) -> range:
-    """Return the range of id tails that hints for ``target`` can have between two keys.
+    """Return which document ids the hints for ``target`` in a key range can have.
 
-    A tail is the last 16 bits of a document id, which determine its partition.
+    The result is a range of tails. A tail is the last 16 bits of a document id, which determine its
+    partition.
     """
     prefix = hint_prefix(target)
     tail_at = slice(len(prefix), len(prefix) + 2)

@@ -200,7 +200,8 @@ class LevelDBEngine(Engine):
         LevelDB's ``CompactRange`` reports no errors and may leave old values on disk (1.23,
         db_impl.cc), so each step is checked and repeated:
 
-        1. Its flush is skipped if LevelDB batches the flush request with a concurrent write.
+        1. ``CompactRange`` does not flush the write buffer if LevelDB batches the flush request
+           with a concurrent write.
         2. A flush writes all versions of a key into one table, and the deepest level is rewritten
            only where a table from above overlaps it. To create such an overlap, one key of each
            table is written again.
@@ -437,8 +438,8 @@ class LevelDBEngine(Engine):
             if note is not None and write_note(self._directory, note):
                 self._remove_when_durable(note)
         except OSError as error:
-            # Exit, because peers cannot start while they wait for this node, but can start without
-            # it.
+            # Exit. Peers can start while this node is down, but not while they wait for its
+            # response.
             super().finished(error)
         else:
             self._loop.call_soon(done)
@@ -461,8 +462,8 @@ def _tune_malloc() -> None:
     """Make glibc map a thread's whole heap up front, instead of growing it page by page.
 
     LevelDB allocates memory for each record separately, in the writer thread. By default a thread's
-    heap grows by one page per system call, which took 3 % of the CPU time of a write. Untouched
-    memory stays free.
+    heap grows by one page per system call, which took 3 % of the CPU time of a write. Mapped pages
+    use no physical memory until they are touched.
 
     Setting M_TOP_PAD stops glibc from raising M_MMAP_THRESHOLD automatically, so that is set too.
     Below that threshold, freed memory is reused without a system call.

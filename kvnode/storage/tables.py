@@ -35,7 +35,7 @@ def live_tables(database: Any) -> list[Table]:  # noqa: ANN401
 
 
 def file_numbers(directory: Path, suffix: str) -> frozenset[int]:
-    """Return the numbers in the names of LevelDB's files with ``suffix``, even obsolete files.
+    """Return the numbers of all LevelDB files with ``suffix``, including obsolete files.
 
     Raises OSError.
     """

@@ -18,8 +18,8 @@ Rules
    so later records of the same batch may be intact.
 2. Otherwise the log is *corrupt*. A valid batch after the invalid one was written later, so the
    invalid one was once intact. The log is also corrupt if flipping a single bit or changing the
-   length makes the batch valid. A bit in a sector that appears never to have been written does not
-   count.
+   length makes the batch valid. The exception is a bit in a sector of zeros, because that sector
+   may never have been written.
 3. A last batch with more extensive corruption cannot be distinguished from a torn one.
 
 Source: LevelDB 1.23, doc/log_format.md, db/log_reader.cc and db/version_edit.cc. The formats are
@@ -188,8 +188,8 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
     Each payload bit changes the CRC in a unique way, independently of the other bits, so the
     difference between the stored and the computed CRC identifies the bit.
 
-    A bit in a sector of zeros does not count. That sector may never have been written, and may have
-    been meant to hold just one set bit.
+    Returns False if the bit lies in a sector of zeros. The intended content of that sector may have
+    had a single 1 bit, so the cause could be a torn write rather than corruption.
     """
     crc, length, _ = _RECORD_HEADER.unpack_from(block, position)
     end = position + _RECORD_HEADER.size + length

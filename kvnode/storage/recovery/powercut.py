@@ -14,9 +14,10 @@ Rules
    never acknowledged, because its fsync never returned. No later batch exists, because it would
    have waited for that fsync.
 2. If batches are not synced individually (``storage.fsync`` is "interval" or "os"), several may
-   have been in flight, in two logs. The first one that is torn or lacks a sector is truncated along
-   with all later ones, so that no write survives without its predecessors. For the same reason, the
-   newer log is emptied if the older one is intact but its sequence numbers end too early.
+   have been in flight, in two logs. The log is truncated at the first batch that is torn or lacks a
+   sector. All later batches are dropped too, so that no write survives without its predecessors.
+   For the same reason, the newer log is emptied if there is a gap between the two logs' sequence
+   numbers.
 3. The last edit in the manifest may be torn. It is truncated if the files listed by the earlier
    edits all still exist. LevelDB deletes files only after it has synced an edit, so a missing file
    shows that the edit was once intact.
@@ -132,7 +133,7 @@ def _is_torn_write(broken: InvalidBatch, *, is_last: bool, synced: bool) -> bool
 
 
 def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
-    """Return whether no sequence numbers are missing between ``log`` and ``later[0]``."""
+    """Return whether the next log, ``later[0]``, continues ``log`` without missing writes."""
     if not later:
         return True
     before, after = sequence_range_of(log.read_bytes()), sequence_range_of(later[0].read_bytes())

@@ -82,7 +82,10 @@ def mark_corrupt(directory: Path, reason: str) -> None:
 
 
 def has_unrecovered_database(directory: Path) -> bool:
-    """Return whether the directory still holds a replaced database that was not recovered."""
+    """Return whether ``directory`` holds an old database whose data was never recovered.
+
+    An old database is one that was moved to a subdirectory because it seemed corrupt.
+    """
     return any(
         not (aside / RECOVERED_MARKER_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*")
     )

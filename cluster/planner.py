@@ -29,10 +29,15 @@ DEFAULT_ZONE_COUNT: Final = 3
 REGION_NAMES: Final = "abcdefgh"
 #: The minimum number of partitions per node. Each partition has several replicas.
 _PARTITIONS_PER_NODE: Final = 2.5
-#: The offsets from PORT_BASE of the load balancer's ports and of the first region's ports.
+#: The offsets from the port base of the load balancer's ports and of the first region's ports.
 _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 #: The minimum distance between the ports of two regions, and of two kinds of listener.
 _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
+
+
+def describe_up_option(name: str) -> str:
+    """Name a parameter such as ``port_base`` for users of both ``stele up`` and ``make up``."""
+    return f"--{name.replace('_', '-')} ({name.upper()} for `make up`)"
 
 
 def plan_cluster(
@@ -45,18 +50,24 @@ def plan_cluster(
     regions and between kinds of port grow if there are too many nodes for them.
     """
     if not 1 <= regions <= REGIONS_MAX:
-        raise UsageError(f"REGIONS={regions}: a cluster has 1 to {REGIONS_MAX} regions.")
+        raise UsageError(
+            f"a cluster can have 1 to {REGIONS_MAX} regions, not {regions}. "
+            f"Change {describe_up_option('regions')}."
+        )
     nodes_max = NODES_MAX // regions
     if not 1 <= nodes <= nodes_max:
         explanation = "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
-        raise UsageError(f"NODES={nodes}: a region has 1 to {nodes_max} nodes{explanation}.")
+        raise UsageError(
+            f"a region can have 1 to {nodes_max} nodes, not {nodes}{explanation}. "
+            f"Change {describe_up_option('nodes')}."
+        )
     block = _round_up(nodes + 1, _REGION_PORT_STRIDE)
     listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORT_STRIDE)
     highest = PORT_MAX - (2 * listener_offset + _NODE_PORT_OFFSET + block * (regions - 1) + nodes)
     if not 1 <= port_base <= highest:
         raise UsageError(
-            f"PORT_BASE={port_base}: {regions} x {nodes} nodes need a port base from 1 to "
-            f"{highest}."
+            f"{regions} x {nodes} nodes need a port base from 1 to {highest}, not {port_base}. "
+            f"Change {describe_up_option('port_base')}."
         )
     first = port_base + _NODE_PORT_OFFSET
     members = [

@@ -28,7 +28,7 @@ from cluster.local import balancer, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
 from cluster.local.survey import check_databases_exist, never_ready_reason
-from cluster.planner import node_number, plan_cluster
+from cluster.planner import describe_up_option, node_number, plan_cluster
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import apply_config_file
 from kvnode.config.commands import quote_path
@@ -72,7 +72,7 @@ def up(
             edge = edge_ports(settings) if balancer.find_envoy() else ()
             processes.check_ports_free(
                 [*node_ports(settings.node), *redis_ports(settings, settings.node), *edge],
-                "choose other ports with --port-base N",
+                f"choose other ports with {describe_up_option('port_base')}",
             )
             with console.status(f"creating {len(settings.node)} databases"):
                 initialise = partial(startup.initialise_nodes, var, settings.node)
@@ -234,7 +234,7 @@ def _check_matches_existing(
         "port_base": first.http_port - 100 - node_number(first.id),
     }
     mismatches = [
-        f"{name.upper()}={value}, not {given[name]}"
+        f"{describe_up_option(name)} set to {value}, not {given[name]}"
         for name, value in actual.items()
         if given[name] not in (None, value)
     ]

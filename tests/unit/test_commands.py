@@ -209,6 +209,15 @@ def test_config_check_names_the_invalid_key(tmp_path, capsys):
     assert (said, found["sound"], reason in found["reason"]) == ("", False, True)
 
 
+def test_up_names_the_options_that_differ_from_an_existing_cluster(tmp_path, capsys):
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    options = ("--nodes", "5", "--regions", "2", "--port-base", "9000")
+    error = stele(capsys, "up", *options, "--var", str(tmp_path), exit_code=1)[1]
+    assert "--nodes (NODES for `make up`) set to 3, not 5" in error
+    assert "--regions (REGIONS for `make up`) set to 1, not 2" in error
+    assert "--port-base (PORT_BASE for `make up`) set to 8000, not 9000" in error
+
+
 def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
     context = SimpleNamespace(params={"var": tmp_path})
     assert complete_node(context, "") == []

@@ -312,17 +312,17 @@ def test_nodes_on_different_loopback_addresses_may_use_the_same_port(tmp_path, h
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        ({"nodes": 0}, "NODES=0: a region has 1 to 1000 nodes."),
-        ({"nodes": 334, "regions": 3}, "NODES=334: a region has 1 to 333 nodes, because"),
-        ({"regions": 0}, "REGIONS=0: a cluster has 1 to 8 regions."),
-        ({"regions": 9}, "REGIONS=9: a cluster has 1 to 8 regions."),
-        ({"port_base": 63_433}, "PORT_BASE=63433: 1 x 3 nodes need a port base from 1 to 63432."),
-        ({"port_base": 63_333, "regions": 2}, "a port base from 1 to 63332."),
-        ({"port_base": 0}, "PORT_BASE=0: 1 x 3 nodes need a port base from 1 to 63432."),
+        ({"nodes": 0}, "1 to 1000 nodes, not 0. Change --nodes (NODES for `make up`)."),
+        ({"nodes": 334, "regions": 3}, "1 to 333 nodes, not 334, because"),
+        ({"regions": 0}, "1 to 8 regions, not 0."),
+        ({"regions": 9}, "1 to 8 regions, not 9. Change --regions (REGIONS for `make up`)."),
+        ({"port_base": 63_433}, "1 x 3 nodes need a port base from 1 to 63432, not 63433."),
+        ({"port_base": 63_333, "regions": 2}, "a port base from 1 to 63332, not 63333."),
+        ({"port_base": 0}, "not 0. Change --port-base (PORT_BASE for `make up`)."),
     ],
 )
 def test_invalid_cluster_size_or_port_is_rejected_with_the_arguments_name(arguments, complaint):
-    """The words are those of the command line, because that is where they were typed."""
+    """The user typed either an option of ``stele up`` or a variable of ``make up``."""
     with pytest.raises(UsageError, match=re.escape(complaint)):
         plan(**arguments)
 

@@ -23,8 +23,8 @@ Rules
    anything else. A mistyped VAR must not destroy a home directory.
 3. Commands that change VAR take a lock on the directory. The kernel releases the lock even if the
    command is killed.
-4. Processes on other hosts are not started or stopped from here. ``require_local`` prints the
-   command to use instead.
+4. Processes on other hosts are not started or stopped from here. ``require_local`` raises an error
+   that explains what to do instead.
 """
 
 import fcntl
@@ -195,20 +195,18 @@ class ClusterDirectory:
         finally:
             draft.unlink(missing_ok=True)
 
-    def require_local(self, command: str) -> None:
+    def require_local(self, advice: str) -> None:
         """Raise UsageError if the nodes run on other hosts.
 
-        The error message explains how to run ``command`` on those hosts.
+        ``advice`` ends the error message, and explains what to do instead.
         """
         if self.is_remote:
-            raise UsageError(
-                f"the nodes of {self.root} run on other hosts. Use {self.command(command)} instead."
-            )
+            raise UsageError(f"the nodes of {self.root} run on other hosts. {advice}")
 
     @contextmanager
     def locked(self, *, create: bool = False) -> Iterator[None]:
         """Lock a local cluster against other commands. With ``create``, create its directory."""
-        self.require_local("stele restart NODE")
+        self.require_local("This command works only on a local cluster.")
         if create:
             # If this fails, ``files_locked`` reports the error.
             with suppress(OSError):

@@ -169,7 +169,8 @@ def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready
 def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> list[str]:
     """Resolve NODE arguments. Raises UsageError for an unknown name or a remote cluster."""
     names = directory.resolve_process_names(call.var, nodes)
-    call.var.require_local(f"stele {verb} {' '.join(nodes)}")
+    remote_command = call.var.command(f"stele {verb} {' '.join(nodes)}")
+    call.var.require_local(f"Use {remote_command} instead.")
     return names
 
 

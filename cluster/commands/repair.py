@@ -233,6 +233,10 @@ def _recover_databases(call: Invocation) -> None:
     The old records are merged with the data stored since then, and nothing is deleted.
     """
     var, console, settings = call.var, call.console, call.settings
+    var.require_local(
+        "To recover a document, pass its id. To recover a node's database, stop the node, and run "
+        "`python -m kvnode.storage` with --take-back on its host."
+    )
     recoverable = {
         node.id: directories
         for node in settings.node

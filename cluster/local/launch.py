@@ -59,6 +59,7 @@ def up(
 
     On any error, the processes that this call started are stopped again.
     """
+    var.require_local(f"Start each host's nodes with {var.command('stele start NODE')}.")
     with interruptible(), var.locked(create=True):
         if var.has_cluster():
             settings = var.settings()
@@ -99,6 +100,7 @@ def up(
 
 def run(var: ClusterDirectory, console: Console) -> int:
     """Supervise a local cluster in the foreground, and return the exit code."""
+    var.require_local("Pass a host's node file instead, and run this command on that host.")
     with var.locked():
         settings = var.settings()
         if processes.lock_holder(var.supervisor_lock_file):
@@ -194,6 +196,7 @@ def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill:
 
 def down(var: ClusterDirectory, console: Console) -> None:
     """Stop all processes of a local cluster. Works without a valid cluster file."""
+    var.require_local(f"Stop each host's nodes with {var.command('stele stop NODE')}.")
     with var.locked():
         running = processes.running(var)
         if not running and not var.names_with_pid_file():
@@ -209,6 +212,9 @@ def clean(var: ClusterDirectory, console: Console) -> None:
     if not var.root.exists():
         print_text(console, f"there is no {var.root}, so there is nothing to remove")
         return
+    var.require_local(
+        f"For each host, run {var.command('stele stop NODE')}, then delete its data directory."
+    )
     with var.locked():
         var.check_not_mounted()
         with interruptible("nothing was removed"):

@@ -256,7 +256,7 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
     ("typed", "says"),
     [
         (("stop", "a2"), "`ssh root@10.0.0.2 systemctl stop stele` instead"),
-        (("up",), "`ssh root@HOST systemctl restart stele` instead"),
+        (("up",), "`ssh root@HOST systemctl start stele`."),
         (("logs", "a1"), "`ssh root@10.0.0.1 journalctl -u stele -n 20`, or"),
         (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
     ],
@@ -307,6 +307,27 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
     assert var.command("stele logs a1") == "`ssh root@10.0.0.1 journalctl -u stele -n 20`"
     with pytest.raises(UsageError, match="has no node a9"):
         nodes_by_name(var, ["a9"])
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("up --var", "`ssh root@HOST systemctl start stele`"),
+        ("down --var", "`ssh root@HOST systemctl stop stele`"),
+        ("clean --var", "`ssh root@HOST systemctl stop stele`, then delete its data directory"),
+        ("run", "Pass a host's node file"),
+        ("recover --var", "--take-back"),
+        ("restart a2 --var", "`ssh root@10.0.0.2 systemctl restart stele`"),
+    ],
+)
+def test_local_commands_give_their_own_advice_for_a_remote_cluster(
+    tmp_path, capsys, command, advice
+):
+    settings, hosts = plan(ID, THREE)
+    create(tmp_path / "prod", settings, hosts, SECRET)
+    error = stele(capsys, *command.split(), str(tmp_path / "prod"), exit_code=2)[1]
+    assert "run on other hosts" in error
+    assert advice in error
 
 
 def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):

@@ -43,7 +43,7 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_short_text(new: NewDocument) -> bool:
-    """Whether a document is text of at most 2 KiB, without attributes or the exclusive flag.
+    """Whether a document is text of at most 2 KiB, with no attributes and ``exclusive`` unset.
 
     Such a document fits version 1 of the record format. The native core builds only that version.
     """

@@ -21,9 +21,10 @@ Rules
    lists the document as deleted, no replica is read. If it lists the document as live, additional
    replicas are read only if the first ones lack it.
 7. A conditional delete reads first. A delete is irreversible, so that read needs a majority of the
-   replicas at any consistency level: a single replica may lack the document, or hold content that
-   is about to lose a key conflict. If the document is already deleted but its content matches the
-   condition, the delete succeeds again. A client can therefore retry after a lost response.
+   replicas at any consistency level. A single replica may lack the document, or its content may be
+   about to be replaced by a concurrent create with the same key. If the document is already deleted
+   but its content matches the condition, the delete succeeds again. A client can therefore retry
+   after a lost response.
 8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
 9. A take returns a document to at most one caller, and erases it. It ignores the request's
    consistency level, because only a majority of the replicas can choose that caller.
@@ -93,7 +94,7 @@ from kvnode.topology.settings import ClusterSettings, resolve_quorum
 from kvnode.tracing import CURRENT
 from kvnode.work import run_concurrently
 
-#: A document to create, with the session and the origin of its request.
+#: A document to create, with its request's session and log fields.
 _CreateItem = tuple[NewDocument, Session, Origin]
 _new_document_of_item: Final = itemgetter(0)
 
@@ -412,7 +413,7 @@ class DocumentService:
         built: list[tuple[DocumentId, Create]],
         stored: Sequence[Result],
     ) -> list[Created | StoreError]:
-        """Convert a batch's write results to ``Created``, update the sessions, and log creates."""
+        """Build the result of each create in a stored batch, add it to its session, and log it."""
         events, now_ms = self._events, self._wall_ms()
         results: list[Created | StoreError]
         if isinstance(stored, UniformResults):
@@ -656,7 +657,7 @@ class DocumentService:
 
 
 def _to_create_result(built: tuple[DocumentId, Create], result: Result) -> Created | StoreError:
-    """Convert the result of writing a new document to ``Created``, unless it is an error."""
+    """Convert a successful write of a new document to ``Created``. Return an error unchanged."""
     if not isinstance(result, Stored):
         return result
     # If the key was used before, the stored create is the original document.

@@ -14,8 +14,8 @@ Rules
    seen the deletion, no read returns the document again.
 3. Once a deleted document is purged, however, its idempotency key may create a new one. A document
    counts as new if it was created after the entry's ``until_ms``, and then it replaces the deleted
-   one in the token. Clocks differ by at most ``clock_skew_ms``, so a document's creation time can
-   be at most that much later than the time of its deletion.
+   one in the token. ``until_ms`` allows for clock skew: a document's creation time can appear to be
+   up to ``clock_skew_ms`` later than its deletion.
 4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
    ids under which a tenant's documents are stored.
 5. A client may use one session for several tenants, because their document ids differ.
@@ -81,7 +81,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return SeenCreate(self.created_at_ms, self.checksum_prefix, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
-        """Whether a replica's ``record`` is older than the live document that the client saw."""
+        """Whether the client has seen a live document that is newer than a replica's ``record``."""
         seen_create = self.seen_create
         return seen_create is not None and not seen_create.is_satisfied_by(record)
 
@@ -146,9 +146,9 @@ class Session(msgspec.Struct, gc=False, eq=False):
     entries never evicts the token's entries during the request.
     """
 
-    #: The encoded entries from the client's token (``received``) and from this request's results
-    #: (``noted``), each newest first.
+    #: The encoded entries from the client's token, newest first.
     received: bytes = b""
+    #: The encoded entries for this request's results, newest first ("noted" in the native core).
     noted: bytes = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:

@@ -11,8 +11,8 @@ Rules
 3. The header includes the content's SHA-256, and a fingerprint that covers the attributes. Records
    with equal headers are therefore equal, and ``header_of`` is a short and exact digest.
 4. EXPIRING and DELETED records are grouped into time buckets by their expiry or purge time. A
-   bucket is removed from disk, and excluded from anti-entropy, as a whole. Replicas that remove the
-   same records at different times therefore do not repair each other.
+   bucket is removed from disk, and excluded from anti-entropy, as a whole. If one replica removes a
+   bucket earlier than another, repair therefore does not copy the records back.
 5. An EXPIRING bucket is obsolete once its end has passed on every clock. No coordination is needed,
    because any stale copy expires by itself.
 6. A DELETED bucket is obsolete only once the replicas have agreed to purge the partition's

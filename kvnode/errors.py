@@ -107,7 +107,7 @@ class KeyReused(StoreError):
 
 
 class Contested(StoreError):
-    """A replica did not vote for a create, so its idempotency key needs a separate voting round."""
+    """A replica did not vote for this request body in the election for its idempotency key."""
 
     code = "contested"
     retryable = True

@@ -12,9 +12,9 @@ Rules
    layout itself.
 2. Partitions that this node gains are *fenced*: they serve no reads until they are rebuilt. The
    node may still have old records of them, which can differ from the current replicas' records.
-3. A partition that this node loses is marked as fenced if it was not readable at that moment,
-   because it was fenced or its lease had expired. Its records may be outdated, so they are handed
-   over as hints, which the receiver checks (``kvnode.services.layout.transfer``, rule 5).
+3. This node may lose a partition while that partition is fenced or its lease has expired. The
+   partition is then marked as fenced, because its records may be outdated. They are handed over as
+   hints, which the receiver checks (``kvnode.services.layout.transfer``, rule 5).
 """
 
 import asyncio

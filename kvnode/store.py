@@ -30,7 +30,7 @@ BATCH_RECORDS_MAX: Final = 64
 
 
 class ReadOptions(msgspec.Struct, frozen=True):
-    """The options of a read. The deadline is separate, so that requests can share an instance."""
+    """The options of a read. They omit the deadline, so that many reads can share one object."""
 
     #: The number of replicas that must respond.
     quorum: int
@@ -46,7 +46,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
-    """The options of a write. The deadline is separate, so that requests can share an instance."""
+    """The options of a write. They omit the deadline, so that many writes can share one object."""
 
     #: The number of distinct nodes that must have the record on disk.
     quorum: int
@@ -86,7 +86,7 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
 
 
 class Taken(msgspec.Struct, frozen=True, gc=False):
-    """The result of a take (read-once request), whether this caller got the document or not."""
+    """The result of a take (read-once). ``create`` is set only if the caller got the document."""
 
     #: The document, which only the winner gets.
     create: Create | None
@@ -246,7 +246,7 @@ OnConfirmed = Callable[[ReadOptions | None], None]
 
 
 class OwnDisk(Protocol):
-    """Direct access to this process's database, for the native core (``kvnode.native``)."""
+    """Direct access to the replica in this process, for the fast path of reads."""
 
     def database(self) -> object | None:
         """Return the native database handle; None if it is currently unavailable."""

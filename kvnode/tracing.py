@@ -197,7 +197,10 @@ class Tracer:
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
     def allows_unsampled_span(self) -> bool:
-        """Return whether the rate limit allows a span for a slow or failed untraced request."""
+        """Return whether the rate limit allows one more span for a request that was not sampled.
+
+        Such a span is recorded afterwards if the request was slow or failed.
+        """
         return self._unsampled_span_limiter.admit(self.clock.monotonic_s()) is not None
 
     def begin(
@@ -295,7 +298,7 @@ class TraceStore:
         return self._retained.get(trace_id) or self._recent.get(trace_id, [])
 
     def traces(self) -> list[list[Span]]:
-        """Return all traces: first the recent ones, then the retained ones, each newest first."""
+        """Return the recent traces, then the older slow or failed ones, each newest first."""
         return [*reversed(self._recent.values()), *reversed(self._retained.values())]
 
     def traces_of_document(self, document_id: str) -> list[list[Span]]:

@@ -2,13 +2,13 @@
 
     server/            the HTTP server, which knows nothing about documents
     serving.py         builds and starts the listener  application.py    the steps of every request
-    traces.py          which requests are traced       cors.py           web pages of other origins
+    traces.py          which requests are traced       cors.py           cross-origin requests
     api.py             routes a request                bulk.py           many operations at once
     objects.py         raw content at /objects/KEY     localreads.py     the fast path of reads
     creates.py         POST /documents
     routing.py         tells clients which partitions this node serves
     headers.py         headers and the query string    conditions.py     preconditions
-    credentials.py     bearer tokens, client addresses providerkeys.py   keys of other issuers
+    credentials.py     bearer tokens, client addresses providerkeys.py   identity provider keys
     bodies.py          request and response bodies     diagnostics.py    why a body was rejected
     replies.py         responses as bytes              problems.py       every error response
     pages.py           the pages at /docs              openapi.py        the OpenAPI description

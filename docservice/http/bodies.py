@@ -226,7 +226,7 @@ encode_json: Final = msgspec.json.Encoder().encode
 
 
 def document_json(document_id: bytes, create: Create) -> bytes:
-    """Encode a ``Document``."""
+    """Encode a live document and its metadata as the JSON body of a response to a read."""
     fields, stored = metadata_fields(document_id, create), decode_attributes(create.attributes)
     if stored.binary:
         fields |= {
@@ -241,7 +241,7 @@ def document_json(document_id: bytes, create: Create) -> bytes:
 
 
 def created_json(document_id: bytes, create: Create) -> bytes:
-    """Encode a ``CreatedDocument`` without its content."""
+    """Encode a new document's metadata as the JSON body of a response to a create."""
     return encode_json(CreatedDocument(status="ACTIVE", **metadata_fields(document_id, create)))
 
 
@@ -405,7 +405,7 @@ def _decode(
 
 
 def _syntax_error(part: bytes, length: int) -> str:
-    """Return the syntax error in JSON that msgspec has rejected, or "" if it is well-formed."""
+    """Describe the syntax error in a rejected JSON text. Returns "" if its syntax is valid."""
     try:
         if length > SMALL_CREATE_BODY_BYTES_MAX:
             # Building its values could take seconds, so only the syntax is checked.

@@ -5,8 +5,8 @@ Rules
 1. Operations run concurrently, so that their writes can share a group commit. They take effect in
    any order. Their results are in the order of the request.
 2. Each operation succeeds or fails on its own. There is no transaction.
-3. All operations share the request's session. None returns an older state than the client had
-   observed before the request, and the response's session token covers the latest results.
+3. All operations share the request's session. No operation returns an older state than the client
+   had observed before the request. The response's session token covers the latest results.
 4. The number of operations in flight is limited. Consecutive creates share one call to the service
    and one task. Consecutive gets share a task too.
 5. To limit memory, a cluster that allows larger documents runs fewer operations at once. A response
@@ -199,8 +199,8 @@ class BulkRunner:
         def remote_reads() -> Iterator[Coroutine[Any, Any, _Result]]:
             """Serve each read locally if possible, and otherwise yield a coroutine for it.
 
-            The caller starts each coroutine immediately. The session's entries therefore have the
-            same order with and without the native core.
+            The caller starts each coroutine before it asks for the next. Results are therefore
+            added to the session in the same order, whether or not the native core serves them.
             """
             for operation in operations:
                 try:
@@ -261,7 +261,7 @@ def _check_response_size(request: BulkRequest) -> None:
 def _next_group(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
-    """Return the leading operations that can share a task: creates, gets, or a single delete."""
+    """Return the next operations to run as one task: consecutive creates or gets, or one delete."""
     if isinstance(operations[0], GetOperation):
         return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))
     keys: set[str] = set()

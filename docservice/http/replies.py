@@ -292,7 +292,7 @@ class ReplyWriter:
     def complete(
         self, reply: Reply, route: str, request: Request, account: Account | None
     ) -> Reply:
-        """Label a response with its route, add CORS headers, and charge its size to the quota."""
+        """Finish a response: set its route for the metrics, add CORS headers, charge the quota."""
         reply.route = route
         if self.cors is not None and not reply.code:
             reply.head += self.cors.lines(request.headers).encode()

@@ -3,8 +3,9 @@
 The Stele-Routing header is added to responses about documents that this node does not store.
 ``docservice.client.routing`` describes its format and use.
 
-The header's salt is the cluster id, which is not secret: every token contains it. Tenants are
-isolated by their secret id masks instead.
+The header includes the cluster id, which clients use as the salt when they derive an id from a key.
+That reveals no secret, because every token contains the cluster id. Tenant isolation relies only on
+the secret id masks.
 """
 
 from collections.abc import Callable

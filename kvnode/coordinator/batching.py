@@ -11,8 +11,8 @@ Rules
    batch.
 3. A batch starts in the next iteration of the event loop. Under recent concurrent load it waits
    BATCH_DELAY_S instead, because clients that got their responses together send their next requests
-   together. The delay is offset by the batch's disk commit, which does not wait for further writes
-   (``kvnode.storage.commit``).
+   together. The batch regains that time, because its disk commit then starts without waiting for
+   further writes (``kvnode.storage.commit``).
 4. Items with different owners start together, and so share messages and commits. But each set of
    owners gets a separate write, so a slow node delays only the documents that it owns.
 """

@@ -85,7 +85,10 @@ class Confirmation:
         self._hedge_timer_handle = context.hedge_sweep.add(self)
 
     def expire(self) -> None:
-        """Tell the caller to fall back to an ordinary read, which reuses this peer request."""
+        """Stop waiting for the peer, and tell the caller to fall back to an ordinary read.
+
+        That read reuses the request that was sent to the peer.
+        """
         self._context_variables.run(self._done, replace(self._options, sent_confirmation=self))
 
     def forward(self, reader: OnOutcome) -> None:

@@ -74,7 +74,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     #: In a healthy plan, this node if it is a target, and the other targets.
     local: ReplicaTarget | None = None
     peers: tuple[ReplicaTarget, ...] = ()
-    #: Documents whose plans have equal groups have the same targets, so they can share a write.
+    #: Plans with the same value here have the same targets, so their documents can share a write.
     group: Hashable = None
 
     @property

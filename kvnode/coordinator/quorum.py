@@ -61,7 +61,10 @@ class WriteTally:
             self.hints += hint
 
     def fail(self, *, maybe_stored: bool) -> None:
-        """Count a node without a valid acknowledgement. ``maybe_stored``: it may have the write."""
+        """Count a node that failed, or whose acknowledgement does not count toward the quorum.
+
+        ``maybe_stored`` is true if the node may still have stored the write.
+        """
         self.pending_count -= 1
         self.unknown += maybe_stored
 

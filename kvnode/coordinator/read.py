@@ -156,7 +156,7 @@ class Read:
         self._repair_after_last_response()
 
     def _verdict(self) -> Verdict:
-        """Return whether the read quorum is REACHED, LOST or PENDING, allowing for the session.
+        """Return the state of the read quorum, taking the client's session into account.
 
         If the client has seen a newer state than the merged record, every replica must respond. The
         read is LOST if one does not.
@@ -193,7 +193,7 @@ class Read:
     # Read repair --------------------------------------------------------------------------------
 
     def _has_quorum(self, merged: Record) -> bool:
-        """Whether R of the responding replicas have the merged record, or a tombstone."""
+        """Whether R of the responding replicas have the merged record, or R have a tombstone."""
         held = [record for _, record in self._owner_records] + self._fallback_records
         self._up_to_date_replica_count = held.count(merged)
         deleted = sum(record is not None and record.tombstone is not None for record in held)

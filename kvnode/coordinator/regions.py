@@ -9,8 +9,8 @@ Rules for both
 1. A region is queried through one of its nodes. Replicas are tried first, because they can read
    their own disk. If a node does not respond, the next one is tried.
 2. A region that is declared gone is not queried, and "each region" does not include it. Documents
-   that only it held are lost. Even then, a client that has seen such a document never gets a
-   response that is older than what it has seen (``docservice.documents``).
+   that existed only in that region are lost. If a client has already seen such a document, it still
+   never gets an older state (``docservice.documents``).
 
 Rules for reads from other regions
 ----------------------------------
@@ -267,8 +267,8 @@ def _region_error(region: str, lost: Lost) -> Unavailable:
 def _merge(first: Fetched | None, second: Fetched) -> Fetched:
     """Merge the read results of two regions.
 
-    The result has the replica counts of ``second`` if that changes the record, and those of
-    ``first`` otherwise.
+    The replica counts come from ``first``, unless merging ``second`` changes the record. In that
+    case they come from ``second``.
     """
     if first is None or first.record is None or second.record is None:
         return first if first is not None and second.record is None else second

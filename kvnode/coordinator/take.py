@@ -66,7 +66,7 @@ class WriteInRegion(Protocol):
 
 
 class Electorate(NamedTuple):
-    """A region's replicas of a document, and how many must agree to a take (read-once)."""
+    """The replicas in one region that vote on a take (read-once), and the votes required."""
 
     region: str
     epoch: int
@@ -78,7 +78,7 @@ class Electorate(NamedTuple):
 
 
 def electorates_of(context: RequestContext, document_id: bytes) -> list[Electorate]:
-    """Return a document's replicas and required majority in each active region, by region name."""
+    """Return a document's voting replicas for each active region, sorted by region name."""
     partition = partition_of(document_id, context.rings.partitions)
     states, found = context.replica.region_states, []
     for region in sorted([states.own_region, *states.other_active_regions]):

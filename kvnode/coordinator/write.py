@@ -19,9 +19,10 @@ Rules
 5. A new primary counts toward W only once it is known to have the partition's earlier records.
    Until then, a hint for it does not count either (``kvnode.topology.layout``).
 6. If there are other regions, the write is in this node's outbox before it is acknowledged
-   (``kvnode.replica.outbox``), unless it is a *shipped* write, which came from another region. For
-   a shipped write, a copy that a replica has quarantined counts toward W, because it is durable and
-   will be resolved later.
+   (``kvnode.replica.outbox``), unless it only copies records from another replica. Such a write
+   comes from another region, or writes back the result of a read or take. When another region ships
+   its outbox, a copy that a replica has quarantined counts toward W, because it is durable and will
+   be resolved later.
 7. A client's delete that has reached W still waits for all other healthy owners
    (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
    them. A create need not wait, because a read queries all owners before it returns "absent".
@@ -58,8 +59,8 @@ class Write:
 
     Args:
         records: Documents with their ids. All have the same owners.
-        shipped: Whether the records come from another region or replica instead of a client. They
-            then need no outbox entry (rule 6).
+        shipped: Whether the records come from a replica in any region, not from a client. They then
+            need no outbox entry (rule 6).
         count_quarantined: Whether a copy that a replica has quarantined counts toward the quorum.
     """
 
@@ -129,7 +130,7 @@ class Write:
             self._append_to_outbox(absent)
 
     def _start_batch(self, *, already_sent: bool) -> Container[int]:
-        """Send the documents as one batch. Returns the indexes of those not stored on this node."""
+        """Send the documents as one batch. Returns the indexes of documents not stored locally."""
         context, plan, flat, span = self.context, self.plan, self.records.flat, self.span
         needed = len(plan.targets) if self.waits_for_all_replicas else self.options.quorum
         absent: Container[int] = ()
@@ -357,8 +358,8 @@ class DocumentWrite:
     def _acknowledge(self, target: ReplicaTarget) -> None:
         """Count a node that has the document on disk, as its own copy or as a hint.
 
-        A new replica that is still receiving its partition does not count, nor does a hint for it
-        (rule 5).
+        A new replica does not count while it is still receiving its partition. A hint for that
+        replica does not count either (rule 5).
         """
         if (target.hint_for or target.node) in self._plan.filling:
             self.tally.fail(maybe_stored=True)

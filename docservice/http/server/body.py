@@ -65,7 +65,7 @@ class Body:
         self.deliver_if_awaited()
 
     def deliver_if_awaited(self) -> None:
-        """Pass the complete body to the callback of ``read``, if one is waiting.
+        """If a ``read`` is waiting for the body, pass the complete body to its callback.
 
         This must not be called from inside a parser callback.
         """

@@ -10,7 +10,7 @@ from kvnode.capacity.sockets import ClientSocket
 
 
 class Flow(ClientSocket):
-    """The base class of ``Connection``, which pauses and resumes reading from the socket."""
+    """Pauses and resumes reading from a client's socket. ``Connection`` derives from this class."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)

@@ -37,7 +37,10 @@ class Listener(ClientListener):
         self.head_end_close = b""
 
     def tick(self) -> None:
-        """Refresh the Date header first, because checking a connection may send a response."""
+        """Refresh the cached Date header, and then check the connections for timeouts.
+
+        The order matters, because a timeout may send a response.
+        """
         self.app.tick()
         line = f"Date: {formatdate(self.clock.wall_ms() / 1000, usegmt=True)}\r\n".encode()
         self.head_end_keep_alive = line + b"\r\n"

@@ -10,8 +10,9 @@ Rules
 1. A request is queued as soon as its head is complete. Its body may still be arriving.
 2. At most ``queue_max`` requests are queued. Further input is parsed when the queue drains.
 3. Each line has a size limit, even while incomplete. The connection limits the head's total size.
-4. An offer to upgrade the protocol is ignored (RFC 9110, section 7.8). llhttp treats what follows
-   such a head as another protocol, so it is given a substitute head for the body.
+4. An offer to upgrade the protocol is ignored (RFC 9110, section 7.8). llhttp would treat the body
+   of such a request as another protocol. To make it parse the body, it is first fed a substitute
+   head without the offer.
 5. A request needs a Host, a target form that fits its method, and a body whose end is known. No
    singleton field may be repeated (RFC 9110, section 5.3; RFC 9112, sections 3.2 and 6.3).
    Otherwise a proxy and this server could disagree about where a request ends. For the same reason

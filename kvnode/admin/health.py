@@ -334,7 +334,7 @@ def _purge_findings(node: Node) -> Iterator[Finding]:
 
 
 def _antientropy_findings(node: Node) -> Iterator[Finding]:
-    """Report anti-entropy repairs that are overdue, or pending because hints were dropped."""
+    """Report overdue anti-entropy repairs, and repairs still needed after hints were dropped."""
     settings, now_ms = node.settings, node.clock.wall_ms()
     intervals_s = {node.region: settings.antientropy.interval_s}
     late: dict[str, float] = {}

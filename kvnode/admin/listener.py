@@ -102,14 +102,14 @@ class Route(NamedTuple):
     """One route of the admin API."""
 
     method: Literal["GET", "POST", "DELETE"]
-    #: The path below ``/admin/``. The values of ``{parameters}`` are passed to ``run`` in order.
+    #: The path below ``/admin/``. Its ``{parameters}`` are passed to ``handler`` in order.
     #: ``{document_id}`` is validated and parsed first.
     path: str
     #: The handler. It may raise Malformed (400) or Refused (409).
     handler: Callable[..., RouteResult | Awaitable[RouteResult]]
-    #: The type into which the JSON body is decoded for ``run``; ``bytes`` passes it unchanged.
+    #: The type into which the JSON body is decoded for ``handler``; ``bytes`` passes it unchanged.
     body_type: Any = None
-    #: Whether ``run`` also gets the operator's name, which is empty without authentication.
+    #: Whether ``handler`` also gets the operator's name, which is empty without authentication.
     needs_operator_name: bool = False
     #: Whether the route accepts ``?brief`` (``kvnode.admin.reports``).
     supports_brief_response: bool = False

@@ -24,7 +24,7 @@ class LocalCommandStyle:
 
 
 def quote_path(path: Path) -> str:
-    """Format a path for a printed command: quoted, and never starting with a dash."""
+    """Shell-quote a path for a suggested command. The result never starts with a dash."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
 

@@ -241,9 +241,9 @@ class Rows(msgspec.Struct, frozen=True):
 
 
 def backup_entry(complete_to_ms: int) -> Entry:
-    """Build the key-value pair that records on the nodes how recent the latest backup is.
+    """Encode the time of the latest backup as a key-value pair, for the nodes to store.
 
-    The backup contains all writes before ``complete_to_ms``.
+    The backup contains all writes made before the time ``complete_to_ms``.
     """
     return BACKUP_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
@@ -282,7 +282,7 @@ class RestoreResult(msgspec.Struct):
     is_disk_full: bool = msgspec.field(default=False, name="is_full")
 
     def add(self, other: "RestoreResult") -> None:
-        """Add another batch's counts to this result. Documents that failed are not added."""
+        """Add another batch's counts to this result, except for the count ``failed``."""
         self.restored += other.restored
         self.already_present += other.already_present
         self.deletions += other.deletions

@@ -176,8 +176,8 @@ def _suspected_peer_findings(
 ) -> Iterator[Finding]:
     """Report the nodes that their peers consider failed or unreachable.
 
-    ``others`` are the findings so far. If they already show that the cluster is degraded, the nodes
-    in ``views`` are not reported again.
+    ``others`` holds the findings collected so far. If they already show a degraded cluster, this
+    function reports only the suspected nodes that were not queried (are not in ``views``).
     """
     queried, is_explained = {view.node.id for view in views}, _has_member_problem(views, others)
     suspecting: dict[str, list[str]] = {}
@@ -195,7 +195,8 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
     """Yield each node's findings. Nodes that are down come first, as they cause other problems.
 
     Args:
-        stuck: Nodes whose rebuild is already reported, so that it is not reported twice.
+        stuck: Nodes that already have a finding about rebuilding their partitions. If that is a
+            node's only reason for not being ready, it gets no "not ready" finding as well.
     """
     reported_regions = {*gone_regions(views), *unreachable_regions(views)}
     order = [*reversed(NodeState)]
@@ -298,7 +299,11 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report failed RPC handshakes, blaming the nodes that are involved in the most failures."""
+    """Report failed RPC handshakes between nodes.
+
+    Either side of a handshake may be at fault. Each failure is attributed to the side that is
+    involved in more failures.
+    """
     pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
         codes = view.status.handshake_failure_codes if view.status else {}
@@ -407,9 +412,9 @@ def _disconnected_groups(disconnected: _DisconnectedPeers) -> Iterator[tuple[lis
 def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
     """Return the regions in which no node responds, each with its node ids.
 
-    Such a region is reported once instead of once per node. The result is empty if no region
-    responds at all. A refused connection counts as a response, because it shows that the host is
-    reachable.
+    Such a region gets one finding, instead of one per node. A refused connection counts as a
+    response, because it shows that the host is reachable. If every region is unreachable, the
+    result is empty.
     """
     states: dict[str, dict[str, NodeState]] = {}
     for view in views:

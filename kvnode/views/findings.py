@@ -79,8 +79,8 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     Findings with the same code and severity are merged if their values are equal, or if there are
     more than LISTED_NAMES_MAX of them.
 
-    If a node has no database, the finding that it is down is dropped. That finding advises starting
-    the node, which would fail.
+    A node without a database loses its "down" finding. That finding would advise starting the node,
+    which cannot start without a database.
     """
     findings = list(findings)
     without_database = {

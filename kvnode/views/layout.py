@@ -78,10 +78,10 @@ class StagedChanges(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.add or self.remove or self.weights)
 
     def merge(self, more: "StagedChanges") -> "StagedChanges":
-        """Merge ``more`` into these staged changes, and return the result.
+        """Return these staged changes combined with the newer changes in ``more``.
 
-        If both name the same node, ``more`` wins. Removing a node that is only staged to be added
-        cancels the addition.
+        For a node that appears in both, the newer change applies. Removing a node whose addition
+        is still staged just cancels that addition.
         """
         added = {node.node_id: node for node in (*self.add, *more.add)}
         removed = dict.fromkeys((*self.remove, *more.remove))
@@ -163,7 +163,8 @@ def to_region_layout(layout: Layout) -> RegionLayout:
 def plan_change(before: Layout, first: Layout) -> PlanView:
     """Compute how many replicas a layout change would move, in total and for each node.
 
-    ``before`` is the current layout, and ``first`` is the layout with which the change would start.
+    A change passes through several layouts. ``first`` is the first of them, and ``before`` is the
+    current layout.
     """
     gained: Counter[NodeId] = Counter()
     lost: Counter[NodeId] = Counter()
@@ -187,11 +188,10 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
 
 
 def uneven_load_note(view: PlanView) -> str:
-    """Return a note for the operator if adding nodes would not reduce the load in every zone.
+    """Return a note if the planned new nodes would take no load off some zones, or else "".
 
-    This happens if there are as many zones as copies. Each zone then has one copy of every
-    document, so a new node takes over data only from the nodes of its own zone. In all other cases
-    the result is empty.
+    This happens if the number of zones equals the replication factor. Each zone then has one copy
+    of every document, so a new node takes over data only from the nodes of its own zone.
     """
     staying = [member for member in view.nodes if not member.leaving]
     joining = [member for member in staying if member.joining]
@@ -219,7 +219,7 @@ def uneven_load_note(view: PlanView) -> str:
 
 
 def max_copies_per_zone(zone_count: int, copies: int) -> int:
-    """Return the most copies of a document in any one zone, if copies are spread evenly."""
+    """Return how many of a document's copies are in the fullest zone, given an even spread."""
     return -(-copies // zone_count)
 
 

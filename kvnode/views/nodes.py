@@ -46,7 +46,7 @@ class Readiness(msgspec.Struct):
 
 
 class RingShare(msgspec.Struct):
-    """The number of partitions that a node stores, and the version (epoch) of their assignment."""
+    """How many of its region's partitions a node stores, and the layout's version (epoch)."""
 
     epoch: int
     partitions: int
@@ -420,7 +420,7 @@ class LogLine(msgspec.Struct, frozen=True):
 
 
 class HistoryStep(msgspec.Struct, frozen=True, array_like=True):
-    """One node's traffic and replication lag during one interval of the console's history."""
+    """One node's traffic and replication lag in one time interval, for the console's plots."""
 
     #: The wall time at which the step ended, divided by the step length.
     number: int

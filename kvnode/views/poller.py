@@ -133,7 +133,10 @@ class Poller:
         return f"{SNAPSHOT_PATH}?{urlencode(query)}"
 
     def views(self, now_s: float) -> list[NodeView]:
-        """Derive each node's state from the latest responses, and mark the unhealthy nodes."""
+        """Return each node's state, derived from the latest responses.
+
+        This also updates ``is_unhealthy`` on each polled node.
+        """
         suspected = {
             member.id
             for polled in self.nodes.values()

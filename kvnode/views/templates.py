@@ -127,7 +127,7 @@ def text(value: object) -> str:
 
 
 def first(value: Texts) -> str:
-    """Return a string unchanged, or the first string of a list."""
+    """Return the first string if ``value`` is a list, or else ``value`` itself."""
     return value if isinstance(value, str) else value[0]
 
 

@@ -109,7 +109,7 @@ class ClusterMonitor:
 
     @asynccontextmanager
     async def subscribed(self) -> AsyncIterator[None]:
-        """Keep the cluster polled for the duration of an ``async with`` block."""
+        """Keep polling the cluster's nodes for the duration of an ``async with`` block."""
         self._subscriber_count += 1
         if self._task is None or self._task.done():
             self.overview = None

@@ -193,7 +193,10 @@ def render_partitions(overview: Overview) -> str:
 
 
 def render_antientropy(overview: Overview) -> str:
-    """Render a table of anti-entropy repairs: for each node, the peer repaired longest ago."""
+    """Render the anti-entropy table, with one row per node.
+
+    A row names the peer with which the node has gone the longest without a complete repair.
+    """
     rows = []
     for name, snapshot in overview.snapshots.items():
         repairs = snapshot.lifecycle.repair_progress_by_peer
@@ -210,7 +213,10 @@ def render_antientropy(overview: Overview) -> str:
 
 
 def render_lifecycle(overview: Overview) -> str:
-    """Render the totals of deletion and expiry, and the nodes that block purges."""
+    """Render the counts of tombstones and of purged, expired and quarantined records.
+
+    A table below them lists the nodes that keep tombstones from being purged.
+    """
     views = [snapshot.lifecycle for snapshot in overview.snapshots.values()]
     totals = {
         "tombstones": sum(view.tombstones for view in views),

@@ -180,7 +180,9 @@ class Process:
                 allowed_hosts=host_names if settings.insecure else None,
                 add_pages=pages(operators) if pages else None,
             )
-            admin = await AdminListener(operations).start(host, ports[1], listener.note_refused)
+            admin = await AdminListener(operations).start(
+                host, ports[1], listener.log_failed_handshake
+            )
             tune_garbage_collector()
             self.signals.begin_serving(
                 settings.edge.drain_s,

@@ -29,15 +29,15 @@ from kvnode.node import Node
 from kvnode.process import Program, run_program
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import COALESCING_S, Coalescing
-from kvnode.storage.database import is_corruption, is_full, text_of
+from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.mapped import (
     BUS_ERROR,
     describe_unreadable_table,
-    last_fault,
-    watch_for_faults,
+    last_fatal_signal,
+    record_fatal_signals,
 )
 from kvnode.storage.recovery.replacement import (
     has_unrecovered_database,
@@ -91,14 +91,14 @@ def _open_engine(
         # It is no longer known which writes are durable. Only a restart can find out.
         try:
             if is_corruption(error):
-                _restart_with_new_database(directory, text_of(error), log)
+                _restart_with_new_database(directory, error_message_of(error), log)
         except OSError as reason:
             detail = (
                 f"the database is corrupt, but the corruption marker cannot be written: {reason}"
             )
             log.error("database.unmarked", detail=detail)
         finally:
-            detail = f"exiting because a write failed: {text_of(error)}"
+            detail = f"exiting because a write failed: {error_message_of(error)}"
             log.error("engine.failed", detail=detail)
             os._exit(1)
 
@@ -123,7 +123,7 @@ def _open_engine(
     try:
         _recover(directory, identity, storage, log)
     except CannotStart as error:
-        if not is_full(error):
+        if not is_disk_full_error(error):
             raise
         make_room()
         _recover(directory, identity, storage, log)
@@ -162,14 +162,14 @@ def _check_last_crash(directory: Path, log: Log) -> None:
         # There is no database, which ``LevelDBEngine`` will report.
         return
     try:
-        if fault := last_fault(directory):
+        if fault := last_fatal_signal(directory):
             detail = f"the previous process was killed by a signal: {fault}"
             if fault == BUS_ERROR:
                 detail += "; a disk read may have failed, so all tables are being checked"
             log.error("node.crashed", detail=detail)
         if fault == BUS_ERROR and (corruption := describe_unreadable_table(directory)):
             mark_corrupt(directory, corruption)
-        watch_for_faults(directory)
+        record_fatal_signals(directory)
     except OSError as error:
         raise CannotStart(f"cannot check the database in {directory}: {error}") from error
 

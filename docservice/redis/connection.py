@@ -110,9 +110,11 @@ class Connection(ClientSocket):
         listener = self._listener
         self._dispatcher.metrics.connection_count += 1
         admission = (
-            Admission.CUT_OFF if listener.draining else listener.limit.admit(self, listener.now_s)
+            Admission.CLOSED_WITHOUT_RESPONSE
+            if listener.draining
+            else listener.limit.admit(self, listener.now_s)
         )
-        if admission is Admission.CUT_OFF:
+        if admission is Admission.CLOSED_WITHOUT_RESPONSE:
             self._is_closing = True
             self._abort()
             return
@@ -149,7 +151,7 @@ class Connection(ClientSocket):
         A TLS connection cannot stay half-open, so it is closed.
         """
         self._is_closing = self._has_eof = True
-        if self._closed_at_s is not None or self._encrypted:
+        if self._closed_at_s is not None or self._uses_tls:
             return False
         self._process_commands()
         return True
@@ -179,7 +181,7 @@ class Connection(ClientSocket):
         now_s, http = listener.now_s, listener.http
         if self._closed_at_s is not None:
             transport = self.transport
-            is_sent = not (self._encrypted or (transport and transport.get_write_buffer_size()))
+            is_sent = not (self._uses_tls or (transport and transport.get_write_buffer_size()))
             if now_s - self._closed_at_s > (LINGER_S if is_sent else http.body_timeout_s):
                 self._abort()
         elif _has_timed_out(self._write_blocked_since_s, http.body_timeout_s, now_s):
@@ -216,7 +218,7 @@ class Connection(ClientSocket):
     # clients.
     evict = drain
 
-    def cut_off(self) -> None:
+    def cancel_and_close(self) -> None:
         self._drop_input()
         self._abort()
         for slot in tuple(self._reply_slots):
@@ -442,7 +444,7 @@ class Connection(ClientSocket):
         if self._has_eof:
             transport.close()
         else:
-            self._end_output(transport)
+            self._close_write_side(transport)
 
     def _unregister(self) -> None:
         """Unregister from the listener once the commands in flight have finished."""

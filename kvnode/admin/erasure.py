@@ -47,7 +47,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     document_id = _document_id(node, request)
     stored_id = node.stored_id(document_id, request.tenant)
     guard, by = node.replica.clock_guard, operator or request.requested_by
-    now_ms = guard.latest_ms()
+    now_ms = guard.latest_possible_ms()
     if guard.is_wrong:
         raise Refused(
             f"{node.own.id} cannot timestamp the erasure, because {guard.wrong_clock_message}; "

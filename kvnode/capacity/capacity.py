@@ -66,7 +66,7 @@ class Capacity:
         #: listener sets this.
         self.connection_count: Callable[[], int] = lambda: 0
         self.evicted_count = 0
-        self.refused_count = dict.fromkeys(Resource, 0)
+        self.rejection_counts = dict.fromkeys(Resource, 0)
         self._last_rejection_at_s = dict.fromkeys(Resource, -inf)
         self._now_s = now_s
         self.memory_left = memory_left
@@ -100,7 +100,7 @@ class Capacity:
         assert self.held_bytes >= 0
 
     def count_rejection(self, resource: Resource) -> None:
-        self.refused_count[resource] += 1
+        self.rejection_counts[resource] += 1
         # A machine-wide shortage is reported by ``shortage_warnings`` for as long as it lasts.
         if resource is not Resource.MEMORY or self._has_memory(0):
             self._last_rejection_at_s[resource] = self._now_s()
@@ -139,7 +139,7 @@ class Capacity:
             buffered_bytes_max=self.held_bytes_max,
             memory_left_bytes=self._available_memory_bytes,
             rejections_by_resource={
-                resource.value: count for resource, count in self.refused_count.items()
+                resource.value: count for resource, count in self.rejection_counts.items()
             },
             closed_idle_connections=self.evicted_count,
             problem=self.warning_text,

@@ -28,16 +28,16 @@ from kvnode.security.listener import SecureServer
 from kvnode.topology.settings import HttpSettings
 
 #: The maximum interval between checks of all connections' deadlines.
-SWEEP_INTERVAL_S: Final = 0.25
+DEADLINE_CHECK_INTERVAL_S: Final = 0.25
 #: The interval between measurements of available memory.
 MEMORY_CHECK_INTERVAL_S: Final = 1.0
 #: The number of checks within the shortest timeout, which is thus exceeded by at most a quarter.
-_SWEEPS_PER_TIMEOUT: Final = 4
+_DEADLINE_CHECKS_PER_TIMEOUT: Final = 4
 _BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
 _LINGERING_CLIENTS_MAX: Final = 8
 #: The fraction of ``rejection_slots_max`` at which the oldest rejected connection is closed.
-_CLOSING_FRACTION_MAX: Final = 0.75
+_CLOSING_CONNECTIONS_FRACTION_MAX: Final = 0.75
 #: A connection may be evicted after this idle time. Shorter pauses are normal in active use.
 EVICT_AFTER_IDLE_S: Final = 2.0
 
@@ -51,7 +51,7 @@ class Client(Protocol):
     def evict(self) -> None: ...
     def close_now(self) -> None: ...
     def drain(self) -> None: ...
-    def cut_off(self) -> None: ...
+    def cancel_and_close(self) -> None: ...
 
 
 class Admission(Enum):
@@ -59,7 +59,7 @@ class Admission(Enum):
 
     SERVED = auto()
     REFUSED = auto()
-    CUT_OFF = auto()
+    CLOSED_WITHOUT_RESPONSE = auto()
 
 
 class ConnectionLimit:
@@ -73,13 +73,16 @@ class ConnectionLimit:
         self.closing_connections: dict[Client, None] = {}
         #: The connections that were idle when last checked. The longest idle one is last.
         self._eviction_candidates: list[tuple[float, Client]] = []
-        self._last_check_s = -1.0
+        self._last_idle_scan_s = -1.0
 
     def admit(self, new: Client, now_s: float) -> Admission:
         present, capacity = len(self._connections), self._capacity
         if present - len(self.closing_connections) < capacity.effective_connections_max:
             return Admission.SERVED
-        if len(self.closing_connections) >= _CLOSING_FRACTION_MAX * capacity.rejection_slots_max:
+        if (
+            len(self.closing_connections)
+            >= _CLOSING_CONNECTIONS_FRACTION_MAX * capacity.rejection_slots_max
+        ):
             next(iter(self.closing_connections)).close_now()
         can_respond = present < capacity.connections_max + capacity.rejection_slots_max
         if can_respond and self._evict_idle(now_s):
@@ -87,14 +90,14 @@ class ConnectionLimit:
         is_low_on_memory = capacity.effective_connections_max < capacity.connections_max
         capacity.count_rejection(Resource.MEMORY if is_low_on_memory else Resource.CONNECTIONS)
         if not can_respond:
-            return Admission.CUT_OFF
+            return Admission.CLOSED_WITHOUT_RESPONSE
         self.closing_connections[new] = None
         return Admission.REFUSED
 
     def _evict_idle(self, now_s: float) -> bool:
         # Scan all connections at most once per tick, so that a flood of new ones stays cheap.
-        if self._last_check_s != now_s:
-            self._last_check_s = now_s
+        if self._last_idle_scan_s != now_s:
+            self._last_idle_scan_s = now_s
             idle = ((client.idle_since_s, client) for client in self._connections)
             found = [(since_s, client) for since_s, client in idle if since_s is not None]
             self._eviction_candidates = [
@@ -139,13 +142,15 @@ class ClientListener:
         self._lingering_clients: dict[str, float] = {}
         #: The coarse clock: the monotonic time of the last tick. This is exact enough for
         #: deadlines, and takes no system call to read.
-        self.now_s = self._last_check_s = clock.monotonic_s()
+        self.now_s = self._last_memory_check_s = clock.monotonic_s()
         self._log = log
         self._rejection_log = Sampler(per_s=1)
         self._servers: list[asyncio.Server | SecureServer] = []
         self._next_tick: asyncio.TimerHandle | None = None
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
-        self._tick_interval_s = min(SWEEP_INTERVAL_S, shortest_s / _SWEEPS_PER_TIMEOUT)
+        self._tick_interval_s = min(
+            DEADLINE_CHECK_INTERVAL_S, shortest_s / _DEADLINE_CHECKS_PER_TIMEOUT
+        )
 
     # Starting and stopping
 
@@ -155,12 +160,12 @@ class ClientListener:
         host: str,
         port: int,
         tls: ssl.SSLContext | None,
-        needs_tls: bytes,
+        plaintext_response: bytes,
     ) -> int:
         """Listen on one more port, and return it. Port 0 picks a free one. Raises OSError.
 
         Args:
-            needs_tls: The response to a client that sends plain text to a port with TLS.
+            plaintext_response: The response to a client that sends plain text to a port with TLS.
         """
         loop = asyncio.get_running_loop()
         server: asyncio.Server | SecureServer
@@ -171,8 +176,8 @@ class ClientListener:
             server = SecureServer(
                 new_connection,
                 tls,
-                plaintext_response=needs_tls,
-                on_refused=self.note_refused,
+                plaintext_response=plaintext_response,
+                on_refused=self.log_failed_handshake,
                 shutdown_timeout_s=self.http.body_timeout_s,
             )
             await server.start(host, port)
@@ -201,7 +206,7 @@ class ClientListener:
             async with asyncio.timeout(grace_s):
                 await self._wait_until_all_closed()
         for connection in tuple(self.connections):
-            connection.cut_off()
+            connection.cancel_and_close()
         await self._wait_until_all_closed()
         if self._next_tick is not None:
             self._next_tick.cancel()
@@ -213,7 +218,7 @@ class ClientListener:
             self._all_closed = asyncio.get_running_loop().create_future()
             await self._all_closed
 
-    def note_refused(self, address: str, reason: str) -> None:
+    def log_failed_handshake(self, address: str, reason: str) -> None:
         """Log a client's failed TLS handshake, at a limited rate."""
         unlogged = self._rejection_log.admit(self.now_s)
         if unlogged is not None:
@@ -257,8 +262,8 @@ class ClientListener:
     def tick(self) -> None:
         """Refresh the cached time ``now_s``, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
-        if self.now_s - self._last_check_s >= MEMORY_CHECK_INTERVAL_S:
-            self._last_check_s = self.now_s
+        if self.now_s - self._last_memory_check_s >= MEMORY_CHECK_INTERVAL_S:
+            self._last_memory_check_s = self.now_s
             self.capacity.measure_memory()
         self.closes_after_response = self.draining or self._should_shed_clients()
         for connection in tuple(self.connections):

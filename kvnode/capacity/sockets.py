@@ -15,15 +15,15 @@ class ClientSocket(asyncio.Protocol):
         self.loop = loop
         #: None before the connection is open, and after it is closed.
         self.transport: asyncio.Transport | None = None
-        self._encrypted = False
+        self._uses_tls = False
         #: Whether the socket's send buffer is full, because the client is not reading.
         self.writing_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport. Both asyncio and uvloop have already set TCP_NODELAY on it."""
         self.transport = cast("asyncio.Transport", transport)
-        self._encrypted = not self.transport.can_write_eof()
-        if self._encrypted:
+        self._uses_tls = not self.transport.can_write_eof()
+        if self._uses_tls:
             self.transport.set_write_buffer_limits(high=_TLS_WRITE_CHUNK_BYTES)
 
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 (asyncio's)
@@ -42,15 +42,15 @@ class ClientSocket(asyncio.Protocol):
     def _write(self, head: bytes, body: bytes) -> None:
         if self.transport is None or self.transport.is_closing():
             return
-        if self._encrypted and len(body) > _TLS_WRITE_CHUNK_BYTES:
+        if self._uses_tls and len(body) > _TLS_WRITE_CHUNK_BYTES:
             self.transport.write(head)
             for offset in range(0, len(body), _TLS_WRITE_CHUNK_BYTES):
                 self.transport.write(body[offset : offset + _TLS_WRITE_CHUNK_BYTES])
         else:
             self.transport.write(head + body)
 
-    def _end_output(self, transport: asyncio.Transport) -> None:
-        if self._encrypted:
+    def _close_write_side(self, transport: asyncio.Transport) -> None:
+        if self._uses_tls:
             transport.close()
             return
         try:
@@ -61,7 +61,7 @@ class ClientSocket(asyncio.Protocol):
 
     def close_now(self) -> None:
         """Close at once, without waiting for the client to close its side."""
-        if self.transport is not None and self._encrypted and self.transport.is_closing():
+        if self.transport is not None and self._uses_tls and self.transport.is_closing():
             # The transport is waiting for the client's TLS close_notify.
             self.transport.abort()
         elif self.transport is not None:

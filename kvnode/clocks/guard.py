@@ -15,8 +15,8 @@ Rules
    confirmation spreads.
 5. A node without a stored checkpoint cannot know whether it started during a jump. It adopts the
    jump of the first peer that does know. Until then, it reports its own jump as unknown, so that no
-   peer adopts it. It waits for at most ``PEER_JUMP_WAIT_MS`` after its clock first agrees with its
-   peers' clocks.
+   peer adopts it. It waits for at most ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first
+   agrees with its peers' clocks.
 """
 
 from collections.abc import Callable
@@ -36,7 +36,7 @@ JUMP_CONFIRMATION_MAX_S: Final = 86_400.0
 TOLERANCE_MIN_S: Final = 1.0
 #: A skew measurement of this age no longer counts in rule 1.
 SKEW_MEASUREMENT_TTL_MS: Final = 300_000
-PEER_JUMP_WAIT_MS: Final = 5_000
+PEER_JUMP_REPORT_TIMEOUT_MS: Final = 5_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
 _CHECK_GAP_MAX_MS: Final = 3_000
@@ -81,7 +81,7 @@ class ClockGuard:
         self.jump_ms = 0
         self.is_wrong = False
         #: Whether this clock's timestamps need checking, because it is wrong or has jumped back.
-        self.is_suspect = False
+        self.is_wrong_or_jumped_back = False
         #: Called when ``is_wrong`` has changed.
         self.on_change: Callable[[], None] = lambda: None
 
@@ -102,7 +102,7 @@ class ClockGuard:
             return 0
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
-    def latest_ms(self) -> int:
+    def latest_possible_ms(self) -> int:
         """Return the current Unix time, ignoring any recent backward jump of the clock.
 
         Until a backward jump is accepted as correct, the true time may be either the wall clock or
@@ -121,7 +121,7 @@ class ClockGuard:
     @property
     def is_reliable(self) -> bool:
         """Whether peers agree with this clock, and it has not jumped back."""
-        return self._first_agreed_with_peers_ms is not None and not self.is_suspect
+        return self._first_agreed_with_peers_ms is not None and not self.is_wrong_or_jumped_back
 
     @property
     def seconds_until_confirmed(self) -> float:
@@ -164,7 +164,7 @@ class ClockGuard:
         self._expire_skew_measurements()
         if (
             self._first_agreed_with_peers_ms is not None
-            and elapsed_ms - self._first_agreed_with_peers_ms >= PEER_JUMP_WAIT_MS
+            and elapsed_ms - self._first_agreed_with_peers_ms >= PEER_JUMP_REPORT_TIMEOUT_MS
         ):
             self._is_jump_size_known = True
         self._update_flags()
@@ -270,7 +270,7 @@ class ClockGuard:
             self.skewed_peers.pop(peer, None)
 
     def _update_flags(self) -> None:
-        """Recompute ``jump_ms``, ``is_wrong`` and ``is_suspect`` from the latest measurements."""
+        """Recompute ``jump_ms`` and whether the clock is wrong from the latest measurements."""
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
         self.has_jumped_while_running = self.has_jumped_while_running and bool(self.jump_ms)
@@ -280,6 +280,6 @@ class ClockGuard:
             self._first_agreed_with_peers_ms = self._elapsed_ms
         is_stable = self._first_agreed_with_peers_ms is not None and not self.jump_ms
         was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
-        self.is_suspect = self.is_wrong or self.jump_ms < 0
+        self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0
         if self.is_wrong != was_wrong:
             self.on_change()

@@ -164,7 +164,7 @@ class KeyedCreates:
                 return False
         return (
             writes.plan_for_document(document_id, sloppy=options.sloppy) is plan
-            and not context.clock_guard.is_suspect
+            and not context.clock_guard.is_wrong_or_jumped_back
             and context.clock.monotonic_s() >= context.voter_unavailable_until_s
             and writes.admission_error(plan, options.quorum) is None
         )

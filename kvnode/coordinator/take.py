@@ -273,7 +273,7 @@ class _TakeAttempt:
         context, found = self._context, self._merged_record
         assert found is not None
         records = EncodedRecords([self._document_id, encode(self._document_id, record)])
-        if context.clock_guard.is_suspect:
+        if context.clock_guard.is_wrong_or_jumped_back:
             records = with_safe_timestamps(records, context.clock_guard, -1)
         if self._remaining_s() <= 0:
             raise Unavailable("the request timed out before the document was taken: try again")

@@ -48,7 +48,7 @@ def with_safe_timestamps(
     """
     if guard.is_wrong:
         raise wrong_clock_error(guard)
-    now_ms, flat = guard.latest_ms(), list(records.flat)
+    now_ms, flat = guard.latest_possible_ms(), list(records.flat)
     for index, document_id in enumerate(records.ids):
         lifetime = lifetime_of(flat[2 * index + 1])
         if lifetime.family is DELETED:

@@ -113,7 +113,7 @@ class Write:
                 pass each response to ``on_sent``. The plan must have all owners up.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
-        if context.clock_guard.is_suspect and not self._make_timestamps_safe():
+        if context.clock_guard.is_wrong_or_jumped_back and not self._make_timestamps_safe():
             return
         if plan.local is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
@@ -252,7 +252,7 @@ class Write:
             self._complete([results[position] for position in range(len(results))])
 
     def _complete(self, results: Sequence[Result]) -> None:
-        if self.context.clock_guard.is_suspect and not self._timestamps_checked:
+        if self.context.clock_guard.is_wrong_or_jumped_back and not self._timestamps_checked:
             detail = "this node's clock became unreliable during the write: repeat the request"
             results = [WriteTimeout(detail, required=self.options.quorum)] * len(results)
         # The client may have disconnected.

@@ -135,18 +135,18 @@ class AccessRegistry:
     def rpc_addresses(self) -> dict[NodeId, tuple[str, int]]:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
-    def address_if_moved(self, node: str, place: HostIdentity) -> Address | None:
+    def address_if_moved(self, node: str, certificate: HostIdentity) -> Address | None:
         """Return a node's new address if the node has moved since its certificate was issued.
 
-        ``place`` holds the certificate's hosts and issue time. Returns None if no address is
-        registered, or if the certificate already lists that host. An address that was registered
-        before the certificate was issued is ignored, because the node may have moved again since.
+        Returns None if no address is registered, or if the certificate already lists that host. An
+        address that was registered before the certificate was issued is ignored, because the node
+        may have moved again since.
         """
         at = self.addresses.get(node)
-        if at is None or place.has_host(at.host):
+        if at is None or certificate.has_host(at.host):
             return None
         ((_, value),) = self.address_entries(node)
-        return at if _ADDRESS_ROW.unpack_from(value)[0] > place.issued_at_s else None
+        return at if _ADDRESS_ROW.unpack_from(value)[0] > certificate.issued_at_s else None
 
     def address_entries(self, node: str) -> list[Entry]:
         key = _ADDRESS_KIND + node.encode()
@@ -213,7 +213,9 @@ class AccessRegistry:
         self.drop_expired(now_s)
         key = kind + name.encode()
         if len(key) > 1 + NAME_BYTES_MAX:
-            raise ValueError(f"the name is too long; use at most {NAME_BYTES_MAX} bytes")
+            raise ValueError(
+                f"the name has {len(key) - 1} bytes; use at most {NAME_BYTES_MAX} bytes"
+            )
         count = sum(known.startswith(kind) for known in self._entries)
         if key not in self._entries and count >= limit:
             raise Refused(

@@ -45,7 +45,7 @@ from kvnode.storage.keys import (
     LAYOUT_PREFIX,
     REGION_STATE_PREFIX,
     incarnation_key,
-    name_of,
+    name_in_key,
     own_incarnation_key,
     region_state_key,
     scan_prefix,
@@ -86,8 +86,9 @@ def incarnation_from_wire(field: object) -> Incarnation:
         )
     if not (0 <= number < 1 << 64 and len(incarnation_id) == INCARNATION_ID_BYTES):
         raise ValueError(
-            f"the incarnation (one run of a node) with number {number} is out of range: it needs "
-            f"an unsigned 64-bit number and an id of {INCARNATION_ID_BYTES} bytes"
+            f"an incarnation (one run of a node) has the number {number} and an id of "
+            f"{len(incarnation_id)} bytes; expected an unsigned 64-bit number and an id of "
+            f"{INCARNATION_ID_BYTES} bytes"
         )
     return Incarnation(number, incarnation_id)
 
@@ -103,10 +104,10 @@ class Incarnations:
         #: knew the files before they were copied.
         self._incarnation_at_copy_detection = 0
 
-    def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
+    def detect_copy(self, file_identity: bytes, now_ms: int, incarnation: int) -> None:
         """Mark this disk as possibly stale if its files were copied since the last start.
 
-        ``place`` is an identifier that changes when the files are copied (see
+        ``file_identity`` is a value that changes when the files are copied (see
         ``kvnode.storage.disk``). Call this once, at start-up.
         """
         row = self._engine.latest(COPY_DETECTION_KEY)
@@ -114,31 +115,31 @@ class Incarnations:
             self.copy_detected_ms, self._incarnation_at_copy_detection = (
                 _COPY_DETECTION_ROW.unpack_from(row)
             )
-            if row[_COPY_DETECTION_ROW.size :] == place:
+            if row[_COPY_DETECTION_ROW.size :] == file_identity:
                 return
             if not self.copy_detected_ms:
                 self._incarnation_at_copy_detection = incarnation
             self.copy_detected_ms = now_ms
-        elif not place:
+        elif not file_identity:
             return
         self._engine.put(
             COPY_DETECTION_KEY,
             _COPY_DETECTION_ROW.pack(self.copy_detected_ms, self._incarnation_at_copy_detection)
-            + place,
+            + file_identity,
         )
 
-    def verify_disk_from_peer(self, remembered: Sequence[Incarnation]) -> None:
+    def verify_disk_from_peer(self, stored_starts: Sequence[Incarnation]) -> None:
         """Stop treating this disk as possibly stale, if a peer's report is conclusive (rule 5).
 
-        ``remembered`` lists the starts (incarnations) of this node that the peer has stored. There
-        are two conclusive cases. If the peer knows a start from before the files were copied, it
-        would also know any later start. If it knows a start that this disk lacks, the disk is
+        ``stored_starts`` lists the starts (incarnations) of this node that the peer has stored.
+        There are two conclusive cases. If the peer knows a start from before the files were copied,
+        it would also know any later start. If it knows a start that this disk lacks, the disk is
         stale, and the node stops serving until it is rebuilt.
         """
         if any(
             incarnation.number < self._incarnation_at_copy_detection
             or not self.has_own_incarnation(incarnation)
-            for incarnation in remembered
+            for incarnation in stored_starts
         ):
             self.mark_disk_verified()
 
@@ -164,13 +165,13 @@ class Incarnations:
         Returns the peer's starts that this node has stored but the peer's disk lacks. The new start
         is recorded only if that list is empty.
         """
-        remembered = self._stored_incarnations(peer)
-        unknown = [entry for entry in remembered if entry != incarnation and entry not in known]
-        if not unknown and remembered != [incarnation]:
+        stored_starts = self._stored_incarnations(peer)
+        unknown = [entry for entry in stored_starts if entry != incarnation and entry not in known]
+        if not unknown and stored_starts != [incarnation]:
             self._store(peer, [incarnation])
         return unknown
 
-    def when_stored(self, peer: NodeId, done: Callable[[], None]) -> None:
+    def when_peer_start_is_durable(self, peer: NodeId, done: Callable[[], None]) -> None:
         """Call ``done`` when a peer's newest incarnation is durable, even on a full disk."""
         key = incarnation_key(peer)
         row, note = self._engine.latest(key), None
@@ -194,9 +195,9 @@ class Incarnations:
 
     def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's incarnation that a third node has reported (rule 4)."""
-        remembered = self._stored_incarnations(peer)
-        if all(entry.number < incarnation.number for entry in remembered):
-            self._store(peer, [*remembered[:1], incarnation])
+        stored_starts = self._stored_incarnations(peer)
+        if all(entry.number < incarnation.number for entry in stored_starts):
+            self._store(peer, [*stored_starts[:1], incarnation])
 
     def newest_peer_incarnations(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
@@ -207,7 +208,7 @@ class Incarnations:
         omits the entry for ``listener`` itself (rule 5).
         """
         if peers is None:
-            peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
+            peers = [name_in_key(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
         stored = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in stored if incarnations]
         return [entry for entry in found if entry[0] != listener or not self.copy_detected_ms]
@@ -302,7 +303,7 @@ class RegionStates:
 
     def restore(self) -> None:
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
-            (self.state_counters[name_of(key)],) = _REGION_STATE_ROW.unpack(value)
+            (self.state_counters[name_in_key(key)],) = _REGION_STATE_ROW.unpack(value)
 
 
 class ClusterFormat:

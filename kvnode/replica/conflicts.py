@@ -19,7 +19,7 @@ from kvnode.ports import Clock
 from kvnode.record import Create
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import CONFLICT_PREFIX, conflict_key, number_of, salvage_prefix
+from kvnode.storage.keys import CONFLICT_PREFIX, conflict_key, number_in_key, salvage_prefix
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, format_document_id
 
@@ -78,7 +78,7 @@ class Conflicts:
 
     def restore(self) -> None:
         for key, value in salvage_prefix(self._engine, CONFLICT_PREFIX):
-            number, conflict = number_of(key), Conflict(*_CONFLICT_ROW.unpack(value))
+            number, conflict = number_in_key(key), Conflict(*_CONFLICT_ROW.unpack(value))
             is_erased = value == _encode(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next_row_number = number + 1

@@ -21,7 +21,7 @@ _COPIES_PER_PAGE: Final = 64
 
 CopyLocation = Literal["hint", "outbox", "quarantine"]
 #: The residue slot of each kind of copy (``kvnode.replica.residue``).
-SLOTS: Final[dict[CopyLocation, bytes]] = {
+RESIDUE_SLOT_BY_LOCATION: Final[dict[CopyLocation, bytes]] = {
     "hint": HINT_PREFIX,
     "outbox": OUTBOX_PREFIX,
     "quarantine": QUARANTINE_PREFIX,
@@ -47,7 +47,7 @@ def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
     """
     for target, _ in replica.hints.targets():
         after = b""
-        while hints := replica.hints.page_after(target, after, _COPIES_PER_PAGE):
+        while hints := replica.hints.page_for_target(target, after, _COPIES_PER_PAGE):
             after = hints[-1][0]
             yield [_copy_in_hint(replica, target, *hint) for hint in hints]
     for entries in replica.outbox.pages_with_records():

@@ -190,7 +190,7 @@ def inspect(replica: Replica, document_id: bytes, partition: int) -> Inspection:
     return Inspection(
         owner=replica.owns(partition),
         doubt=doubt,
-        record=_summarize(record) if record is not None else None,
+        record=_metadata_of(record) if record is not None else None,
         damaged=damaged,
         hints_for=tuple(replica.hints.targets_with_hint(document_id)),
         quarantined=replica.quarantine.state_of(document_id),
@@ -207,7 +207,7 @@ def from_wire(raw: object) -> Inspection:
     return msgspec.convert(raw, Inspection)
 
 
-def _summarize(record: Record) -> RecordMetadata:
+def _metadata_of(record: Record) -> RecordMetadata:
     create, tombstone = record.create, record.tombstone
     expires_at_ms = create.expires_at_ms if create and create.expires_at_ms != NEVER_MS else None
     return RecordMetadata(

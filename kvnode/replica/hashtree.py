@@ -19,7 +19,7 @@ Rules
 4. Leaves are updated lazily, once per batch or when they are read. ``pop_changed_digests`` returns
    each changed leaf and bucket once, to be stored in the same batch as the records.
 5. Batches that change leaves are numbered. Batch n writes its number and its leaves to slot n
-   modulo SLOTS. Slots are overwritten, and are deleted only to erase their digests.
+   modulo CHANGE_LOG_SLOTS. Slots are overwritten, and are deleted only to erase their digests.
 6. A batch writes a snapshot of all leaves, in chunks, if it would otherwise overwrite a slot that
    is still needed. It also does so once the log holds as many changes as there are leaves. Each
    chunk carries that batch's number.
@@ -292,7 +292,7 @@ def digests_from_bytes(packed: bytes) -> list[int]:
 
 
 #: The number of slots in the circular log of leaf changes (rule 5).
-SLOTS: Final = 4096
+CHANGE_LOG_SLOTS: Final = 4096
 #: The number of leaves in each row of a snapshot.
 _LEAVES_PER_CHUNK: Final = 4096
 _BATCH_NUMBER_ROW: Final = Row(">Q")
@@ -308,7 +308,7 @@ class LeafLog:
         #: The number of the last batch that changed leaves.
         self._last_batch_number = 0
         #: The number of the last batch that wrote a snapshot.
-        self._snapshot_number = 0
+        self._snapshot_batch_number = 0
         self._changes_since_snapshot = 0
         self._used_slots: dict[int, None] = {}
         #: Whether the next batch must write a snapshot and delete all slots.
@@ -329,7 +329,7 @@ class LeafLog:
         first = 0
         for chunk in chunks:
             self._last_batch_number, *digests = _SNAPSHOT_CHUNK_ROW.unpack(chunk)
-            self._snapshot_number = self._last_batch_number
+            self._snapshot_batch_number = self._last_batch_number
             for digest in digests:
                 if digest:
                     forest.restore_leaf(first, digest)
@@ -337,8 +337,8 @@ class LeafLog:
         for number, change in sorted(
             (_BATCH_NUMBER_ROW.unpack_from(row)[0], row) for row in changes
         ):
-            self._used_slots[number % SLOTS] = None
-            if number <= self._snapshot_number:
+            self._used_slots[number % CHANGE_LOG_SLOTS] = None
+            if number <= self._snapshot_batch_number:
                 continue
             for tail, digest in _LEAF_CHANGE_ROW.iter_unpack(change[_BATCH_NUMBER_ROW.size :]):
                 forest.restore_leaf(tail, digest)
@@ -356,18 +356,20 @@ class LeafLog:
             self._used_slots, self.must_delete_history = {}, False
             return
         if (
-            self._last_batch_number - self._snapshot_number >= SLOTS
+            self._last_batch_number - self._snapshot_batch_number >= CHANGE_LOG_SLOTS
             or self._changes_since_snapshot >= LEAVES
         ):
             self._write_snapshot(forest)
             return
         number = self._last_batch_number
         packed = b"".join(starmap(_LEAF_CHANGE_ROW.pack, changed))
-        self._used_slots[number % SLOTS] = None
-        self._engine.put(leaf_change_key(number % SLOTS), _BATCH_NUMBER_ROW.pack(number) + packed)
+        self._used_slots[number % CHANGE_LOG_SLOTS] = None
+        self._engine.put(
+            leaf_change_key(number % CHANGE_LOG_SLOTS), _BATCH_NUMBER_ROW.pack(number) + packed
+        )
 
     def _write_snapshot(self, forest: HashForest) -> None:
-        self._snapshot_number, self._changes_since_snapshot = self._last_batch_number, 0
+        self._snapshot_batch_number, self._changes_since_snapshot = self._last_batch_number, 0
         number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
         for chunk, first in enumerate(range(0, LEAVES, _LEAVES_PER_CHUNK)):
             packed = forest.pack_leaves(first, _LEAVES_PER_CHUNK)

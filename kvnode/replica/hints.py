@@ -213,7 +213,7 @@ class Hints:
             if self._engine.latest(key) != value:
                 return False
         except CorruptRecord:
-            # The current value is unreadable. ``page_after`` will count it as lost.
+            # The current value is unreadable. ``page_for_target`` will count it as lost.
             return False
         self._engine.delete(key)
         self._residue.mark(HINT_PREFIX)
@@ -247,7 +247,7 @@ class Hints:
             held.oldest_ms = None
         assert held.count >= 0, "more hints were removed than stored"
 
-    def page_after(
+    def page_for_target(
         self, target: NodeId, after: bytes, limit: int
     ) -> list[tuple[DocumentId, bytes]]:
         """Return a page of a target's durable hints as (id, value), after the id ``after``."""

@@ -142,7 +142,7 @@ class Lifecycle:
             )
             is_obsolete = (
                 is_in_purged_bucket
-                and lifetime.ends_at_ms <= self._clock_guard.latest_ms() + self.skew_ms
+                and lifetime.ends_at_ms <= self._clock_guard.latest_possible_ms() + self.skew_ms
             )
             return Admission.OBSOLETE if is_obsolete else Admission.STORE
         if lifetime.family is EXPIRING and (
@@ -206,7 +206,7 @@ class Lifecycle:
         erased the document, so the result is the time of the delete.
         """
         ends_ms = self.content_expiry_ms(Record(create, tombstone))
-        if ends_ms is not None and ends_ms <= self._clock_guard.latest_ms():
+        if ends_ms is not None and ends_ms <= self._clock_guard.latest_possible_ms():
             return max(ends_ms, tombstone.deleted_at_ms)
         return tombstone.deleted_at_ms
 
@@ -229,7 +229,7 @@ class Lifecycle:
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
 
-    def is_tombstone_purged(self, partition: int, deleted: Record) -> bool:
+    def is_tombstone_in_purged_bucket(self, partition: int, deleted: Record) -> bool:
         assert deleted.tombstone is not None
         bucket = deleted.tombstone.purge_at_ms // self.bucket_ms
         return bucket < self._purge_states[partition].purged_up_to
@@ -247,7 +247,7 @@ class Lifecycle:
         promised = self._purge_states[partition].promised
         if tombstone.purge_at_ms // self.bucket_ms >= promised:
             return merged
-        now_ms = self._clock_guard.latest_ms()
+        now_ms = self._clock_guard.latest_possible_ms()
         if tombstone.deleted_at_ms + self.skew_ms < alive.create.created_at_ms:
             return alive
         if self._clock_guard.is_wrong:

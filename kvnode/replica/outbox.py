@@ -41,7 +41,7 @@ from kvnode.storage.keys import (
     OUTBOX_PREFIX,
     REGION_REPAIR_PREFIX,
     cursor_key,
-    number_of,
+    number_in_key,
     outbox_key,
     parse_pending_repair_key,
     pending_repair_key,
@@ -52,12 +52,12 @@ from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: An entry: written_bytes, coordinated_ms, document_id. A whole record may follow.
-ENTRY: Final = Row(">QQ16s")
+ENTRY_ROW: Final = Row(">QQ16s")
 #: A cursor: sequence, written_bytes, sent_watermark_ms.
-CURSOR: Final = Row(">QQQ")
+CURSOR_ROW: Final = Row(">QQQ")
 #: A pending repair: since_ms.
 _REPAIR_ROW: Final = Row(">Q")
-_KEY_BYTES: Final = 9
+_ENTRY_KEY_BYTES: Final = 9
 #: The limits on rows that are deleted at once, and read at once.
 _TRIM_ROWS_MAX: Final = 4096
 _READ_ROWS_MAX: Final = 1024
@@ -97,7 +97,7 @@ class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     #: The epoch of the layout whose members are covered.
     epoch: int
     #: When it was computed, by the clock of one of the members.
-    said_ms: int
+    computed_at_ms: int
     #: All writes that the members coordinated before this time have been replicated.
     until_ms: int
     #: The member with the lowest watermark.
@@ -141,7 +141,7 @@ class Outbox:
         self._pending_repairs: dict[str, dict[int, PendingRegionRepair]] = {
             region: {} for region in regions
         }
-        self._repair_serial = 0
+        self._last_repair_number = 0
         #: The sequence numbers of the last deleted entry, and of the last appended one, durable or
         #: not.
         self._last_deleted_sequence = self.last_sequence = 0
@@ -153,7 +153,7 @@ class Outbox:
         #: unreliable.
         self._last_sequence_before_rewind = 0
         #: The callbacks that are waiting for the next entry.
-        self._waiters: list[Callable[[], None]] = []
+        self._append_callbacks: list[Callable[[], None]] = []
         #: The number of entries dropped at the size limit, and the number of completed repairs.
         self.dropped_count = 0
         self.completed_repair_count = 0
@@ -164,25 +164,25 @@ class Outbox:
         Pass ``record`` only if this node stores no copy of the document.
         """
         self.last_sequence += 1
-        size_bytes = _KEY_BYTES + ENTRY.size + (len(record) if record is not None else 0)
+        size_bytes = _ENTRY_KEY_BYTES + ENTRY_ROW.size + (len(record) if record is not None else 0)
         self._written_bytes += size_bytes
-        head = ENTRY.pack(self._written_bytes, self._now_ms(), document_id)
+        head = ENTRY_ROW.pack(self._written_bytes, self._now_ms(), document_id)
         self._engine.put(
             outbox_key(self.last_sequence), head + record if record is not None else head
         )
         if record is not None:
             self._last_sequence_with_record = self.last_sequence
-        if self._waiters:
-            waiters, self._waiters = self._waiters, []
+        if self._append_callbacks:
+            waiters, self._append_callbacks = self._append_callbacks, []
             for call in waiters:
                 call()
 
     def call_on_next_append(self, call: Callable[[], None]) -> None:
-        self._waiters.append(call)
+        self._append_callbacks.append(call)
 
     def read(self, after: int, size_bytes: int) -> list[OutboxEntry]:
         """Return roughly ``size_bytes`` of durable entries after the sequence number ``after``."""
-        limit = max(1, min(_READ_ROWS_MAX, size_bytes // ENTRY.size))
+        limit = max(1, min(_READ_ROWS_MAX, size_bytes // ENTRY_ROW.size))
         start, stop = outbox_key(after + 1), prefix_end_key(OUTBOX_PREFIX)
         found = self._engine.salvage(start, stop, limit, PAGE_BYTES)
         if found.gaps:
@@ -193,7 +193,9 @@ class Outbox:
     def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
         """Yield pages of the outbox entries that embed a whole record. A page may be empty."""
         after, last = self._last_deleted_sequence, self._last_sequence_with_record
-        while after < last and (entries := self.read(after, _ENTRIES_PER_SCAN_PAGE * ENTRY.size)):
+        while after < last and (
+            entries := self.read(after, _ENTRIES_PER_SCAN_PAGE * ENTRY_ROW.size)
+        ):
             after = entries[-1].sequence
             yield [entry for entry in entries if entry.record is not None]
 
@@ -203,7 +205,7 @@ class Outbox:
         If there is no record to send when the entry is shipped, its partition is repaired instead.
         """
         if entry.sequence > self._last_deleted_sequence:
-            head = ENTRY.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
+            head = ENTRY_ROW.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
             self._residue.mark(OUTBOX_PREFIX)
 
@@ -244,7 +246,7 @@ class Outbox:
         return max(map(self.backlog_bytes, self.regions), default=0)
 
     @property
-    def overflowing(self) -> bool:
+    def exceeds_size_limit(self) -> bool:
         return self.held_bytes > self._bytes_max
 
     def drop(self, entries: Sequence[OutboxEntry]) -> None:
@@ -261,10 +263,10 @@ class Outbox:
 
         The region may lack the writes made since ``since_ms``.
         """
-        self._repair_serial += 1
+        self._last_repair_number += 1
         before = self._pending_repairs[region].get(partition)
         since_ms = min(since_ms, before.since_ms) if before is not None else since_ms
-        repair = PendingRegionRepair(region, partition, since_ms, self._repair_serial)
+        repair = PendingRegionRepair(region, partition, since_ms, self._last_repair_number)
         self._pending_repairs[region][partition] = repair
         if before is None or since_ms != before.since_ms:
             self._engine.put(
@@ -344,7 +346,7 @@ class Outbox:
             except CorruptRecord:
                 value = None
             if value is not None:
-                oldest_ms = int(ENTRY.unpack_from(value)[1])
+                oldest_ms = int(ENTRY_ROW.unpack_from(value)[1])
                 is_reliable = (
                     sequence > self._last_sequence_before_rewind
                     and oldest_ms <= self._last_timestamp_ms
@@ -385,7 +387,9 @@ class Outbox:
         for region, cursor in self.cursors.items():
             row = rows.get(cursor_key(region))
             if row is not None:
-                cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms = CURSOR.unpack(row)
+                cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms = CURSOR_ROW.unpack(
+                    row
+                )
                 self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.sent_watermark_ms)
         known = [region for region in self.regions if cursor_key(region) in rows]
         self._find_sequence_bounds([self.cursors[region] for region in known])
@@ -414,7 +418,7 @@ class Outbox:
             low, high = (middle, high) if found.pairs or found.gaps else (low, middle)
         self.last_sequence, self._written_bytes = low, newest.written_bytes
         self._last_sequence_with_record = low
-        held = [number_of(key) - 1 for key, _ in self._first_entry_at_or_after(0).pairs]
+        held = [number_in_key(key) - 1 for key, _ in self._first_entry_at_or_after(0).pairs]
         self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
         found = self._first_entry_at_or_after(low)
         if found.pairs:
@@ -430,13 +434,13 @@ class Outbox:
 
     def _put_cursor(self, region: str) -> None:
         cursor = self.cursors[region]
-        row = CURSOR.pack(cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms)
+        row = CURSOR_ROW.pack(cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms)
         self._engine.put(cursor_key(region), row)
 
 
 def _decode_entry(key: bytes, value: bytes) -> OutboxEntry:
-    written_bytes, coordinated_ms, document_id = ENTRY.unpack_from(value)
-    record = value[ENTRY.size :] or None
+    written_bytes, coordinated_ms, document_id = ENTRY_ROW.unpack_from(value)
+    record = value[ENTRY_ROW.size :] or None
     return OutboxEntry(
-        number_of(key), written_bytes, coordinated_ms, DocumentId(document_id), record
+        number_in_key(key), written_bytes, coordinated_ms, DocumentId(document_id), record
     )

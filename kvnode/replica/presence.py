@@ -134,9 +134,9 @@ class _Presence:
         self._newest_id = max(self._newest_id, document_id)
         self._new_generation.add(document_id)
         if len(self._new_generation) >= self._generation_ids:
-            self._begin_generation()
+            self._rotate_id_generations()
 
-    def _begin_generation(self) -> None:
+    def _rotate_id_generations(self) -> None:
         newest = max(self._old_generation, default=self._max_id_needing_lookup)
         if newest > self._last_plausible_id:
             for document_id in sorted(self._old_generation):

@@ -10,7 +10,7 @@ vote in takes until ``kvnode.services.repair.probation`` ends the probation.
 
 from kvnode.ports import Clock
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import PROBATION_PREFIX, number_of, probation_key, scan_prefix
+from kvnode.storage.keys import PROBATION_PREFIX, number_in_key, probation_key, scan_prefix
 
 
 class Probation:
@@ -44,4 +44,4 @@ class Probation:
 
     def restore(self) -> None:
         for key, _ in scan_prefix(self._engine, PROBATION_PREFIX):
-            self.started_at_s[number_of(key)] = self._clock.elapsed_s()
+            self.started_at_s[number_in_key(key)] = self._clock.elapsed_s()

@@ -27,12 +27,12 @@ from kvnode.replica.presence import Presence
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
+    BUCKET_DIGEST_PREFIX,
     EXPIRY_INDEX_PREFIX,
     LEAF_CHANGES_PREFIX,
     LEAVES_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
-    TREE_PREFIX,
     Bucket,
     bucket_key,
     bucket_of_key,
@@ -51,7 +51,7 @@ from kvnode.topology.ids import DocumentId, partition_of
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
 _TOTALS_ROW: Final = Row(">QQQQQ")
-_DELETED_AT: Final = struct.Struct(">Q")
+_EXPIRY_INDEX_VALUE: Final = struct.Struct(">Q")
 
 
 class RecordStore:
@@ -176,14 +176,14 @@ class RecordStore:
         previous = self.find_bucket_in_index(document_id)
         if previous != bucket:
             if previous is not None:
-                self._unindex_corrupt(document_id, previous)
+                self._remove_corrupt_from_index(document_id, previous)
             self._add_to_indexes(document_id, encoded, lifetime)
         elif bucket is not None:
             # The copy may have a different deletion time.
             self._add_expiry_entry(document_id, lifetime)
         self._engine.put(record_key(document_id), encoded)
 
-    def correct_leaf(self, tail: int, digest: int) -> bool:
+    def correct_leaf_digest(self, tail: int, digest: int) -> bool:
         """Set a Merkle leaf's digest to ``digest``, and return whether that changed it.
 
         Nothing is changed while writes are in flight, because the leaf includes those writes and
@@ -201,7 +201,7 @@ class RecordStore:
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return True
 
-    def correct_bucket(self, bucket: Bucket, digest: int) -> bool:
+    def correct_bucket_digest(self, bucket: Bucket, digest: int) -> bool:
         """Set a time bucket's Merkle digest to ``digest``, and return whether that changed it.
 
         Nothing is changed while writes are in flight.
@@ -241,7 +241,7 @@ class RecordStore:
         self._changed_record_count += 1
         self.count -= 1
         if bucket is not None:
-            self._unindex_corrupt(document_id, bucket)
+            self._remove_corrupt_from_index(document_id, bucket)
         self._engine.delete(record_key(document_id))
         self._residue.mark_record(document_id)
 
@@ -259,7 +259,7 @@ class RecordStore:
         """Delete an expiry index entry whose record has moved to another bucket or is gone."""
         self._engine.delete(expiry_index_key(bucket, document_id))
 
-    def _unindex_corrupt(self, document_id: bytes, bucket: Bucket) -> None:
+    def _remove_corrupt_from_index(self, document_id: bytes, bucket: Bucket) -> None:
         """Remove a corrupt record from the expiry index.
 
         The record's digest is unknown, so it remains in the time bucket's XOR digest. If the same
@@ -277,7 +277,7 @@ class RecordStore:
             self._add_expiry_entry(document_id, lifetime)
 
     def _add_expiry_entry(self, document_id: bytes, lifetime: Lifetime) -> None:
-        deleted_at = _DELETED_AT.pack(lifetime.deleted_at_ms)
+        deleted_at = _EXPIRY_INDEX_VALUE.pack(lifetime.deleted_at_ms)
         self._engine.put(self._expiry_index_key(document_id, lifetime), deleted_at)
 
     def _remove_from_indexes(self, document_id: bytes, encoded: bytes) -> None:
@@ -313,7 +313,7 @@ class RecordStore:
         prefix = expiry_index_prefix(bucket)
         start = expiry_index_key(bucket, after) + b"\x00" if after else prefix
         page, _ = self._engine.salvage(start, prefix_end_key(prefix), limit)
-        return [(document_id_of(key), _DELETED_AT.unpack(value)[0]) for key, value in page]
+        return [(document_id_of(key), _EXPIRY_INDEX_VALUE.unpack(value)[0]) for key, value in page]
 
     def find_bucket_in_index(self, document_id: bytes) -> Bucket | None:
         """Look up a record's bucket in the expiry index. This works for corrupt records too."""
@@ -331,7 +331,7 @@ class RecordStore:
         """Return some of a partition's durable records, in no particular order."""
         return self.records_in_span(self.forest.span_of(partition), b"", limit)
 
-    def remove_handed_over(self, ids: Iterable[DocumentId]) -> None:
+    def remove_transferred_records(self, ids: Iterable[DocumentId]) -> None:
         """Delete records that have been handed over to other nodes."""
         for document_id in ids:
             stored = self.latest(document_id)
@@ -380,7 +380,7 @@ class RecordStore:
                 "so restore the old value"
             )
         self._presence = Presence(newest_ms)
-        for key, value in salvage_prefix(self._engine, TREE_PREFIX):
+        for key, value in salvage_prefix(self._engine, BUCKET_DIGEST_PREFIX):
             self.forest.restore_bucket(bucket_of_key(key), int.from_bytes(value, "big"))
         chunks = [value for _, value in salvage_prefix(self._engine, LEAVES_PREFIX)]
         changes = [value for _, value in salvage_prefix(self._engine, LEAF_CHANGES_PREFIX)]
@@ -400,7 +400,12 @@ class RecordStore:
         self.forest = HashForest(self.forest.partitions, self.forest.bucket_ms)
         self._leaf_log = LeafLog(self._engine)
         self.count = self.deleted_count = 0
-        for prefix in (TREE_PREFIX, LEAVES_PREFIX, LEAF_CHANGES_PREFIX, EXPIRY_INDEX_PREFIX):
+        for prefix in (
+            BUCKET_DIGEST_PREFIX,
+            LEAVES_PREFIX,
+            LEAF_CHANGES_PREFIX,
+            EXPIRY_INDEX_PREFIX,
+        ):
             for key, _ in salvage_prefix(self._engine, prefix):
                 self._engine.delete(key)
                 yield

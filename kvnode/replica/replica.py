@@ -68,12 +68,12 @@ from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_bucket, check_time
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    CLOCK_KEY,
+    CLOCK_CHECKPOINT_KEY,
     LEAVES_PREFIX,
     PURGE_PREFIX,
     Bucket,
     layout_key,
-    number_of,
+    number_in_key,
     purge_key,
     scan_prefix,
 )
@@ -91,7 +91,7 @@ MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
 #: or the error.
 Exceptions = dict[int, bytes | StoreError]
 #: Called when a batch is durable.
-OnAllMerged = Callable[[Exceptions], None]
+MergeDoneCallback = Callable[[Exceptions], None]
 
 
 class _MergeBatch(msgspec.Struct):
@@ -99,7 +99,7 @@ class _MergeBatch(msgspec.Struct):
 
     pairs: list[tuple[bytes, bytes]]
     exceptions: Exceptions
-    done: OnAllMerged
+    done: MergeDoneCallback
     sender_purged: int | None
     deferrable: bool
     checked: bool
@@ -227,7 +227,7 @@ class Replica:
         unresponsive for longer than the tombstone retention. The node cannot always detect such an
         outage, so hints older than the retention are ignored. Raises CorruptRecord.
         """
-        held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
+        held_after_ms = self.clock_guard.latest_possible_ms() - self.lifecycle.retention_ms
         hint = self.hints.merged_record(document_id, held_after_ms)
         if hint is None:
             return None
@@ -246,7 +246,7 @@ class Replica:
     def merge_all(
         self,
         pairs: list[tuple[bytes, bytes]],
-        done: OnAllMerged,
+        done: MergeDoneCallback,
         *,
         sender_purged: int | None = None,
         deferrable: bool = False,
@@ -431,7 +431,7 @@ class Replica:
             if (
                 vouched
                 and theirs.tombstone is None
-                and self.lifecycle.is_tombstone_purged(partition, ours)
+                and self.lifecycle.is_tombstone_in_purged_bucket(partition, ours)
             ):
                 return self.lifecycle.resolve_late_tombstone(partition, theirs, merged)
         return merged
@@ -477,7 +477,7 @@ class Replica:
             document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(encoded))
         )
         try:
-            had_content = self.erase_stored(document_id, tombstone)
+            had_content = self.erase_stored_record(document_id, tombstone)
         except CorruptRecord:
             had_content = True
             if not is_owner:
@@ -492,7 +492,7 @@ class Replica:
         found = {"record": had_content, "vote": had_vote, "conflict": conflicts}
         return [kind for kind, was_there in found.items() if was_there]
 
-    def erase_stored(self, document_id: bytes, tombstone: Tombstone) -> bool:
+    def erase_stored_record(self, document_id: bytes, tombstone: Tombstone) -> bool:
         """Erase the content of a document's stored record, if any, by merging in ``tombstone``.
 
         Returns whether the record had content. Raises CorruptRecord or UnsupportedFormat.
@@ -506,7 +506,7 @@ class Replica:
             self._replace_record(document_id, stored, ours, merged)
         return ours.create is not None
 
-    def drop_moved_votes(self) -> bool:
+    def drop_votes_of_unowned_partitions(self) -> bool:
         """Delete a batch of idempotency votes from partitions that this node no longer owns.
 
         Returns whether any were deleted.
@@ -618,7 +618,7 @@ class Replica:
             partition, ours.merge_peer_purge(theirs.purged_up_to, theirs.newest_deleted_ms)
         )
 
-    def repair_purge_marks(self) -> int:
+    def reset_future_purge_marks(self) -> int:
         """Reset any purge progress that lies in the future because clocks were ahead.
 
         Returns how many partitions were changed.
@@ -639,7 +639,7 @@ class Replica:
         if checkpoint is None or self.disk_low:
             return False
         self._engine.put(
-            CLOCK_KEY, _CLOCK_CHECKPOINT_ROW.pack(*msgspec.structs.astuple(checkpoint))
+            CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*msgspec.structs.astuple(checkpoint))
         )
         return True
 
@@ -725,7 +725,7 @@ class Replica:
                 contested.append(position)
         return contested
 
-    def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: OnAllMerged) -> None:
+    def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: MergeDoneCallback) -> None:
         """Vote for each record as the winner for its idempotency key, and store it in one step.
 
         A record that does not get this replica's vote is not stored. ``done`` is called once the
@@ -747,8 +747,11 @@ class Replica:
         exceptions: Exceptions = dict.fromkeys(contested, error)
         elected = [position for position in range(len(pairs)) if position not in exceptions]
 
-        def merged(of_elected: Exceptions) -> None:
-            done(exceptions | {elected[index]: held for index, held in of_elected.items()})
+        def merged(exceptions_among_elected: Exceptions) -> None:
+            done(
+                exceptions
+                | {elected[index]: held for index, held in exceptions_among_elected.items()}
+            )
 
         self.merge_all([pairs[position] for position in elected], merged, checked=True)
 
@@ -777,11 +780,11 @@ class Replica:
         Returns False if the Merkle trees are inconsistent. The caller must then run
         ``rebuild_trees``.
         """
-        checkpoint = self._engine.get(CLOCK_KEY)
+        checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
             self.clock_guard.restore(Checkpoint(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint)))
         for key, value in scan_prefix(self._engine, PURGE_PREFIX):
-            self._apply_purge_state(number_of(key), decode_purge_state(value))
+            self._apply_purge_state(number_in_key(key), decode_purge_state(value))
         self.residue.restore()
         self.hints.restore()
         self.incarnations.restore()

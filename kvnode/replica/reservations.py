@@ -149,7 +149,8 @@ class Reservations:
             del held[oldest]
         if len(held) >= RESERVATIONS_MAX:
             raise Overloaded(
-                f"the limit of {RESERVATIONS_MAX} concurrent takes was reached: retry shortly"
+                f"the limit of {RESERVATIONS_MAX} concurrent takes (read-once requests) was "
+                "reached: retry shortly"
             )
         held[document_id] = reservation
 
@@ -168,7 +169,8 @@ class Reservations:
         document_id, token, epoch, header = fields
         if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
             raise TypeError(
-                "in a RESERVE request, the epoch must be an integer, and the header bytes or None"
+                "in a RESERVE request, the epoch must be an integer, "
+                "and the header must be bytes or None"
             )
         state, encoded = self.reserve(
             check_id(document_id), _check_token(token), epoch, header, timeout_s

@@ -26,6 +26,7 @@ from kvnode.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import (
+    BUCKET_DIGEST_PREFIX,
     CONFLICT_PREFIX,
     HINT_PREFIX,
     IDENTITY_KEY,
@@ -36,7 +37,6 @@ from kvnode.storage.keys import (
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
     RESIDUE_PREFIX,
-    TREE_PREFIX,
     VOTE_PREFIX,
     first_key_of_leaf,
     prefix_end_key,
@@ -49,7 +49,7 @@ NON_RECORD_SLOTS: Final = (
     HINT_PREFIX,
     LEAVES_PREFIX,
     QUARANTINE_PREFIX,
-    TREE_PREFIX,
+    BUCKET_DIGEST_PREFIX,
     VOTE_PREFIX,
     OUTBOX_PREFIX,
 )
@@ -94,7 +94,7 @@ class Residue:
         tail = int.from_bytes(document_id[14:], "big")
         self.mark(first_key_of_leaf(tail - tail % self._leaves_per_slot), dropped_ms)
         self.mark(LEAVES_PREFIX, dropped_ms)
-        self.mark(TREE_PREFIX, dropped_ms)
+        self.mark(BUCKET_DIGEST_PREFIX, dropped_ms)
 
     def is_marked(self, slot: bytes) -> bool:
         return slot in self._dirty_since_ms or slot in self._rewriting_since_ms

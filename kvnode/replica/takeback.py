@@ -38,7 +38,7 @@ from kvnode.replica.hints import Hints, decode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
 from kvnode.replica.replica import Replica
 from kvnode.storage.commit import Engine
-from kvnode.storage.database import text_of
+from kvnode.storage.database import error_message_of
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
@@ -50,7 +50,7 @@ from kvnode.storage.keys import (
     PENDING_REPAIR_PREFIX,
     QUARANTINE_PREFIX,
     REGION_STATE_PREFIX,
-    REPLACED_KEY,
+    REPLACEMENT_MARKER_KEY,
     VOTE_PREFIX,
     document_id_of,
     hint_target_of,
@@ -61,9 +61,9 @@ from kvnode.storage.keys import (
     scan_range,
 )
 from kvnode.storage.leveldb import LevelDBEngine
-from kvnode.storage.recovery.powercut import inspect_files, truncate_torn
+from kvnode.storage.recovery.powercut import inspect_files, truncate_torn_batches
 from kvnode.storage.recovery.replacement import (
-    ASIDE_PREFIX,
+    OLD_DATABASE_DIRECTORY_PREFIX,
     RECOVERED_MARKER_NAME,
     RECOVERY_COPY_NAME,
 )
@@ -74,7 +74,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 #: For each key prefix, a function that chooses between the new and the old row. For votes, the old
 #: row wins. Access entries and region states start with an increasing number, so the greater row
 #: wins.
-_ROW_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
+_ROW_CONFLICT_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
     VOTE_PREFIX: lambda _, old: old,
     ACCESS_PREFIX: max,
     REGION_STATE_PREFIX: max,
@@ -91,7 +91,7 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
     Databases that have already been recovered are omitted. The oldest is first. Raises OSError.
     """
     found = []
-    for aside in sorted(directory.glob(f"{ASIDE_PREFIX}*")):
+    for aside in sorted(directory.glob(f"{OLD_DATABASE_DIRECTORY_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
             inspection = inspect_files(aside, synced=synced)
             if inspection.corruption is None and inspection.truncations:
@@ -99,7 +99,7 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
     return found
 
 
-def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> None:
+def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeSettings) -> None:
     """Merge each database that was wrongly replaced as corrupt into the node's current one.
 
     The node must be stopped. Raises CannotStart.
@@ -116,7 +116,7 @@ def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> 
                 )
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
             shutil.copytree(aside, copy, copy_function=_link_or_copy, ignore=ignored)
-            truncate_torn(copy, synced=synced)
+            truncate_torn_batches(copy, synced=synced)
             asyncio.run(_open_and_merge(copy, directory, settings, own))
             (aside / RECOVERED_MARKER_NAME).touch()
             sync_directory(aside)
@@ -155,7 +155,9 @@ async def _open_and_merge(
         try:
             await merge_databases(before, new, settings, own, SystemClock())
         except asyncio.CancelledError as error:
-            raise CannotStart(f"cannot write {directory}: {text_of(failures[0])}") from error
+            raise CannotStart(
+                f"cannot write to the database in {directory}: {error_message_of(failures[0])}"
+            ) from error
 
 
 async def merge_databases(
@@ -177,7 +179,7 @@ async def merge_databases(
     replica.format.upgrade_to(known.format)
     if not replica.restore():
         await replica.rebuild_trees()
-    is_empty, owned = new.get(REPLACED_KEY) is not None, rings.partitions_of(own.node_id)
+    is_empty, owned = new.get(REPLACEMENT_MARKER_KEY) is not None, rings.partitions_of(own.node_id)
     states = []
     for partition in range(rings.partitions):
         current = replica.lifecycle.purge_state(partition)
@@ -189,7 +191,7 @@ async def merge_databases(
         states.append(replace(state.promise(before.promised), fenced=fenced))
     _merge_non_record_rows(old, new, replica.hints)
     # Delete the replacement marker in the same batch as the fencing flags that supersede it.
-    new.delete(REPLACED_KEY)
+    new.delete(REPLACEMENT_MARKER_KEY)
     for partition, state in enumerate(states):
         replica.set_purge_state(partition, state)
     for layout in rings.layouts.values():
@@ -226,7 +228,7 @@ async def _merge_records(
                 await replica.durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:
-            raise CannotStart(f"cannot recover the old database: a {error}") from error
+            raise CannotStart(f"cannot recover the old database, because a {error}") from error
         except StoreError:
             # The record is corrupt, or has been quarantined.
             continue
@@ -242,6 +244,6 @@ def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
             # A corrupt hint is skipped.
             with suppress(StoreError):
                 hints.store_hint(*hint, lambda _: None, capped=False)
-    for prefix, resolve in _ROW_RESOLVERS.items():
+    for prefix, resolve in _ROW_CONFLICT_RESOLVERS.items():
         for key, row in scan_prefix(old, prefix):
             new.put(key, resolve(new.latest(key) or row, row))

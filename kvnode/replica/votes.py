@@ -55,7 +55,8 @@ class Votes:
             self._engine.put(key, voted)
         if counts:
             self._engine.put(
-                vote_time_key(document_id), _VOTE_TIME_ROW.pack(self._clock_guard.latest_ms())
+                vote_time_key(document_id),
+                _VOTE_TIME_ROW.pack(self._clock_guard.latest_possible_ms()),
             )
         return voted
 

@@ -25,7 +25,7 @@ class Watermarks:
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self.regions = rings.other_regions(node)
         self._rings = rings
-        self._reported_ms = {
+        self._node_watermarks_ms = {
             region: dict.fromkeys(rings.nodes_of(region), 0) for region in self.regions
         }
         self._region_of = rings.region_of
@@ -39,14 +39,16 @@ class Watermarks:
         (``kvnode.services.layout.phases``, rule 5). Departed members are dropped, because all their
         writes have arrived.
         """
-        for region, reported_ms in self._reported_ms.items():
+        for region, reported_ms in self._node_watermarks_ms.items():
             since_ms = self.of(region)
             nodes = self._rings.nodes_of(region)
-            self._reported_ms[region] = {node: reported_ms.get(node, since_ms) for node in nodes}
+            self._node_watermarks_ms[region] = {
+                node: reported_ms.get(node, since_ms) for node in nodes
+            }
 
     def update_node(self, node: NodeId, watermark_ms: int) -> None:
         """Record the watermark that a node of another region has reported."""
-        reported_ms = self._reported_ms.get(self._region_of.get(node, ""))
+        reported_ms = self._node_watermarks_ms.get(self._region_of.get(node, ""))
         if reported_ms is None:
             raise ValueError(f"{node} sent a watermark, but is not a known node of another region")
         # Ignore a node that is not, or not yet, a member.
@@ -60,14 +62,18 @@ class Watermarks:
         """
         layout = self._rings.layouts.get(reported.region)
         if (
-            reported.region not in self._reported_ms
+            reported.region not in self._node_watermarks_ms
             or layout is None
             or reported.epoch < layout.epoch
         ):
             return
         known = self._region_watermarks.get(reported.region)
-        # Comparing ``said_ms`` alone is not enough, because a clock may once have been ahead.
-        if known is None or reported.said_ms > known.said_ms or reported.until_ms > known.until_ms:
+        # Comparing ``computed_at_ms`` alone is not enough, because a clock may have been ahead.
+        if (
+            known is None
+            or reported.computed_at_ms > known.computed_at_ms
+            or reported.until_ms > known.until_ms
+        ):
             until_ms = max(reported.until_ms, known.until_ms if known is not None else 0)
             self._region_watermarks[reported.region] = msgspec.structs.replace(
                 reported, until_ms=until_ms
@@ -75,7 +81,7 @@ class Watermarks:
 
     def rewind(self, limit_ms: int) -> None:
         """Discard watermarks later than ``limit_ms``, which only a fast clock can have produced."""
-        for reported_ms in self._reported_ms.values():
+        for reported_ms in self._node_watermarks_ms.values():
             reported_ms.update({node: 0 for node, ms in reported_ms.items() if ms > limit_ms})
         self._region_watermarks = {
             name: combined
@@ -88,7 +94,9 @@ class Watermarks:
 
     def of(self, region: str) -> int:
         """Return the time (Unix ms) up to which a region's writes have arrived here."""
-        return max(min(self._reported_ms[region].values()), self._combined_watermark_ms(region))
+        return max(
+            min(self._node_watermarks_ms[region].values()), self._combined_watermark_ms(region)
+        )
 
     def _combined_watermark_ms(self, region: str) -> int:
         known = self._region_watermarks.get(region)
@@ -97,13 +105,13 @@ class Watermarks:
     def node_watermark_ms(self, node: NodeId) -> int:
         """Return a remote node's watermark in Unix milliseconds; 0 if it has reported none."""
         region = self._region_of[node]
-        reported_ms = self._reported_ms[region].get(node)
+        reported_ms = self._node_watermarks_ms[region].get(node)
         return (
             max(reported_ms, self._combined_watermark_ms(region)) if reported_ms is not None else 0
         )
 
     def slowest_node(self, region: str) -> NodeId:
-        reported_ms, known = self._reported_ms[region], self._region_watermarks.get(region)
+        reported_ms, known = self._node_watermarks_ms[region], self._region_watermarks.get(region)
         slowest = min(reported_ms, key=reported_ms.__getitem__)
         if known is not None and known.until_ms > reported_ms[slowest]:
             return known.slowest

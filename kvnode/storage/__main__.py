@@ -16,8 +16,8 @@ from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.errors import CannotStart, ConfigError
 from kvnode.storage.commit import Changes
 from kvnode.storage.database import create_database
-from kvnode.storage.identity import Identity, Replaced
-from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.storage.identity import Identity, ReplacementMarker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
 
@@ -85,7 +85,9 @@ def _create(arguments: argparse.Namespace) -> None:
         rows: Changes = {IDENTITY_KEY: identity.encode()}
         if arguments.replace:
             now_ms = SystemClock().wall_ms()
-            rows[REPLACED_KEY] = Replaced(now_ms, "an operator replaced it", "").encode()
+            rows[REPLACEMENT_MARKER_KEY] = ReplacementMarker(
+                now_ms, "an operator replaced it", ""
+            ).encode()
         create_database(directory, rows)
 
 
@@ -102,7 +104,7 @@ def _recover_databases(arguments: argparse.Namespace) -> None:
 
     If the current database is corrupt, it is replaced first, as it would be at start-up.
     """
-    from kvnode.replica.takeback import take_back  # noqa: PLC0415
+    from kvnode.replica.takeback import recover_old_databases  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
@@ -110,7 +112,7 @@ def _recover_databases(arguments: argparse.Namespace) -> None:
     identity = Identity.new(settings, node.id)
     truncate_torn_writes(directory, synced=settings.storage.fsync == "always")
     replace_if_corrupt(directory, identity, SystemClock().wall_ms())
-    take_back(directory, settings, node)
+    recover_old_databases(directory, settings, node)
 
 
 def main() -> int:

@@ -89,13 +89,13 @@ class Engine(ABC):
         self._records_in_flight = 0
         #: The scheduled start of the next commit, and whether that is a timer.
         self._commit_start_handle: asyncio.Handle | None = None
-        self._is_paused = False
+        self._is_commit_delayed = False
         #: Whether a client waits for the pending batch.
         self._has_waiting_client = False
         #: Whether the pending batch has a deferrable barrier.
-        self._has_deferrable = False
+        self._has_deferrable_barrier = False
         #: Whether a client waits for the batch in flight, and whether it has deferrable writes too.
-        self._in_flight_has_waiting_client = self._in_flight_has_deferrable = False
+        self._in_flight_has_waiting_client = self._in_flight_has_deferrable_barrier = False
         #: Whether a commit has failed, so that no barrier fires any more.
         self.broken = False
         #: Whether commits wait for free space (rule 7).
@@ -103,7 +103,7 @@ class Engine(ABC):
         self.is_closed = False
         #: When concurrent load was last seen (rule 2).
         self._last_concurrent_load_s = -inf
-        self._began_s = self._commit_ended_s = -inf
+        self._commit_started_s = self._commit_ended_s = -inf
         self._average_commit_s = 0.0
 
     # Implemented by each engine.
@@ -261,11 +261,11 @@ class Engine(ABC):
         if self._pending:
             self._pending_barriers.append(done)
             if deferrable:
-                self._has_deferrable = True
+                self._has_deferrable_barrier = True
             elif not self._has_waiting_client:
                 self._has_waiting_client = True
-                if self._is_paused:
-                    self._reschedule()
+                if self._is_commit_delayed:
+                    self._reschedule_commit()
         elif self.batch_in_flight:
             self._barriers_in_flight.append(done)
         elif not self.broken:
@@ -297,9 +297,9 @@ class Engine(ABC):
             return
         self._commit_ended_s = self._loop.time()
         self._average_commit_s += _MOVING_AVERAGE_WEIGHT * (
-            self._commit_ended_s - self._began_s - self._average_commit_s
+            self._commit_ended_s - self._commit_started_s - self._average_commit_s
         )
-        had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable
+        had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable_barrier
         if self._in_flight_has_waiting_client and (self._has_waiting_client or had_several):
             self._last_concurrent_load_s = self._commit_ended_s
         barriers = self._barriers_in_flight
@@ -309,11 +309,11 @@ class Engine(ABC):
         for done in barriers:
             done()
 
-    def _reschedule(self) -> None:
+    def _reschedule_commit(self) -> None:
         """Recompute the delay of the next commit, because a client is now waiting for it."""
         assert self._commit_start_handle is not None
         self._commit_start_handle.cancel()
-        self._is_paused = False
+        self._is_commit_delayed = False
         self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
 
     def _start_or_delay_commit(self) -> None:
@@ -327,31 +327,31 @@ class Engine(ABC):
             or now_s - self._last_concurrent_load_s < _CONCURRENCY_WINDOW_S
         ):
             pause_s = (
-                self._began_s
+                self._commit_started_s
                 + (COMMIT_INTERVAL_S if self._has_waiting_client else DEFERRED_COMMIT_INTERVAL_S)
                 - now_s
             )
         if pause_s > 0.0:
-            self._is_paused = True
+            self._is_commit_delayed = True
             self._commit_start_handle = self._loop.call_later(pause_s, self._start)
         else:
             self._start()
 
     def _start(self) -> None:
-        self._is_paused = False
+        self._is_commit_delayed = False
         if self.batch_in_flight or self.broken or not self._pending:
             self._commit_start_handle = None
             return
-        self._began_s = self._loop.time()
+        self._commit_started_s = self._loop.time()
         self._records_in_flight = self._before_commit()
         # Cleared only now, or the puts of that callback would schedule another start.
         self._commit_start_handle = None
         self.batch_in_flight, self._pending = self._pending, {}
         self._barriers_in_flight, self._pending_barriers = self._pending_barriers, []
         self._pending_bytes = 0
-        self._in_flight_has_waiting_client, self._in_flight_has_deferrable = (
+        self._in_flight_has_waiting_client, self._in_flight_has_deferrable_barrier = (
             self._has_waiting_client,
-            self._has_deferrable,
+            self._has_deferrable_barrier,
         )
-        self._has_waiting_client = self._has_deferrable = False
+        self._has_waiting_client = self._has_deferrable_barrier = False
         self._begin(self.batch_in_flight)

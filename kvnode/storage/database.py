@@ -106,7 +106,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
         if corruption is None:
             return _open(directory, create_if_missing=False)
     except (leveldb.Error, OSError) as error:
-        msg = f"LevelDB cannot open {directory}: {text_of(error)}"
+        msg = f"LevelDB cannot open {directory}: {error_message_of(error)}"
         raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
     msg = f"the database in {directory} is corrupt: {corruption}"
     raise DatabaseCorrupt(msg)
@@ -182,7 +182,7 @@ def create_database(directory: Path, first: Changes) -> None:
         # for a torn write, whereas a corrupt table cannot.
         _open(directory, create_if_missing=False).close()
     except (leveldb.Error, OSError) as error:
-        msg = f"cannot create a database in {directory}: {text_of(error)}"
+        msg = f"cannot create a database in {directory}: {error_message_of(error)}"
         raise CannotStart(msg) from error
 
 
@@ -194,14 +194,14 @@ def check_key_readable(directory: Path, key: bytes) -> None:
     try:
         database = open_database(directory)
     except CannotStart as error:
-        if not (is_full(error) and can_open_read_only()):
+        if not (is_disk_full_error(error) and can_open_read_only()):
             raise
         database = open_database(directory, read_only=True)
     with closing(database):
         try:
             database.get(key, verify_checksums=True)
         except leveldb.Error as error:
-            msg = f"LevelDB cannot read {directory}: {text_of(error)}"
+            msg = f"LevelDB cannot read {directory}: {error_message_of(error)}"
             raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
 
 
@@ -215,17 +215,19 @@ def is_corruption(error: BaseException) -> bool:
         return True
     # An I/O error may be transient, so read the file once more.
     match = (
-        _IO_ERROR_PATTERN.fullmatch(text_of(error)) if isinstance(error, leveldb.IOError) else None
+        _IO_ERROR_PATTERN.fullmatch(error_message_of(error))
+        if isinstance(error, leveldb.IOError)
+        else None
     )
     return match is not None and Path(match[1]).exists() and is_unreadable(Path(match[1]))
 
 
-def is_full(error: BaseException) -> bool:
+def is_disk_full_error(error: BaseException) -> bool:
     """Return whether an error, or its cause, means that the disk is full."""
     if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
         return True
     if error.__cause__ is not None:
-        return is_full(error.__cause__)
+        return is_disk_full_error(error.__cause__)
     return any(_has_errno(error, number) for number in DISK_FULL_ERRNOS)
 
 
@@ -234,10 +236,12 @@ def _has_database(directory: Path) -> bool:
 
 
 def _has_errno(error: BaseException, number: int) -> bool:
-    return isinstance(error, leveldb.IOError) and text_of(error).endswith(os.strerror(number))
+    return isinstance(error, leveldb.IOError) and error_message_of(error).endswith(
+        os.strerror(number)
+    )
 
 
-def text_of(error: BaseException) -> str:
+def error_message_of(error: BaseException) -> str:
     """Return an error's message as text. plyvel's errors hold bytes."""
     message = error.args[0] if error.args else error
     return message.decode(errors="replace") if isinstance(message, bytes) else str(error)

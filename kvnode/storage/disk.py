@@ -47,7 +47,7 @@ _FSYNC_UNSUPPORTED_ERRNOS: Final = (errno.EINVAL, errno.ENOTSUP)
 _AT_FDCWD: Final = -100
 _STATX_BTIME: Final = 0x800
 #: The needed fields of ``struct statx``: mask, inode number, and birth time (s and ns).
-_STATX: Final = struct.Struct("=I28xQ40xqI")
+_STATX_FIELDS: Final = struct.Struct("=I28xQ40xqI")
 _STATX_BYTES: Final = 256
 
 
@@ -160,7 +160,7 @@ def file_identity_of(directory: Path) -> bytes:
         if number in (errno.EPERM, errno.ENOSYS):
             return b""
         raise OSError(number, os.strerror(number), str(path))
-    mask, inode, born_s, born_ns = _STATX.unpack_from(buffer.raw)
+    mask, inode, born_s, born_ns = _STATX_FIELDS.unpack_from(buffer.raw)
     return struct.pack(">QqI", inode, born_s, born_ns) if mask & _STATX_BTIME else b""
 
 

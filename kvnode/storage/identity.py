@@ -17,7 +17,7 @@ import msgspec
 
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, own_incarnation_key
+from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY, own_incarnation_key
 from kvnode.storage.notes import Note
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.settings import ClusterSettings
@@ -55,7 +55,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
                 raise CannotStart(msg)
 
 
-class Replaced(msgspec.Struct, frozen=True, array_like=True):
+class ReplacementMarker(msgspec.Struct, frozen=True, array_like=True):
     """A marker in a new database that replaces a lost or corrupt one of the same node.
 
     The new database lacks documents that still exist. The node must therefore not report any
@@ -72,10 +72,10 @@ class Replaced(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.encode(self)
 
 
-def decode_replaced(encoded: bytes) -> Replaced:
-    """Decode a ``Replaced`` marker. Raises CorruptBlock."""
+def decode_replacement_marker(encoded: bytes) -> ReplacementMarker:
+    """Decode a ``ReplacementMarker``. Raises CorruptBlock."""
     try:
-        return msgspec.msgpack.decode(encoded, type=Replaced)
+        return msgspec.msgpack.decode(encoded, type=ReplacementMarker)
     except ValueError as error:
         msg = f"the database's replacement marker is corrupt: {error}"
         raise CorruptBlock(msg) from error
@@ -125,16 +125,16 @@ def begin_incarnation(
     return started
 
 
-def pop_replacement_marker(engine: Engine) -> Replaced | None:
+def pop_replacement_marker(engine: Engine) -> ReplacementMarker | None:
     """Return and delete the marker that says this database replaces a lost one; None if absent.
 
     The caller must fence all partitions in the same batch.
     """
-    encoded = engine.get(REPLACED_KEY)
+    encoded = engine.get(REPLACEMENT_MARKER_KEY)
     if encoded is None:
         return None
-    engine.delete(REPLACED_KEY)
-    return decode_replaced(encoded)
+    engine.delete(REPLACEMENT_MARKER_KEY)
+    return decode_replacement_marker(encoded)
 
 
 def increase_incarnation(

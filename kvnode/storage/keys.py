@@ -33,9 +33,9 @@ VOTE_PREFIX: Final = b"v"
 HINT_PREFIX: Final = b"h"
 PENDING_REPAIR_PREFIX: Final = b"x"
 IDENTITY_KEY: Final = b"i"
-REPLACED_KEY: Final = b"d"
+REPLACEMENT_MARKER_KEY: Final = b"d"
 RECORD_TOTALS_KEY: Final = b"n"
-TREE_PREFIX: Final = b"t"
+BUCKET_DIGEST_PREFIX: Final = b"t"
 LEAVES_PREFIX: Final = b"l"
 LEAF_CHANGES_PREFIX: Final = b"m"
 EXPIRY_INDEX_PREFIX: Final = b"e"
@@ -52,7 +52,7 @@ REGION_STATE_PREFIX: Final = b"g"
 CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
 ACCESS_PREFIX: Final = b"u"
-CLOCK_KEY: Final = b"z"
+CLOCK_CHECKPOINT_KEY: Final = b"z"
 RESIDUE_PREFIX: Final = b"s"
 
 
@@ -154,7 +154,7 @@ def leaf_change_key(slot: int) -> bytes:
 
 
 def bucket_key(bucket: Bucket) -> bytes:
-    return TREE_PREFIX + _bucket_bytes(bucket)
+    return BUCKET_DIGEST_PREFIX + _bucket_bytes(bucket)
 
 
 def bucket_of_key(key: bytes) -> Bucket:
@@ -170,12 +170,12 @@ def expiry_index_key(bucket: Bucket, document_id: bytes) -> bytes:
     return expiry_index_prefix(bucket) + document_id[14:] + document_id[:14]
 
 
-def number_of(key: bytes) -> int:
+def number_in_key(key: bytes) -> int:
     """Return the number that follows a key's one-byte prefix."""
     return int.from_bytes(key[1:], "big")
 
 
-def name_of(key: bytes) -> NodeId:
+def name_in_key(key: bytes) -> NodeId:
     """Return the node or region name that follows a key's one-byte prefix."""
     return NodeId(key[1:].decode())
 
@@ -235,7 +235,7 @@ def prefix_end_key(prefix: bytes) -> bytes:
 
 
 #: The number of pairs per page of a scan.
-_PAGE: Final = 1000
+_ROWS_PER_SCAN_PAGE: Final = 1000
 
 
 def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -246,9 +246,9 @@ def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield every durable pair with start <= key < stop, in key order. Raises CorruptRecord."""
     while True:
-        page = engine.scan(start, stop, _PAGE, PAGE_BYTES)
+        page = engine.scan(start, stop, _ROWS_PER_SCAN_PAGE, PAGE_BYTES)
         yield from page
-        if is_last_page(page, _PAGE):
+        if is_last_page(page, _ROWS_PER_SCAN_PAGE):
             return
         start = page[-1][0] + b"\x00"
 
@@ -263,10 +263,10 @@ def salvage_prefix(
     """
     start, stop = prefix, prefix_end_key(prefix)
     while True:
-        page = engine.salvage(start, stop, _PAGE, PAGE_BYTES)
+        page = engine.salvage(start, stop, _ROWS_PER_SCAN_PAGE, PAGE_BYTES)
         if gaps is not None:
             gaps += page.gaps
         yield from page.pairs
-        if is_last_page(page.pairs, _PAGE):
+        if is_last_page(page.pairs, _ROWS_PER_SCAN_PAGE):
             return
         start = page.pairs[-1][0] + b"\x00"

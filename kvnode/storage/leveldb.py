@@ -29,11 +29,16 @@ from kvnode.native import core, leveldb
 from kvnode.ports import Salvage
 from kvnode.storage import writer
 from kvnode.storage.commit import Changes, Engine, NotExpunged
-from kvnode.storage.database import can_open_read_only, has_space_to_open, is_full, open_database
+from kvnode.storage.database import (
+    can_open_read_only,
+    has_space_to_open,
+    is_disk_full_error,
+    open_database,
+)
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import Note, read_notes, write_note
 from kvnode.storage.recovery.replacement import (
-    ASIDE_PREFIX,
+    OLD_DATABASE_DIRECTORY_PREFIX,
     RECOVERY_COPY_NAME,
     truncate_torn_writes,
 )
@@ -94,7 +99,7 @@ class LevelDBEngine(Engine):
         try:
             self._database, self._is_writable = open_database(directory), True
         except CannotStart as error:
-            if not is_full(error):
+            if not is_disk_full_error(error):
                 raise
             make_room()
             self._open()
@@ -107,7 +112,7 @@ class LevelDBEngine(Engine):
         _tune_malloc()
         self._write_done_eventfd = os.eventfd(0)
         self._writer = (core if leveldb is core else writer).Writer(self._write_done_eventfd)
-        loop.add_reader(self._write_done_eventfd, self._on_written)
+        loop.add_reader(self._write_done_eventfd, self._on_batch_written)
         self._compactor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
         self._compaction: Future[Any] | None = None
 
@@ -293,7 +298,9 @@ class LevelDBEngine(Engine):
     def old_database_directories(self) -> list[str]:
         paths = sorted(self._directory.iterdir())
         return [
-            str(path) for path in paths if path.name.startswith((ASIDE_PREFIX, RECOVERY_COPY_NAME))
+            str(path)
+            for path in paths
+            if path.name.startswith((OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_COPY_NAME))
         ]
 
     def _bytes_written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
@@ -351,14 +358,14 @@ class LevelDBEngine(Engine):
         self._fsync_timer, self._last_fsync_s = None, -inf
         self.delete(b"")
 
-    def _on_written(self) -> None:
+    def _on_batch_written(self) -> None:
         """Collect the writer thread's result."""
         os.eventfd_read(self._write_done_eventfd)
         self.finished(self._writer.result())
 
     def finished(self, error: BaseException | None) -> None:
         """Handle a completed write in the event loop. On a full disk, reopen and retry."""
-        if error is None or not is_full(error):
+        if error is None or not is_disk_full_error(error):
             self._has_retried_on_full_disk = False
             if self.out_of_space and error is None:
                 self._set_out_of_space(False)
@@ -378,7 +385,7 @@ class LevelDBEngine(Engine):
         try:
             self._database, self._is_writable = open_database(self._directory), True
         except CannotStart as error:
-            if not (is_full(error) and self._on_space_changed and can_open_read_only()):
+            if not (is_disk_full_error(error) and self._on_space_changed and can_open_read_only()):
                 raise
             self._is_writable = False
             self._database = open_database(self._directory, read_only=True)
@@ -402,7 +409,7 @@ class LevelDBEngine(Engine):
             self._wait_for_space(error)
         elif self.batch_in_flight:
             # The time spent waiting for space must not count as disk latency.
-            self._began_s = self._loop.time()
+            self._commit_started_s = self._loop.time()
             self._begin(self.batch_in_flight)
         else:
             self._set_out_of_space(False)
@@ -436,7 +443,7 @@ class LevelDBEngine(Engine):
     def _save_note(self, note: Note | None, done: Callable[[], None]) -> None:
         try:
             if note is not None and write_note(self._directory, note):
-                self._remove_when_durable(note)
+                self._remove_note_when_durable(note)
         except OSError as error:
             # Exit. Peers can start while this node is down, but not while they wait for its
             # response.
@@ -447,9 +454,9 @@ class LevelDBEngine(Engine):
     def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:
         for note in read_notes(self._directory, kind):
             put(note.content)
-            self._remove_when_durable(note)
+            self._remove_note_when_durable(note)
 
-    def _remove_when_durable(self, note: Note) -> None:
+    def _remove_note_when_durable(self, note: Note) -> None:
         def remove() -> None:
             # A leftover note is replayed at the next start, which is harmless.
             with suppress(OSError):

@@ -20,7 +20,9 @@ class Writer:
         self._event = event
         self._error: Exception | None = None
         self._batches: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._write_all, name="leveldb-writer", daemon=True)
+        self._thread = threading.Thread(
+            target=self._write_queued_batches, name="leveldb-writer", daemon=True
+        )
         self._thread.start()
 
     def write(self, database: Any, changes: Changes, sync: bool) -> None:  # noqa: ANN401
@@ -38,7 +40,7 @@ class Writer:
         self._batches.put(None)
         self._thread.join()
 
-    def _write_all(self) -> None:
+    def _write_queued_batches(self) -> None:
         while (batch := self._batches.get()) is not None:
             self._error = None
             try:

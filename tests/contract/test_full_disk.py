@@ -15,7 +15,7 @@ from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import begin_incarnation
-from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
@@ -194,7 +194,7 @@ async def crashed(tmp_path):
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, is_damaged):
     """For turning the log into a table, and for replacing a damaged database."""
-    monkeypatch.setattr("kvnode.__main__.watch_for_faults", lambda _: None)
+    monkeypatch.setattr("kvnode.__main__.record_fatal_signals", lambda _: None)
     directory = disk / "a1"
     create_database(directory, {IDENTITY_KEY: OWN.encode()})
     writer = Writer(directory, disk / "none")
@@ -208,7 +208,7 @@ async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, 
     writer.engine = _open_engine(directory, OWN, StorageSettings(), guard, Mock())
     assert not writer.engine.out_of_space
     if is_damaged:
-        assert writer.engine.get(REPLACED_KEY)
+        assert writer.engine.get(REPLACEMENT_MARKER_KEY)
     else:
         writer.check()
     await writer.engine.close()
@@ -247,7 +247,7 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
             writer.check()
             incarnations, remembered = Incarnations(writer.engine), asyncio.Event()
             incarnations.check_in(peer, met, [])
-            incarnations.when_stored(peer, remembered.set)
+            incarnations.when_peer_start_is_durable(peer, remembered.set)
             await asyncio.wait_for(remembered.wait(), PATIENCE_S)
             await writer.engine.close()
             assert isinstance(writer.failed.result(), ClosedWhileDiskFull)

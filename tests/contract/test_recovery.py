@@ -19,17 +19,22 @@ from kvnode.__main__ import _start
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import leveldb
 from kvnode.storage import database
-from kvnode.storage.database import create_database, is_corruption, is_full, open_database
+from kvnode.storage.database import (
+    create_database,
+    is_corruption,
+    is_disk_full_error,
+    open_database,
+)
 from kvnode.storage.disk import BALLAST_NAME
-from kvnode.storage.identity import Identity, decode_identity, decode_replaced
-from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.storage.identity import Identity, decode_identity, decode_replacement_marker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.mapped import (
     BUS_ERROR,
     describe_unreadable_table,
     is_unreadable,
-    last_fault,
+    last_fatal_signal,
 )
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in, write
@@ -56,7 +61,7 @@ def build(directory, rounds, seed):
 def check_replaced(directory, before):
     """The new database says what it is, and of the old one no byte is lost."""
     with closing(open_database(directory)) as opened:
-        replaced = decode_replaced(opened.get(REPLACED_KEY))
+        replaced = decode_replacement_marker(opened.get(REPLACEMENT_MARKER_KEY))
         assert decode_identity(opened.get(IDENTITY_KEY)) == OWN
         assert len(rows_in(opened)) == 2
     assert replaced.at_ms == NOW_MS
@@ -222,7 +227,7 @@ def test_interrupted_database_replacement_resumes_at_the_next_start(tmp_path, mo
         aside = files_of(directory) | aside
     assert {name: aside.get(name) for name in before} == before
     with closing(open_database(tmp_path)) as opened:
-        assert opened.get(REPLACED_KEY) is not None
+        assert opened.get(REPLACEMENT_MARKER_KEY) is not None
 
 
 @pytest.mark.parametrize("name", ["missing", "empty", "strangers"])
@@ -299,7 +304,7 @@ def test_transient_io_errors_are_not_treated_as_corruption(tmp_path, monkeypatch
         with pytest.raises(CannotStart, match=said.decode().rpartition(": ")[2]):
             replace_if_corrupt(tmp_path, OWN, NOW_MS)
     assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
-    assert is_full(leveldb.IOError(said)) == said.startswith(b"IO error: /d/000012.log")
+    assert is_disk_full_error(leveldb.IOError(said)) == said.startswith(b"IO error: /d/000012.log")
     assert not is_corruption(leveldb.IOError(said))
 
 
@@ -351,9 +356,9 @@ READS_WHAT_IS_GONE = """
 import os, sys
 from pathlib import Path
 from kvnode.storage.database import open_database
-from kvnode.storage.recovery.mapped import watch_for_faults
+from kvnode.storage.recovery.mapped import record_fatal_signals
 directory = Path(sys.argv[1])
-watch_for_faults(directory)
+record_fatal_signals(directory)
 opened = open_database(directory)
 opened.get(b"r000")
 for table in directory.glob("*.ldb"):
@@ -366,12 +371,12 @@ for number in range(300):
 def test_sigbus_is_recorded_and_the_unreadable_table_is_found(tmp_path):
     """Else each start would end like the last one, and no log say why."""
     build(tmp_path, [300, 1], 1)
-    assert (last_fault(tmp_path), describe_unreadable_table(tmp_path)) == ("", None)
+    assert (last_fatal_signal(tmp_path), describe_unreadable_table(tmp_path)) == ("", None)
 
     done = subprocess.run([sys.executable, "-c", READS_WHAT_IS_GONE, str(tmp_path)], check=False)
 
     assert done.returncode == -signal.SIGBUS
-    assert last_fault(tmp_path) == BUS_ERROR
+    assert last_fatal_signal(tmp_path) == BUS_ERROR
     damage = describe_unreadable_table(tmp_path)
     assert damage is not None
     assert damage.endswith("is truncated")
@@ -380,13 +385,13 @@ def test_sigbus_is_recorded_and_the_unreadable_table_is_found(tmp_path):
 def test_sigsegv_is_recorded_as_a_crash_cause_but_sigkill_is_not(tmp_path):
     """Whoever kills a node with 100 GB must not wait for them to be read."""
     program = (
-        "import os, sys, pathlib; from kvnode.storage.recovery.mapped import watch_for_faults;"
-        "watch_for_faults(pathlib.Path(sys.argv[1])); os.kill(os.getpid(), int(sys.argv[2]))"
+        "import os, sys, pathlib; from kvnode.storage.recovery.mapped import record_fatal_signals;"
+        "record_fatal_signals(pathlib.Path(sys.argv[1])); os.kill(os.getpid(), int(sys.argv[2]))"
     )
     for number, noted in ((signal.SIGKILL, ""), (signal.SIGSEGV, "Segmentation fault")):
         command = [sys.executable, "-c", program, str(tmp_path), str(int(number))]
         assert subprocess.run(command, check=False).returncode == -number
-        assert last_fault(tmp_path) == noted
+        assert last_fatal_signal(tmp_path) == noted
 
 
 def test_io_error_counts_as_corruption_only_if_the_table_is_still_unreadable(tmp_path):

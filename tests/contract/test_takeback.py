@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.errors import CannotStart
 from kvnode.replica import takeback
-from kvnode.replica.takeback import find, take_back
+from kvnode.replica.takeback import find, recover_old_databases
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import vote_key
 from kvnode.storage.leveldb import LevelDBEngine
@@ -63,7 +63,7 @@ def test_recovering_a_replaced_database_keeps_newer_writes(aside, monkeypatch, *
     before = files_of(aside)
     if not links:
         monkeypatch.setattr(os, "link", _failing(PermissionError()))
-    take_back(aside.parent, SETTINGS, A1)
+    recover_old_databases(aside.parent, SETTINGS, A1)
     check_taken_back(aside, before)
 
 
@@ -74,18 +74,18 @@ def _failing(error):
     return fail
 
 
-@pytest.mark.parametrize("step", ["truncate_torn", "merge_databases", "sync_directory"])
+@pytest.mark.parametrize("step", ["truncate_torn_batches", "merge_databases", "sync_directory"])
 def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step):
     """A copy that is left would fill the disk."""
     before = files_of(aside)
     with monkeypatch.context() as patched:
         patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
         with pytest.raises(CannotStart, match=r"^cannot recover .*No space left"):
-            take_back(aside.parent, SETTINGS, A1)
+            recover_old_databases(aside.parent, SETTINGS, A1)
     assert not (aside.parent / replacement.RECOVERY_COPY_NAME).exists()
     (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)
     (aside.parent / replacement.RECOVERY_COPY_NAME / "of a killed process").mkdir(parents=True)
-    take_back(aside.parent, SETTINGS, A1)
+    recover_old_databases(aside.parent, SETTINGS, A1)
     check_taken_back(aside, before)
 
 
@@ -96,14 +96,14 @@ def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):
         finished = LevelDBEngine.finished
         patched.setattr(LevelDBEngine, "finished", lambda engine, _: finished(engine, full))
         with pytest.raises(CannotStart, match=r"^cannot write .*No space left"):
-            take_back(aside.parent, SETTINGS, A1)
+            recover_old_databases(aside.parent, SETTINGS, A1)
     needed_bytes = sum(path.stat().st_size for path in aside.iterdir())
     usage = shutil.disk_usage(aside)._replace(free=needed_bytes - 1)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(CannotStart, match=r"needs .* MiB of free space"):
-        take_back(aside.parent, SETTINGS, A1)
+        recover_old_databases(aside.parent, SETTINGS, A1)
     usage = usage._replace(free=needed_bytes)
-    take_back(aside.parent, SETTINGS, A1)
+    recover_old_databases(aside.parent, SETTINGS, A1)
 
 
 def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
@@ -111,11 +111,11 @@ def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
     directory = aside.parent
     foreign = ClusterSettings(cluster_id="1" * 32, node=(A1,))
     with pytest.raises(CannotStart, match="the database has cluster id"):
-        take_back(directory, foreign, A1)
+        recover_old_databases(directory, foreign, A1)
     with closing(open_database(directory)), pytest.raises(CannotStart):
-        take_back(directory, SETTINGS, A1)
-    aside.with_name(f"{replacement.ASIDE_PREFIX}empty").mkdir()
-    build(aside.with_name(f"{replacement.ASIDE_PREFIX}sound"), [3], 1)
+        recover_old_databases(directory, SETTINGS, A1)
+    aside.with_name(f"{replacement.OLD_DATABASE_DIRECTORY_PREFIX}empty").mkdir()
+    build(aside.with_name(f"{replacement.OLD_DATABASE_DIRECTORY_PREFIX}sound"), [3], 1)
     assert find(directory, synced=True) == [aside]
     table = max(aside.glob("*.ldb"))
     table.rename(aside / "elsewhere")

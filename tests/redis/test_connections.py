@@ -73,7 +73,7 @@ async def test_pipelined_commands_wait_instead_of_exhausting_the_memory_limit(se
     assert capacity.held_bytes < 250_000
     gate.set()
     assert [await wire.reply() for _ in range(9)] == [NIL] * 9
-    assert not any(capacity.refused_count.values())
+    assert not any(capacity.rejection_counts.values())
 
 
 async def test_connection_paused_by_backpressure_does_not_time_out(served, wire):

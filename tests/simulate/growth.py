@@ -15,8 +15,8 @@ from functools import partial
 from itertools import islice
 from random import Random
 
-from kvnode.storage.identity import Replaced
-from kvnode.storage.keys import REPLACED_KEY
+from kvnode.storage.identity import ReplacementMarker
+from kvnode.storage.keys import REPLACEMENT_MARKER_KEY
 from scripts.bench.growth import CREATES_PER_S, MIX
 from scripts.bench.results import Table, lines_of, write_to_docs
 from tests.simulation.checker.history import Kind
@@ -140,8 +140,8 @@ async def events(cluster):
     cluster.pause(last)
     death_s = await seconds(cluster.noticed(last))
     cluster.kill(last)
-    replaced = Replaced(0, "its host was lost", "").encode()
-    cluster.replace_disk(last, cluster.nodes[last].empty | {REPLACED_KEY: replaced})
+    replaced = ReplacementMarker(0, "its host was lost", "").encode()
+    cluster.replace_disk(last, cluster.nodes[last].empty | {REPLACEMENT_MARKER_KEY: replaced})
     cluster.nodes[last].start()
     replaced_s = await seconds(cluster.until(is_rebuilt, WITHIN_S, "it is rebuilt"))
     taken = documents(last)

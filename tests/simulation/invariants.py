@@ -38,7 +38,7 @@ from kvnode.record import NEVER_MS, merge
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
-from kvnode.replica.outbox import CURSOR, ENTRY
+from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,
@@ -258,9 +258,9 @@ class DiskWatch:
 
     def _logged(self, disk, value, changes):
         """Check that a write is in the outbox, with its record or in the same batch."""
-        _, coordinated_ms, raw_id = ENTRY.unpack_from(value)
+        _, coordinated_ms, raw_id = ENTRY_ROW.unpack_from(value)
         document_id, key = DocumentId(raw_id), record_key(raw_id)
-        encoded = value[ENTRY.size :] or changes.get(key, disk.values.get(key))
+        encoded = value[ENTRY_ROW.size :] or changes.get(key, disk.values.get(key))
         # None: the document has ended, and is stored nowhere.
         record = readable(document_id, encoded)
         for region in self._rings.other_regions(NodeId(disk.name)):
@@ -269,7 +269,7 @@ class DiskWatch:
 
     def _told(self, disk, region, value):
         """Check a watermark that is about to be sent to another region."""
-        *_, told_ms = CURSOR.unpack(value)
+        *_, told_ms = CURSOR_ROW.unpack(value)
         untold = self._untold.get((disk.name, region), [])
         self._untold[disk.name, region] = [entry for entry in untold if entry[0] >= told_ms]
         for coordinated_ms, document_id, record in untold:

@@ -31,8 +31,8 @@ from kvnode.__main__ import _open_engine
 from kvnode.errors import DatabaseCorrupt
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
-from kvnode.storage.identity import decode_identity, decode_replaced
-from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.storage.identity import decode_identity, decode_replacement_marker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.storage.recovery.replacement import mark_corrupt
 from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
@@ -81,7 +81,7 @@ class LevelDBDisk(SimDisk):
         self._engine, self._synced = engine, None
         found = rows_in(engine._database)
         found.pop(PADDING_KEY, None)
-        if self.is_damaged and REPLACED_KEY not in found:
+        if self.is_damaged and REPLACEMENT_MARKER_KEY not in found:
             # The node is about to notice.
             return
         if found != self.values:
@@ -153,8 +153,8 @@ class LevelDBDisk(SimDisk):
             return None
         before = self.values
         super().replace(found)
-        if REPLACED_KEY in found:
-            return decode_replaced(found[REPLACED_KEY]).reason
+        if REPLACEMENT_MARKER_KEY in found:
+            return decode_replacement_marker(found[REPLACEMENT_MARKER_KEY]).reason
         return f"the next start finds {_changes(before, found)}"
 
     def _torn(self, under_way, chance, *, begun):
@@ -237,7 +237,7 @@ class LevelDBMachine(NodeMachine):
         disk.close()
         # The fault handler belongs to the whole interpreter.
         with patch.multiple(
-            "kvnode.__main__", watch_for_faults=lambda _: None, SystemClock=lambda: self.clock
+            "kvnode.__main__", record_fatal_signals=lambda _: None, SystemClock=lambda: self.clock
         ):
             engine = _open_engine(
                 disk.directory, decode_identity(self._identity), self.settings.storage, disk, log

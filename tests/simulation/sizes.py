@@ -67,7 +67,7 @@ SMALL = {
     "kvnode.services.repair.tree_reader": {"PAGE_ENTRIES": _FEW},
     "kvnode.services.repair.handoff": {"HINTS_PER_BATCH": _FEW},
     "kvnode.services.repair.scrub": {"_LEAVES_PER_RUN": (4096,), "_RECORDS_PER_RUN": _FEW},
-    "kvnode.storage.keys": {"_PAGE": _FEW},
+    "kvnode.storage.keys": {"_ROWS_PER_SCAN_PAGE": _FEW},
 }
 
 #: Values by name: small ones for some of the constants above.

@@ -8,7 +8,7 @@ import pytest
 
 from docservice.documents import DocumentDeleted
 from kvnode.admin.health import findings
-from kvnode.clocks.guard import PEER_JUMP_WAIT_MS
+from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.clocks.skew import PROBE
 from kvnode.errors import ClockWrong, Refused, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
@@ -55,7 +55,7 @@ def codes(cluster, name):
 async def settled(cluster):
     """Wait until every node has stored its first checkpoint, and judge disks by true time."""
     cluster.watch.judge_by_true_time()
-    await asyncio.sleep(PEER_JUMP_WAIT_MS / 1000 + 1.0)
+    await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000 + 1.0)
 
 
 async def purge_once(cluster):
@@ -241,7 +241,7 @@ async def test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump(clust
 @simulated(brief())
 async def test_a_cluster_that_was_off_for_a_month_catches_up(cluster, operator):
     """It serves at once. Removal waits for monotonic time, or for a confirmation on any node."""
-    await asyncio.sleep(PEER_JUMP_WAIT_MS / 1000)
+    await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     cluster.kill(*cluster.nodes)
     jump(cluster, 30 * 24 * HOUR_S)
@@ -333,7 +333,7 @@ async def test_purge_progress_recorded_with_a_future_time_removes_no_tombstone_e
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
     for machine in cluster.alive():
-        machine.serving.replica.repair_purge_marks = lambda: 0
+        machine.serving.replica.reset_future_purge_marks = lambda: 0
     mark_ahead(cluster, 0)
     unknown = uuid7(created.create.created_at_ms, bytes(10))
     for document_id in (created.document_id, unknown):

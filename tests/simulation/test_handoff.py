@@ -188,8 +188,10 @@ async def test_hints_for_an_unresponsive_target_are_scanned_and_sent_only_once()
     region.wire.fates = {A2: Fate.HANGS, A4: Fate.DOWN}
     for target in (A2, A4):
         await region.miss(target, 3, SHARES[target])
-    looked, behind = [], region.book.page_after
-    region.book.page_after = lambda target, *rest: looked.append(target) or behind(target, *rest)
+    looked, behind = [], region.book.page_for_target
+    region.book.page_for_target = lambda target, *rest: (
+        looked.append(target) or behind(target, *rest)
+    )
     await region.run(4.5)
     assert (region.wire.sent, sorted(looked)) == ([(A2, Op.MERGE)], [A2, A4])
 

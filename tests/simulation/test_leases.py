@@ -9,8 +9,8 @@ from docservice.documents import DocumentNotFound, Found
 from kvnode.admin.reports import status
 from kvnode.errors import StoreError
 from kvnode.rpc.operations import FetchResult
-from kvnode.storage.identity import Replaced
-from kvnode.storage.keys import INCARNATION_PREFIX, REPLACED_KEY
+from kvnode.storage.identity import ReplacementMarker
+from kvnode.storage.keys import INCARNATION_PREFIX, REPLACEMENT_MARKER_KEY
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
@@ -203,8 +203,8 @@ async def test_two_nodes_with_empty_disks_wait_for_the_replica_that_has_data(clu
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2", "a3")
     for name in ("a1", "a2"):
-        replaced = Replaced(0, "an operator replaced it", "").encode()
-        cluster.replace_disk(name, cluster.nodes[name].empty | {REPLACED_KEY: replaced})
+        replaced = ReplacementMarker(0, "an operator replaced it", "").encode()
+        cluster.replace_disk(name, cluster.nodes[name].empty | {REPLACEMENT_MARKER_KEY: replaced})
         cluster.nodes[name].start()
     machine = cluster.nodes["a1"]
     await cluster.until(

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.errors import Unavailable
 from kvnode.storage.commit import Engine
-from kvnode.storage.database import is_full
+from kvnode.storage.database import is_disk_full_error
 from kvnode.storage.keys import record_key
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.simulation.ablations import first_failing, instead
@@ -131,7 +131,7 @@ def batch_forgotten_on_a_full_disk(self, original, error):
 @instead(LevelDBEngine, "finished", "its database: .* is damaged", _ACKNOWLEDGED)
 def database_not_reopened_after_full_disk(self, original, error):
     """After a write that found no space, the batch is repeated without opening the database."""
-    if error is not None and is_full(error):
+    if error is not None and is_disk_full_error(error):
         self._begin(self.batch_in_flight)
     else:
         original(self, error)

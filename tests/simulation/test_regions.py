@@ -10,7 +10,7 @@ import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
-from kvnode.replica.outbox import CURSOR
+from kvnode.replica.outbox import CURSOR_ROW
 from kvnode.storage.keys import OUTBOX_PREFIX, cursor_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import (
@@ -57,8 +57,8 @@ async def test_watermark_is_durable_before_it_is_sent(cluster):
     for _ in range(500):
         await asyncio.sleep(0.01)
         for name in A:
-            row = cluster.nodes[name].disk.values.get(cursor_key("b"), bytes(CURSOR.size))
-            kept_ms = CURSOR.unpack(row)[-1]
+            row = cluster.nodes[name].disk.values.get(cursor_key("b"), bytes(CURSOR_ROW.size))
+            kept_ms = CURSOR_ROW.unpack(row)[-1]
             for peer in B:
                 heard_ms = cluster.nodes[peer].serving.watermarks.node_watermark_ms(NodeId(name))
                 assert heard_ms <= kept_ms, f"{name} has told {peer} what is not on its disk"
@@ -114,7 +114,9 @@ async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
     for number in range(60):
         await cluster.create(A[number % 3], f"document {number}")
     await cluster.until(
-        lambda: all(not cluster.nodes[name].serving.replica.outbox.overflowing for name in A),
+        lambda: all(
+            not cluster.nodes[name].serving.replica.outbox.exceeds_size_limit for name in A
+        ),
         10,
         "still too much",
     )
@@ -149,7 +151,7 @@ async def test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows(clu
     outbox = cluster.nodes[holder].serving.replica.outbox
     await asyncio.sleep(5)
     assert outbox.backlog_count("b") == len(keys)
-    assert outbox.overflowing
+    assert outbox.exceeds_size_limit
     await cluster.heal()
     await level(cluster)
 
@@ -185,7 +187,7 @@ async def test_overflowing_outbox_drops_entries_of_purged_documents(cluster):
         await cluster.create(holder, f"document {number}", key=f"key {number}")
     outbox = machine.serving.replica.outbox
     await cluster.until(
-        lambda: not outbox.overflowing, 20, lambda: f"{outbox.held_bytes} bytes wait"
+        lambda: not outbox.exceeds_size_limit, 20, lambda: f"{outbox.held_bytes} bytes wait"
     )
     await cluster.heal()
     await level(cluster)

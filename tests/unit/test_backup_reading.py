@@ -162,7 +162,7 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
         await cluster.hint(A2, one, ALIVE)
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
     answer = await cluster.reading.query(HintedWritesRequest(0))
-    for one, value in store.page_after(A2, b"", 9):
+    for one, value in store.page_for_target(A2, b"", 9):
         assert store.remove_hint(A2, one, value, "delivered")
     await cluster.asked.replica.durable()
     then = await cluster.reading.query(HintedWritesRequest(0, answer.target, answer.after))

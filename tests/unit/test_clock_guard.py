@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from kvnode.clocks.guard import (
     JUMP_CONFIRMATION_MAX_S,
-    PEER_JUMP_WAIT_MS,
+    PEER_JUMP_REPORT_TIMEOUT_MS,
     SKEW_MEASUREMENT_TTL_MS,
     ClockGuard,
 )
@@ -65,11 +65,15 @@ def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
         if restarts:
             machine.restart()
         machine.run(1000 * lasts_s)
-        assert machine.guard.certainly_passed_ms() <= machine.true_ms <= machine.guard.latest_ms()
+        assert (
+            machine.guard.certainly_passed_ms()
+            <= machine.true_ms
+            <= machine.guard.latest_possible_ms()
+        )
         machine.ahead_ms = 0
         machine.run(1000)
         assert machine.guard.certainly_passed_ms() == machine.true_ms
-        assert not machine.guard.is_suspect
+        assert not machine.guard.is_wrong_or_jumped_back
 
 
 @pytest.mark.parametrize("sign", [1, -1])
@@ -168,11 +172,11 @@ def test_node_adopts_the_smaller_clock_jump_of_a_peer_whose_clock_agrees():
 def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)
-    machine.run(2 * PEER_JUMP_WAIT_MS)
+    machine.run(2 * PEER_JUMP_REPORT_TIMEOUT_MS)
     assert (machine.guard.checkpoint(), machine.guard.jump_to_report_ms()) == (None, None)
     assert not machine.guard.is_future(machine.true_ms + HOUR_MS)
     machine.probe(None)
     assert machine.guard.is_future(machine.true_ms + HOUR_MS)
     assert machine.guard.jump_to_report_ms() is None
-    machine.run(PEER_JUMP_WAIT_MS)
+    machine.run(PEER_JUMP_REPORT_TIMEOUT_MS)
     assert machine.guard.jump_to_report_ms() == 0

@@ -277,7 +277,7 @@ async def test_all_hints_are_eventually_removed_without_losing_a_document(seed, 
         return any(region.nodes[one].stored(document_id) for one in {*owners, ids[document_id]})
 
     def left():
-        behind = region.replica.hints.page_after
+        behind = region.replica.hints.page_for_target
         return {one for node in NODES for one, _ in behind(node, b"", 1000)}
 
     for _ in range(60):

@@ -143,7 +143,7 @@ async def test_idempotency_votes_are_erased_when_their_partition_moves_away():
 async def test_records_of_a_moved_partition_are_erased_from_disk():
     node = Node()
     await node.merge(SECRET)
-    node.replica.records.remove_handed_over([ID])
+    node.replica.records.remove_transferred_records([ID])
     await node.work(DAY_S / 4)
     assert node.holds(SECRET.content) == "r"
     await node.work(DAY_S / 4)

@@ -193,7 +193,7 @@ class Rows(dict[bytes, bytes]):
 def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
     """Slots are used again and again, also across starts; no old change may win."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hashtree, "SLOTS", _SLOTS)
+        patch.setattr(hashtree, "CHANGE_LOG_SLOTS", _SLOTS)
         rows, model = Rows(), dict[int, int]()
         for batches in lives:
             forest, log = rows.restored()
@@ -214,7 +214,7 @@ def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
     slots, counts, restarts, monkeypatch
 ):
     """A start reads all changes, so they must not take more time than the leaves themselves."""
-    monkeypatch.setattr(hashtree, "SLOTS", slots)
+    monkeypatch.setattr(hashtree, "CHANGE_LOG_SLOTS", slots)
     monkeypatch.setattr(hashtree, "LEAVES", 4096)
     rows, written = Rows(), []
     forest, log = rows.restored()

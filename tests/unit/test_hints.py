@@ -85,7 +85,7 @@ def test_overwritten_corrupt_hint_is_counted_as_lost_once():
     disk.disk.values[key] = disk.disk.values[key][:-1] + b"?"
     assert disk.hold(A2, document(0), DELETED) == [True]
     assert disk.owed() == [(A2, 0)]
-    ((_, value),) = disk.store.page_after(A2, b"", 10)
+    ((_, value),) = disk.store.page_for_target(A2, b"", 10)
     assert disk.store.held_bytes == len(value)
     assert disk.store.dropped_counts["corrupt"] == 1
 
@@ -100,7 +100,7 @@ def test_paging_returns_each_hint_once_in_order(tails, limit):
             )
     disk.loop.run_all()
     read = []
-    while page := disk.store.page_after(A2, read[-1] if read else b"", limit):
+    while page := disk.store.page_for_target(A2, read[-1] if read else b"", limit):
         read += [document_id for document_id, _ in page]
         assert len(page) <= limit
     assert read == [document(tail) for tail in sorted(tails)]
@@ -111,7 +111,7 @@ def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
     """Rule 3: a crash between the two would lose the hint and the knowledge of it."""
     disk = Disk()
     disk.hold(A2, document(0))
-    ((document_id, value),) = disk.store.page_after(A2, b"", 10)
+    ((document_id, value),) = disk.store.page_for_target(A2, b"", 10)
     batches = []
     begin = disk.engine._begin
 
@@ -159,10 +159,10 @@ def test_delivered_hint_leaves_no_pending_repair():
     """Its target has it, unless more was held in the meantime."""
     disk = Disk()
     disk.hold(A2, document(0))
-    ((document_id, before),) = disk.store.page_after(A2, b"", 10)
+    ((document_id, before),) = disk.store.page_for_target(A2, b"", 10)
     disk.hold(A2, document_id, DELETED)
     assert not disk.store.remove_hint(A2, document_id, before, "delivered")
-    ((_, value),) = disk.store.page_after(A2, b"", 10)
+    ((_, value),) = disk.store.page_for_target(A2, b"", 10)
     assert disk.store.remove_hint(A2, document_id, value, "delivered")
     assert not disk.store.remove_hint(A2, document_id, value, "delivered"), "it was gone already"
     disk.loop.run_all()
@@ -176,7 +176,7 @@ def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
         disk.hold(A2, document(tail))
     disk.disk.damaged.add(hint_key(A2, document(1)))
     for _ in range(3):
-        found = [document_id for document_id, _ in disk.store.page_after(A2, b"", 10)]
+        found = [document_id for document_id, _ in disk.store.page_for_target(A2, b"", 10)]
         assert found == [document(0), document(40_000)]
     assert (disk.owed(), disk.store.dropped_counts["corrupt"]) == ([(A2, 0)], 1)
     disk.loop.run_all()
@@ -185,7 +185,7 @@ def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
     assert (disk.owed(), book.dropped_counts["corrupt"], book.stored_count) == ([(A2, 0)], 1, 2)
     gap = hint_key(A2, document(0)), hint_key(A2, document(65_535))
     disk.engine.salvage = lambda *_: Salvage([], [gap])
-    assert disk.store.page_after(A2, b"", 10) == []
+    assert disk.store.page_for_target(A2, b"", 10) == []
     assert disk.owed() == [(A2, 0), (A2, 1)], "a block may have hints of several partitions"
 
 
@@ -229,7 +229,7 @@ def test_hint_counters_match_the_disk(happens):
         if step == "damage" and key in values:
             disk.disk.apply({key: values[key][:-1] + bytes([values[key][-1] ^ 1])})
         elif step in ("deliver", "expire"):
-            for document_id, value in disk.store.page_after(target, b"", number):
+            for document_id, value in disk.store.page_for_target(target, b"", number):
                 fate = "delivered" if step == "deliver" else "expired"
                 gone = [disk.store.remove_hint(target, document_id, value, fate) for _ in "12"]
                 assert gone == [True, False]
@@ -281,7 +281,7 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
     store.start_age_check(A2, 50_000)
     store.schedule_age_check(A2, 50_000)
     assert [store.is_age_check_due(A2, at_ms) for at_ms in (50_625, 50_626)] == [False, True]
-    ((document_id, value),) = store.page_after(A2, b"", 10)
+    ((document_id, value),) = store.page_for_target(A2, b"", 10)
     store.remove_hint(A2, document_id, value, "delivered")
     assert not store.is_age_check_due(A2, 70_000), "there is none left"
     disk.loop.now_s = 69.0

@@ -41,7 +41,7 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
     assert replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
     (bucket,) = replica.records.forest.all_buckets()
     assert not replica.remove_obsolete(ID, bucket, expiring=1 << 40, deleted=1 << 40)
-    replica.records.remove_handed_over([ID])
+    replica.records.remove_transferred_records([ID])
     await replica.durable()
     assert replica.records.entries_in_bucket(bucket, b"", 9) == [], (
         "or the sweep would never get past it"

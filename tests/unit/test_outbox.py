@@ -6,7 +6,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from kvnode.replica import outbox as module
 from kvnode.replica.cluster_state import RegionStates
-from kvnode.replica.outbox import ENTRY, Outbox
+from kvnode.replica.outbox import ENTRY_ROW, Outbox
 from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.topology.ids import partition_of
 from tests.support.handcranked import HandCrankedLoop
@@ -101,7 +101,7 @@ class OutboxModel(RuleBasedStateMachine):
                     del self.lacks[region][document_id]
             self.outbox.complete_repair(debt)
 
-    @precondition(lambda self: self.outbox.overflowing)
+    @precondition(lambda self: self.outbox.exceeds_size_limit)
     @rule()
     def shed(self):
         if entries := self.outbox.oldest_entries(200):
@@ -204,7 +204,7 @@ def test_single_region_cluster_writes_no_outbox_rows():
     loop.run_all()
 
     assert disk.values == {}
-    assert not outbox.overflowing
+    assert not outbox.exceeds_size_limit
     without_room = Outbox(engine, residue_of(engine), Wall(), ["b"], 4, bytes_max=0)
     without_room.restore(is_new=True)
     without_room.append(bytes(16), None)
@@ -226,11 +226,11 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         return [entry.sequence for entry in outbox.read(after, size_bytes)]
 
     assert numbers(0, 0) == [1]
-    assert numbers(0, 3 * ENTRY.size) == [1, 2, 3]
+    assert numbers(0, 3 * ENTRY_ROW.size) == [1, 2, 3]
     assert numbers(0, 1 << 20) == [1, 2, 3, 4]
     assert numbers(8, 1 << 20) == [9, 10]
     assert outbox.backlog_fraction("b") == outbox.held_bytes / BYTES_MAX > 1
-    assert outbox.overflowing
+    assert outbox.exceeds_size_limit
 
     (last,) = outbox.read(9, 1)
     outbox.acknowledge("b", last)
@@ -243,7 +243,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
         outbox.restore(is_new=False)
         outbox.trim()
-    assert (outbox.held_bytes, outbox.overflowing) == (0, False)
+    assert (outbox.held_bytes, outbox.exceeds_size_limit) == (0, False)
     outbox.acknowledge("c", last)
     assert engine.is_all_durable(), "that is known"
 

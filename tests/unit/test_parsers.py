@@ -28,7 +28,12 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.batches import PLAIN, RECORDS_MAX, ZLIB, parse_record_pairs, unpack
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
-from kvnode.storage.identity import Identity, Replaced, decode_identity, decode_replaced
+from kvnode.storage.identity import (
+    Identity,
+    ReplacementMarker,
+    decode_identity,
+    decode_replacement_marker,
+)
 from kvnode.storage.recovery.logcheck import find_invalid_batch, parse_manifest
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.layout import decode_layout
@@ -180,7 +185,9 @@ PARSERS = {
         read_rows, (InvalidToken,), [TOKENS.read(one.decode()).rows for one in sessions()[:4]]
     ),
     "identity": Parser(decode_identity, (CannotStart,), [Identity(CLUSTER_ID, "a1", 64).encode()]),
-    "replaced": Parser(decode_replaced, (CorruptBlock,), [Replaced(1, "why", "where").encode()]),
+    "replaced": Parser(
+        decode_replacement_marker, (CorruptBlock,), [ReplacementMarker(1, "why", "where").encode()]
+    ),
     "layout": Parser(
         lambda encoded: decode_layout(encoded).ring(),
         (ValueError,),

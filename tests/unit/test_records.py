@@ -73,7 +73,7 @@ class Store:
     def forget(self):
         """Other nodes have these, whether or not they are here."""
         gone = self.random.sample(self.ids, 4)
-        self.records.remove_handed_over(gone)
+        self.records.remove_transferred_records(gone)
         for document_id in gone:
             self.held.pop(document_id, None)
 
@@ -96,25 +96,25 @@ class Store:
             else:
                 forgotten.append(document_id)
             self.restart()
-        self.records.remove_handed_over(forgotten)
+        self.records.remove_transferred_records(forgotten)
         self.restart()
         self.scrub()
 
     def scrub(self):
         """Correct the digests of all leaves, and of the buckets that are known."""
         self.put()
-        assert not self.records.correct_leaf(0, 1), "a write is under way"
-        assert not self.records.correct_bucket(Bucket(Family.DELETED, 0, 9), 1)
+        assert not self.records.correct_leaf_digest(0, 1), "a write is under way"
+        assert not self.records.correct_bucket_digest(Bucket(Family.DELETED, 0, 9), 1)
         self.loop.run_all()
         leaves, buckets = self.digests()
         for tail in TAILS:
             digest, found = leaves.get(tail, 0), self.records.forest.digest_of_span(Span(tail, 1))
-            assert self.records.correct_leaf(tail, digest) == (found != digest)
+            assert self.records.correct_leaf_digest(tail, digest) == (found != digest)
             self.restart()
             assert self.records.forest.digest_of_span(Span(tail, 1)) == digest
         for bucket in self.records.forest.all_buckets():
             digest, found = buckets.get(bucket, 0), self.records.forest.digest_of_bucket(bucket)
-            assert self.records.correct_bucket(bucket, digest) == (found != digest)
+            assert self.records.correct_bucket_digest(bucket, digest) == (found != digest)
             self.restart()
             assert self.records.forest.digest_of_bucket(bucket) == digest
 

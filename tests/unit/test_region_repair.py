@@ -234,7 +234,7 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
             regions.refused.add(document_id)
     await regions.replica.durable()
     first = next((n for n, one in enumerate(written) if one in regions.refused), 60)
-    while regions.outbox.overflowing:
+    while regions.outbox.exceeds_size_limit:
         before = regions.outbox.dropped_count
         work = await regions.service.run_once()
         dropped = regions.outbox.dropped_count

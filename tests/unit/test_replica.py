@@ -177,7 +177,7 @@ class ReplicaLife(RuleBasedStateMachine):
     @rule(node=st.sampled_from([A2, A3]))
     def deliver(self, node):
         """Hand a target's durable hints over, as handoff does."""
-        for document_id, value in self.life.replica.hints.page_after(node, b"", 10):
+        for document_id, value in self.life.replica.hints.page_for_target(node, b"", 10):
             self.delivered[node, document_id] = self.known_for(node, document_id)
             self.life.replica.hints.remove_hint(node, document_id, value, "delivered")
 

@@ -120,7 +120,7 @@ class Deeds:
     def release(self):
         target = self.random.choice(TARGETS)
         fate = self.random.choice(["delivered", "expired", "corrupt"])
-        for document_id, value in self.replica.hints.page_after(target, b"", 2):
+        for document_id, value in self.replica.hints.page_for_target(target, b"", 2):
             assert self.replica.hints.remove_hint(target, document_id, value, fate)
 
     def quarantine(self):
@@ -132,7 +132,7 @@ class Deeds:
             self.random.choice([quarantine.mark_orphan, quarantine.remove])(copy)
 
     def forget(self):
-        self.replica.records.remove_handed_over(self.random.sample(self.ids, 2))
+        self.replica.records.remove_transferred_records(self.random.sample(self.ids, 2))
 
     def fence(self):
         self.replica.set_fenced(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
@@ -195,7 +195,7 @@ async def test_restart_restores_the_same_in_memory_state(seed):
             hinted = [
                 document_id
                 for target in TARGETS
-                for document_id, _ in replica.hints.page_after(target, b"", 1000)
+                for document_id, _ in replica.hints.page_for_target(target, b"", 1000)
                 if partition_of(document_id, PARTITIONS) == partition
             ]
             assert replica.hints.has_hints_in_partition(partition) == bool(hinted)
@@ -216,7 +216,7 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     await replica.durable()
     for one in ids[1:3]:
         disk.values[record_key(one)] = b"damaged"
-    replica.records.remove_handed_over(ids[:5])
+    replica.records.remove_transferred_records(ids[:5])
     await replica.durable()
     left = [one for one in ids if record_key(one) in disk.values]
     assert left == ids[5:]

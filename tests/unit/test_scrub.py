@@ -141,7 +141,7 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     lone = disks.ids[family][5]
     disks.damage(lone)
     damaged = disks.here.disk.values[record_key(lone)]
-    disks.there.replica.records.remove_handed_over([lone])
+    disks.there.replica.records.remove_transferred_records([lone])
     await disks.there.replica.durable()
     await disks.one_pass()
     assert disks.here.disk.values[record_key(lone)] == damaged

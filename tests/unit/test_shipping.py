@@ -278,7 +278,7 @@ async def test_corrupt_outbox_record_schedules_a_repair_but_a_purged_one_is_skip
     written = await regions.write(5)
     damaged, gone = written[1][0], written[3][0]
     regions.disk.values[record_key(damaged)] = b"damaged"
-    regions.replica.records.remove_handed_over([DocumentId(gone)])
+    regions.replica.records.remove_transferred_records([DocumentId(gone)])
     await regions.replica.durable()
     await regions.shipping.run_once()
     assert regions.arrived == [written[0], written[2], written[4]]
@@ -346,7 +346,7 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     # Four at once, which take 10 ms together, and then the others.
     assert regions.clock.monotonic_s() - began_s == pytest.approx(0.05)
     (last, _), asked = (await regions.write(1))[0], len(regions.asked)
-    regions.replica.records.remove_handed_over([DocumentId(last)])
+    regions.replica.records.remove_transferred_records([DocumentId(last)])
     await regions.replica.durable()
     await regions.shipping.run_once()
     assert (regions.outbox.backlog_count("b"), len(regions.asked)) == (0, asked)

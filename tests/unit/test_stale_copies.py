@@ -92,7 +92,7 @@ async def test_copy_from_before_a_purge_does_not_replace_a_corrupt_record():
     def delete():
         replica.merge_verified(ID, encode(ID, Record(CREATE, TOMBSTONE)), vouched=True)
         replica.set_purge_state(0, PURGED)
-        replica.records.remove_handed_over([ID])
+        replica.records.remove_transferred_records([ID])
 
     scrub = Scrub(context_of(replica=replica, clock=HandCrankedLoop()))
     await Owners({ID: ["live"]}, delete).asked_by(scrub).run_once()
@@ -230,7 +230,9 @@ def test_purged_tombstone_is_renewed_only_for_a_replica_that_lacks_it(vouched, k
     for one in (theirs, encode(_ID, Record(None, deletion))):
         replica.merge_verified(_ID, one, vouched=vouched)
     held = replica.records.latest(_ID)
-    assert replica.lifecycle.is_tombstone_purged(0, decode(_ID, held)) is (knows or not vouched)
+    assert replica.lifecycle.is_tombstone_in_purged_bucket(0, decode(_ID, held)) is (
+        knows or not vouched
+    )
 
 
 @given(told_first=st.booleans())

@@ -20,7 +20,7 @@ from kvnode.replica.takeback import merge_databases
 from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
     IDENTITY_KEY,
-    REPLACED_KEY,
+    REPLACEMENT_MARKER_KEY,
     hint_key,
     layout_key,
     leaf_change_key,
@@ -70,7 +70,7 @@ async def taken_back(before, since, check):
     assert replica.restore()
     assert new.get(layout_key("a")) == layout
     assert new.get(layout_key("b")) is None, "it follows from the cluster file"
-    assert new.get(REPLACED_KEY) is None
+    assert new.get(REPLACEMENT_MARKER_KEY) is None
     assert decode_identity(new.get(IDENTITY_KEY)).incarnation == 9
     assert replica.incarnations.has_own_incarnation(Incarnation(9, bytes(8)))
     replica.outbox.restore(is_new=False)
@@ -159,7 +159,7 @@ def _fence(replica):
 
 
 def _begin_empty(replica):
-    replica._engine.put(REPLACED_KEY, b"")
+    replica._engine.put(REPLACEMENT_MARKER_KEY, b"")
 
 
 def _give_up(region, replica):

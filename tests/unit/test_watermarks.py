@@ -347,8 +347,8 @@ def test_new_members_start_at_the_region_watermark():
 def test_brief_clock_jump_does_not_freeze_the_region_watermark():
     watermarks = Watermarks(RINGS, NodeId("a1"))
     epoch = RINGS.layouts["b"].epoch
-    for said_ms, until_ms in ((1 << 48, 50), (100, 70), (101, 60)):
-        watermarks.update_region(RegionWatermark("b", epoch, said_ms, until_ms, B[0]))
+    for computed_at_ms, until_ms in ((1 << 48, 50), (100, 70), (101, 60)):
+        watermarks.update_region(RegionWatermark("b", epoch, computed_at_ms, until_ms, B[0]))
     assert watermarks.of("b") == 70
 
 

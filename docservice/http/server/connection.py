@@ -113,9 +113,11 @@ class Connection(Flow):
         super().connection_made(transport)
         listener = self._listener
         admission = (
-            Admission.CUT_OFF if listener.draining else listener.limit.admit(self, listener.now_s)
+            Admission.CLOSED_WITHOUT_RESPONSE
+            if listener.draining
+            else listener.limit.admit(self, listener.now_s)
         )
-        if admission is Admission.CUT_OFF:
+        if admission is Admission.CLOSED_WITHOUT_RESPONSE:
             self._is_closing = True
             self._abort()
             return
@@ -185,7 +187,7 @@ class Connection(Flow):
             self._arriving_body.fail(ClientGone())
         has_pending_responses = bool(self._queue) or self._phase in {_SERVING, _WRITING}
         self._serve_next()
-        return has_pending_responses and not self._encrypted
+        return has_pending_responses and not self._uses_tls
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Clean up after a disconnect. A call to the store that is in flight still finishes."""
@@ -213,7 +215,7 @@ class Connection(Flow):
             if waited_s > http.body_timeout_s:
                 self._abort()
         elif self._phase is _LINGERING and self.transport is not None:
-            unsent = self._encrypted or self.transport.get_write_buffer_size() > 0
+            unsent = self._uses_tls or self.transport.get_write_buffer_size() > 0
             if waited_s > (http.body_timeout_s if unsent else LINGER_S):
                 self._abort()
         if (
@@ -402,7 +404,7 @@ class Connection(Flow):
             if self._skip_linger:
                 self.transport.close()
             else:
-                self._end_output(self.transport)
+                self._close_write_side(self.transport)
 
     def _unregister(self) -> None:
         """Release this connection's resources, once it is closed and has no request in flight."""
@@ -412,7 +414,7 @@ class Connection(Flow):
             self._request_memory.resize(0)
             self._listener.remove_connection(self)
 
-    def cut_off(self) -> None:
+    def cancel_and_close(self) -> None:
         if self._handler_work is not None:
             self._handler_work.cancel()
         self._abort()

@@ -271,7 +271,7 @@ class Transfer(Component):
         if unsupported and not rest:
             self._last_skipped_id_by_partition[partition] = unsupported[-1]
             self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
-        records.remove_handed_over(removable)
+        records.remove_transferred_records(removable)
         self._on_records_removed(partition, len(removable))
         await self._replica.durable()
         if found:

@@ -179,7 +179,7 @@ class CheckIn(Component):
         reply = partial(
             connection.reply, request_id, [peer_incarnations, purges, incarnations], size_bytes
         )
-        self._replica.incarnations.when_stored(NodeId(peer), reply)
+        self._replica.incarnations.when_peer_start_is_durable(NodeId(peer), reply)
 
     def _incarnations_to_report(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """Return the latest incarnation (process start) of each node, to report to a peer.

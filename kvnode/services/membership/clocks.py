@@ -177,7 +177,7 @@ class ClockWatch(Component):
 
         These timestamps record the progress of tombstone purges and cross-region replication.
         """
-        if partitions := self._replica.repair_purge_marks():
+        if partitions := self._replica.reset_future_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.
         limit_ms = self._clock_guard.wall_ms() + 2 * self._clock_guard.tolerance_ms

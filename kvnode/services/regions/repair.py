@@ -53,7 +53,7 @@ class RegionRepair(OutboxReader):
 
     async def run_once(self) -> Work:
         self._outbox.trim()
-        if self._outbox.overflowing and await self._drop_oldest_entries():
+        if self._outbox.exceeds_size_limit and await self._drop_oldest_entries():
             return Work.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
             # A repair covers only the writes that were durable when it started.

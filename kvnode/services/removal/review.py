@@ -26,7 +26,7 @@ from math import inf
 from kvnode.codec import decode, header_of
 from kvnode.errors import StoreError
 from kvnode.record import Record, Tombstone
-from kvnode.replica.copies import SLOTS, Copy, pages_of_copies
+from kvnode.replica.copies import RESIDUE_SLOT_BY_LOCATION, Copy, pages_of_copies
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component, ServiceContext
@@ -100,7 +100,7 @@ class CopyReview(Component):
     def _drop_votes_of_moved_partitions(self) -> bool:
         # A layout change may still be reverted, and then the votes count again.
         is_stable = self._rings.layouts[self._region].is_stable
-        return is_stable and self._replica.drop_moved_votes()
+        return is_stable and self._replica.drop_votes_of_unowned_partitions()
 
     async def _review_page(self, page: list[Copy]) -> None:
         pending = []
@@ -142,7 +142,7 @@ class CopyReview(Component):
 
     def _drop_copy_content(self, copy: Copy, tombstone: Tombstone | None, ended_ms: int) -> None:
         copy.drop(tombstone)
-        self._replica.residue.mark(SLOTS[copy.location], ended_ms)
+        self._replica.residue.mark(RESIDUE_SLOT_BY_LOCATION[copy.location], ended_ms)
 
     def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
         """Fetch a document's current record from this region, to learn whether it was erased.

@@ -133,7 +133,7 @@ class Sweep(Component):
             self.sample_removed_id(
                 bucket.family, document_id, self._replica.lifecycle.passed_on_all_clocks_ms()
             )
-        corrected = not found and records.correct_bucket(bucket, 0)
+        corrected = not found and records.correct_bucket_digest(bucket, 0)
         # The digest of the empty bucket still included corrupt or missing records.
         if corrected:
             self._log.warning("bucket.corrected", partition=bucket.partition)

@@ -149,6 +149,6 @@ class RecoveryWindow(Component):
         if ends_ms > cutoff_ms:
             return ends_ms
         erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
-        self._replica.erase_stored(document_id, erased)
+        self._replica.erase_stored_record(document_id, erased)
         self.erased_count += 1
         return inf

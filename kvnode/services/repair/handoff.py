@@ -197,7 +197,7 @@ class Handoff(Component):
         batch: list[_Delivery] = []
         dropped: Counter[HintRemovalReason] = Counter()
         kept_count = 0
-        found = hints.page_after(target, state.resume_after_id, HINTS_PER_BATCH)
+        found = hints.page_for_target(target, state.resume_after_id, HINTS_PER_BATCH)
         for document_id, encoded_hint in found:
             if size_bytes <= 0:
                 break

@@ -144,7 +144,7 @@ class Scrub(Component):
                 lasting = lifetime.family is LASTING
                 if not lasting and records.forest.bucket_of(document_id, lifetime) == bucket:
                     check.digest ^= digest_of(document_id, encoded)
-        if records.correct_bucket(bucket, check.digest):
+        if records.correct_bucket_digest(bucket, check.digest):
             self._log.warning("bucket.corrected", partition=bucket.partition)
         return count
 
@@ -172,7 +172,7 @@ class Scrub(Component):
             if lifetime_of(encoded).family is LASTING:
                 digests[tail_of(document_id) - first] ^= digest_of(document_id, encoded)
         for tail in self._replica.records.forest.differing_leaves(first, digests):
-            if tail not in unverifiable and self._replica.records.correct_leaf(
+            if tail not in unverifiable and self._replica.records.correct_leaf_digest(
                 tail, digests[tail - first]
             ):
                 self._log.warning("leaf.corrected", tail=tail)

@@ -92,7 +92,7 @@ def find_invalid_batch(log: BinaryIO) -> InvalidBatch | None:
                 or not _FULL <= kind <= _LAST
                 or (kind <= _FIRST) != (batch_start is None)
             ):
-                if batch_start is None and _is_preallocated(block[position:], log):
+                if batch_start is None and _has_only_zeros_left(block[position:], log):
                     return None
                 at = offset + position if batch_start is None else batch_start
                 if _has_corrupt_length(block, position) or _has_flipped_bit(block, position):
@@ -117,7 +117,7 @@ def find_invalid_batch(log: BinaryIO) -> InvalidBatch | None:
     )
 
 
-def _is_preallocated(rest: bytes, log: BinaryIO) -> bool:
+def _has_only_zeros_left(rest: bytes, log: BinaryIO) -> bool:
     """Return whether the rest of a log consists only of preallocated zeros."""
     saved_offset = log.tell()
     while rest and not rest.strip(b"\0"):
@@ -329,4 +329,4 @@ def _decode_varint(encoded: bytes, position: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
             return value, position
-    raise ValueError("varint exceeds 64 bits")
+    raise ValueError("a varint in the LevelDB manifest exceeds 64 bits")

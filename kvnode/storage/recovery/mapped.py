@@ -34,17 +34,17 @@ _TABLE_MAGIC: Final = 0xDB4775248B80FB57.to_bytes(8, "little")
 _READ_CHUNK_BYTES: Final = 1024 * 1024
 
 
-def watch_for_faults(directory: Path) -> None:
+def record_fatal_signals(directory: Path) -> None:
     """Record any fatal signal in a file, for the next start to find. Raises OSError."""
     with (directory / FAULT_FILE_NAME).open("wb") as fault_file:
         # The fault handler needs only a descriptor, and never closes it.
         faulthandler.enable(os.dup(fault_file.fileno()), all_threads=False)
 
 
-def last_fault(directory: Path) -> str:
+def last_fatal_signal(directory: Path) -> str:
     """Return the name of the fatal signal that killed the previous process, or "" if none did.
 
-    Call this before ``watch_for_faults``, which clears the record. Raises OSError.
+    Call this before ``record_fatal_signals``, which clears the record. Raises OSError.
     """
     fault_file = directory / FAULT_FILE_NAME
     text = fault_file.read_text(encoding="utf-8", errors="replace") if fault_file.exists() else ""

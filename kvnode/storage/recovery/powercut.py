@@ -101,7 +101,7 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
     return Inspection(None, truncations)
 
 
-def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Truncation]:
+def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[Truncation]:
     """Truncate a database's torn writes, and return the truncations. Raises OSError."""
     truncations = inspect_files(directory, synced=synced).truncations
     for truncation in truncations:

@@ -8,7 +8,7 @@ Rules
    database.
 2. Nothing is deleted. The files move to ``damaged-<UTC time>`` inside the same directory, because
    that directory may be the root of a file system.
-3. The new database has a ``Replaced`` marker. Without it, the node would treat its missing
+3. The new database has a ``ReplacementMarker``. Without it, the node would treat its missing
    documents as deleted or never created.
 4. A marker file flags the database as corrupt. It is written first and removed last, so an
    interrupted replacement is repeated at the next start.
@@ -23,14 +23,14 @@ from typing import Final
 from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.storage.database import check_key_readable, create_database, locked
 from kvnode.storage.disk import BALLAST_NAME, FILESYSTEM_ENTRIES, sync_directory, write_synced
-from kvnode.storage.identity import Identity, Replaced
-from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.storage.identity import Identity, ReplacementMarker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.storage.recovery.mapped import FAULT_FILE_NAME
-from kvnode.storage.recovery.powercut import Truncation, truncate_torn
+from kvnode.storage.recovery.powercut import Truncation, truncate_torn_batches
 
 #: The marker file, which contains the reason why the database must not be opened again.
 CORRUPTION_MARKER_NAME: Final = "DAMAGED"
-ASIDE_PREFIX: Final = "damaged-"
+OLD_DATABASE_DIRECTORY_PREFIX: Final = "damaged-"
 #: A marker file in a set-aside directory whose content has been merged into the live database.
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: The directory for the working copy that ``kvnode.replica.takeback`` reads. An earlier release
@@ -40,10 +40,12 @@ RECOVERY_COPY_NAME: Final = "taking-back"
 _NON_DATABASE_FILES: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_NAME, FAULT_FILE_NAME)
 
 
-def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Replaced | None:
+def replace_if_corrupt(
+    directory: Path, identity: Identity, now_ms: int
+) -> ReplacementMarker | None:
     """If a node's database is corrupt, move it to a subdirectory and create an empty one.
 
-    Returns the new database's ``Replaced`` marker, or None if the old database is intact. Raises
+    Returns the new database's ``ReplacementMarker``, or None if the old database is intact. Raises
     CannotStart if the old database cannot be opened for another reason (rule 1), or if there is no
     space for a new one.
     """
@@ -59,7 +61,7 @@ def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Repl
         reason = _find_corruption(directory)
         return _replace(directory, identity, now_ms, reason) if reason is not None else None
     except OSError as error:
-        msg = f"cannot set aside the corrupt database in {directory}: {error}"
+        msg = f"cannot replace the corrupt database in {directory}: {error}"
         raise CannotStart(msg) from error
 
 
@@ -69,7 +71,7 @@ def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Truncatio
         return ()
     try:
         with locked(directory):
-            return truncate_torn(directory, synced=synced)
+            return truncate_torn_batches(directory, synced=synced)
     except OSError as error:
         msg = f"cannot check the database in {directory} for unfinished writes: {error}"
         raise CannotStart(msg) from error
@@ -87,7 +89,8 @@ def has_unrecovered_database(directory: Path) -> bool:
     An old database is one that was moved to a subdirectory because it seemed corrupt.
     """
     return any(
-        not (aside / RECOVERED_MARKER_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*")
+        not (aside / RECOVERED_MARKER_NAME).exists()
+        for aside in directory.glob(f"{OLD_DATABASE_DIRECTORY_PREFIX}*")
     )
 
 
@@ -102,25 +105,26 @@ def _find_corruption(directory: Path) -> str | None:
     return None
 
 
-def _replace(directory: Path, identity: Identity, now_ms: int, reason: str) -> Replaced:
+def _replace(directory: Path, identity: Identity, now_ms: int, reason: str) -> ReplacementMarker:
     with locked(directory):
         mark_corrupt(directory, reason)
-        aside = new_set_aside_path(directory, now_ms)
+        aside = unused_path_for_old_database(directory, now_ms)
         aside.mkdir()
         for path in database_files(directory):
             path.rename(aside / path.name)
         sync_directory(aside)
         sync_directory(directory)
-        replaced = Replaced(now_ms, reason, aside.name)
-        rows = {IDENTITY_KEY: identity.encode(), REPLACED_KEY: replaced.encode()}
+        replaced = ReplacementMarker(now_ms, reason, aside.name)
+        rows = {IDENTITY_KEY: identity.encode(), REPLACEMENT_MARKER_KEY: replaced.encode()}
         create_database(directory, dict(rows))
         (directory / CORRUPTION_MARKER_NAME).unlink()
         sync_directory(directory)
     return replaced
 
 
-def new_set_aside_path(directory: Path, now_ms: int) -> Path:
-    name = f"{ASIDE_PREFIX}{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
+def unused_path_for_old_database(directory: Path, now_ms: int) -> Path:
+    now = datetime.fromtimestamp(now_ms / 1000, UTC)
+    name = f"{OLD_DATABASE_DIRECTORY_PREFIX}{now:%Y%m%dT%H%M%SZ}"
     names = chain([name], (f"{name}-{number}" for number in count(2)))
     return next(
         directory / candidate for candidate in names if not (directory / candidate).exists()
@@ -130,5 +134,7 @@ def new_set_aside_path(directory: Path, now_ms: int) -> Path:
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
         stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_ENTRIES
-        if not stays and not path.name.startswith((ASIDE_PREFIX, RECOVERY_COPY_NAME)):
+        if not stays and not path.name.startswith(
+            (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_COPY_NAME)
+        ):
             yield path

@@ -89,7 +89,7 @@ def disregarded_writes_acknowledged(*_):
     return False
 
 
-@instead(Replica, "repair_purge_marks", "after .* s still", _FUTURE_MARK)
+@instead(Replica, "reset_future_purge_marks", "after .* s still", _FUTURE_MARK)
 def future_purge_marks_kept(_):
     """A purge mark in the future stays there."""
     return 0

@@ -64,7 +64,7 @@ def acknowledged_before_it_is_durable(self, done, *, deferrable=False):
     self._loop.call_soon(done)
 
 
-@instead(replacement, "truncate_torn", "a power cut costs", played(random_history, 4))
+@instead(replacement, "truncate_torn_batches", "a power cut costs", played(random_history, 4))
 def torn_writes_treated_as_corruption(*_, **__):
     """A write torn by a power loss stays in the log, so the database is set aside as corrupt."""
     return []
@@ -117,9 +117,9 @@ def expired_hints_dropped_unchecked(self, document_id, record):
 )
 def rejected_hints_block_the_queue(patch):
     """Each batch starts at the first stored hint, even if the target has rejected that hint."""
-    original = Hints.page_after
+    original = Hints.page_for_target
     patch.setattr(
-        Hints, "page_after", lambda self, target, _, limit: original(self, target, b"", limit)
+        Hints, "page_for_target", lambda self, target, _, limit: original(self, target, b"", limit)
     )
 
 

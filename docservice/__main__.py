@@ -17,7 +17,7 @@ import msgspec
 from docservice.process import Process
 from kvnode.admin.health import INSECURE_WARNING, Check, CheckSeverity, failure_texts
 from kvnode.admin.listener import Route
-from kvnode.admin.traces import PEER_TIMEOUT_S, TraceViews
+from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
 from kvnode.errors import ConfigError
@@ -138,7 +138,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         async with process.serving(
             client,
             client.access,
-            TraceViews(
+            TraceEndpoints(
                 tracer, client.requester(PEER_TIMEOUT_S), lambda: [node.node_id for node in peers]
             ),
             region=region,

@@ -24,8 +24,8 @@ from kvnode.admin.metrics.families import MetricCollector, counter
 from kvnode.admin.metrics.process import process_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics, HttpMetrics
 from kvnode.admin.operators import OperatorAuthenticator
-from kvnode.admin.otlp import exporting
-from kvnode.admin.traces import TraceViews
+from kvnode.admin.otlp import export_spans
+from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.limits import (
     MemoryMonitor,
@@ -97,7 +97,7 @@ class Process:
         self,
         store: DocumentStore,
         access: AccessRegistry,
-        traces: TraceViews,
+        traces: TraceEndpoints,
         *,
         region: str,
         host: str,
@@ -127,7 +127,7 @@ class Process:
         """
         settings, tracer, certificates = self.settings, traces.tracer, self.certificates
         async with (
-            exporting(tracer, settings.trace, self.log) as exporter,
+            export_spans(tracer, settings.trace, self.log) as exporter,
             identity_provider(settings.auth, home, self.log, directory) as provider,
         ):
             common = self.events, self.capacity, tracer, exporter, certificates

@@ -18,7 +18,7 @@ from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.admin.traces import PEER_TIMEOUT_S, TraceViews
+from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.config.clusterfile import find_node
 from kvnode.config.commands import LocalCommandStyle
 from kvnode.config.credentials import read_credentials
@@ -244,7 +244,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
     try:
         await _start(node, arguments.directory, program.log)
         requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
-        traces = TraceViews(node.tracer, requester, node.all_peers)
+        traces = TraceEndpoints(node.tracer, requester, node.all_peers)
         calls = CoordinatorMetrics(node.coordinator.copies)
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)

@@ -8,7 +8,7 @@ import time
 from cluster.admin.api import NoResponse, get
 from cluster.admin.fanout import map_in_threads, try_request
 from cluster.admin.findings import connection_finding
-from kvnode.views.nodes import EVENTS_MAX, Snapshot
+from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX, Snapshot
 from kvnode.views.poller import PolledNode, Poller
 
 
@@ -26,7 +26,7 @@ def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoRespo
     def fetch_pages(polled: PolledNode) -> NoResponse | None:
         while isinstance(response := _poll_node(poller, polled), Snapshot):
             lines[polled.node.id] += [event.line for event in response.events]
-            if len(response.events) < EVENTS_MAX:
+            if len(response.events) < EVENTS_PER_RESPONSE_MAX:
                 return None
         return response
 

@@ -16,7 +16,7 @@ from kvnode.admin.listener import Route
 from kvnode.errors import Malformed, Refused
 from kvnode.node import Node
 from kvnode.replica.access import Entry
-from kvnode.security.identity import is_valid_name
+from kvnode.security.identity import NAME_RULE, is_valid_name
 from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.views.nodes import (
     AccessView,
@@ -149,7 +149,7 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessVie
     quota = Quota(**msgspec.structs.asdict(limits))
     name = "" if tenant == DEFAULT_TENANT else tenant
     if name and not is_valid_name(name):
-        raise Malformed(f"{tenant!r} is not a valid tenant name")
+        raise Malformed(f"{tenant!r} is not a valid tenant name; {NAME_RULE}")
     node.access_sync.set_quota(name, quota)
     return await _commit_change(node, "tenant.quota", tenant=name, **msgspec.structs.asdict(quota))
 

@@ -21,7 +21,7 @@ from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
-from kvnode.security.identity import is_valid_name
+from kvnode.security.identity import NAME_RULE, is_valid_name
 from kvnode.services.removal.receipts import EraseProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import (
@@ -36,7 +36,7 @@ from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 _TIMEOUT_S: Final = 4.0
 _KEY_BYTES_MAX: Final = 255
 #: How long after its start an erasure can be polled.
-_POLLING_WINDOW_MS: Final = 86_400_000
+_POLLABLE_ERASURE_AGE_MAX_MS: Final = 86_400_000
 
 
 async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
@@ -54,7 +54,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
             "correct the clock"
         )
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
-    if not now_ms - _POLLING_WINDOW_MS <= erased_ms <= now_ms + guard.tolerance_ms:
+    if not now_ms - _POLLABLE_ERASURE_AGE_MAX_MS <= erased_ms <= now_ms + guard.tolerance_ms:
         raise Malformed(
             f"erased_at_ms {erased_ms} is not within the last day; omit it to start a new erasure"
         )
@@ -87,7 +87,7 @@ def _document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not node.settings.secure:
         raise Malformed("this cluster has no authentication, so it has no tenants; omit the tenant")
     if request.tenant and not is_valid_name(request.tenant):
-        raise Malformed(f"{request.tenant!r} is not a valid tenant name")
+        raise Malformed(f"{request.tenant!r} is not a valid tenant name; {NAME_RULE}")
     if (request.id is None) == (request.key is None):
         raise Malformed("the request must specify either a document id or a key, but not both")
     if request.key is not None:

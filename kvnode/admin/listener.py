@@ -50,7 +50,7 @@ from kvnode.admin.operators import (
     AuthError,
     OperatorAuthenticator,
 )
-from kvnode.admin.traces import TraceViews, require_document_id
+from kvnode.admin.traces import TraceEndpoints, require_document_id
 from kvnode.errors import Malformed, Refused
 from kvnode.native import WITHOUT_CORE
 from kvnode.security.listener import NEEDS_TLS, SecureServer
@@ -126,7 +126,7 @@ class AdminListenerConfig(msgspec.Struct):
     routes: Sequence[Route]
     jobs: Jobs
     events: EventRing
-    traces: TraceViews
+    traces: TraceEndpoints
     #: Adds the pages of ``kvnode.admin.console``.
     add_pages: Callable[[web.Application], None] | None = None
     #: The authenticator and the TLS context of a secure cluster. Set both or neither.
@@ -139,12 +139,12 @@ class AdminListenerConfig(msgspec.Struct):
 class AdminListener:
     """The HTTP server on a process's operations port. It runs from ``start`` to ``cleanup``."""
 
-    def __init__(self, operations: AdminListenerConfig) -> None:
-        self._operations = operations
+    def __init__(self, config: AdminListenerConfig) -> None:
+        self._config = config
         #: The connections with a request in flight.
         self._busy_connections: set[object] = set()
         self._server: asyncio.Server | SecureServer | None = None
-        streams = LogEventsEndpoint(operations.events)
+        streams = LogEventsEndpoint(config.events)
         app = web.Application(
             middlewares=[self._guard_request, self._authenticate],
             client_max_size=REQUEST_BYTES_MAX,
@@ -165,12 +165,12 @@ class AdminListener:
                 web.get("/admin/traces/{id}", self._trace),
             ]
         )
-        for route in operations.routes:
+        for route in config.routes:
             # Unlike ``add_route``, this serves HEAD wherever it serves GET.
             serve = partial(self._serve_route, route)
             app.add_routes([web.route(route.method, f"/admin/{route.path}", serve)])
-        if operations.add_pages is not None:
-            operations.add_pages(app)
+        if config.add_pages is not None:
+            config.add_pages(app)
         self._runner = web.AppRunner(
             app,
             access_log=None,
@@ -188,13 +188,13 @@ class AdminListener:
         fails.
         """
         await self._runner.setup()
-        if self._operations.tls is None:
+        if self._config.tls is None:
             loop = asyncio.get_running_loop()
             self._server = await loop.create_server(self._new_connection, host, port)
         else:
             self._server = SecureServer(
                 self._new_connection,
-                self._operations.tls,
+                self._config.tls,
                 plaintext_response=NEEDS_TLS,
                 on_refused=on_refused,
                 handshakes_max=CONNECTIONS_MAX,
@@ -236,7 +236,7 @@ class AdminListener:
         This middleware also converts the handler's exceptions into HTTP error responses.
         """
         self._busy_connections.add(request.protocol)
-        own_id = self._operations.cluster_id
+        own_id = self._config.cluster_id
         try:
             if request.method not in _SAFE_METHODS and _is_cross_site(request):
                 return _error_response(403, "Cross-site requests are not allowed.")
@@ -257,9 +257,7 @@ class AdminListener:
                 or not request.path.startswith("/admin/")
             ):
                 raise
-            known = [
-                route.path for route in self._operations.routes if route.method == request.method
-            ]
+            known = [route.path for route in self._config.routes if route.method == request.method]
             known += ["jobs", "events", "traces"] if request.method == "GET" else []
             available = ", ".join(known) or "none"
             return _error_response(404, f"no such route; {request.method} routes: {available}")
@@ -267,7 +265,7 @@ class AdminListener:
             self._busy_connections.discard(request.protocol)
 
     async def _add_cluster_header(self, _: web.Request, response: web.StreamResponse) -> None:
-        response.headers[CLUSTER_HEADER] = self._operations.cluster_id
+        response.headers[CLUSTER_HEADER] = self._config.cluster_id
 
     @web.middleware
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -276,7 +274,7 @@ class AdminListener:
         Without TLS there are no credentials. Only the Host header is checked then, to prevent DNS
         rebinding.
         """
-        operators = self._operations.operators
+        operators = self._config.operators
         if operators is None:
             why = self._host_error(request)
             return _error_response(403, why) if why else await handler(request)
@@ -302,7 +300,7 @@ class AdminListener:
 
     def _host_error(self, request: web.Request) -> str:
         """Return why a request's Host header is not allowed, or "" if it is allowed."""
-        hosts = self._operations.allowed_hosts
+        hosts = self._config.allowed_hosts
         if not request.path.startswith(_HOST_CHECKED_PREFIXES) or _LOOPBACK.fullmatch(request.host):
             return ""
         if hosts is None:
@@ -318,7 +316,7 @@ class AdminListener:
         return web.Response(text="ok\n")
 
     async def _readyz(self, request: web.Request) -> web.Response:
-        checks = self._operations.checks()
+        checks = self._config.checks()
         body = _readiness(checks)
         if "verbose" in request.query:
             body["checks"] = [
@@ -334,7 +332,7 @@ class AdminListener:
         return _versioned_response({"compiled": not WITHOUT_CORE, "without_core": WITHOUT_CORE})
 
     async def _metrics(self, _: web.Request) -> web.Response:
-        body = generate_latest(self._operations.registry)
+        body = generate_latest(self._config.registry)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
@@ -353,9 +351,9 @@ class AdminListener:
         if isinstance(answer, Awaitable):
             answer = await answer
         if answer is None:
-            return web.json_response(_readiness(self._operations.checks()))
+            return web.json_response(_readiness(self._config.checks()))
         if isinstance(answer, Job):
-            view, job = self._operations.jobs.view(answer), f"/admin/jobs/{answer.id}"
+            view, job = self._config.jobs.view(answer), f"/admin/jobs/{answer.id}"
             return web.json_response(view, status=202, headers={"Location": job})
         if isinstance(answer, bytes):
             return web.Response(body=answer)
@@ -364,12 +362,12 @@ class AdminListener:
         return web.json_response(msgspec.to_builtins(answer))
 
     async def _jobs(self, _: web.Request) -> web.Response:
-        jobs = self._operations.jobs
+        jobs = self._config.jobs
         return web.json_response({"jobs": [jobs.view(job) for job in jobs.by_id.values()]})
 
     async def _job(self, request: web.Request) -> web.Response:
         """Return a job's state. A DELETE request cancels the job first."""
-        jobs = self._operations.jobs
+        jobs = self._config.jobs
         job = jobs.by_id.get(request.match_info["id"])
         if job is None:
             return _error_response(
@@ -380,10 +378,10 @@ class AdminListener:
         return web.json_response(jobs.view(job))
 
     async def _traces(self, request: web.Request) -> web.Response:
-        return _versioned_response(await self._operations.traces.list_traces(request.query))
+        return _versioned_response(await self._config.traces.list_traces(request.query))
 
     async def _trace(self, request: web.Request) -> web.Response:
-        view = await self._operations.traces.trace(request.match_info["id"])
+        view = await self._config.traces.trace(request.match_info["id"])
         return _versioned_response(view, status=200 if view.traces else 404)
 
 

@@ -26,6 +26,7 @@ from kvnode.errors import Unavailable
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.identity import (
+    NAME_RULE,
     is_valid_name,
     operator_revocation_name,
     peer_issued_at_s,
@@ -182,7 +183,7 @@ class OperatorAuthenticator:
         ValueError if the tenant name is invalid.
         """
         if tenant and not is_valid_name(tenant):
-            raise ValueError(f"{tenant!r} is not a valid tenant name")
+            raise ValueError(f"{tenant!r} is not a valid tenant name; {NAME_RULE}")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
         return self._sign_short_lived(grant, _REQUEST_TOKEN_LIFETIME_S)[0]
 

@@ -101,7 +101,7 @@ class OtlpExporter:
 
 
 @asynccontextmanager
-async def exporting(
+async def export_spans(
     tracer: Tracer, settings: TraceSettings, log: Log
 ) -> AsyncIterator[OtlpExporter | None]:
     """Export all spans while the context is open, if the settings name an endpoint.

@@ -132,7 +132,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
     totals, scrub, vetoes = background.antientropy.totals, background.scrub, background.purge.vetoes
     now_ms = node.clock.wall_ms()
 
-    def partitions_with(family: Family) -> int:
+    def count_partitions_with_family(family: Family) -> int:
         partitions = range(forest.partitions)
         return sum(
             forest.oldest_bucket_number(family, partition) is not None for partition in partitions
@@ -145,8 +145,8 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         uptime_s=round(node.uptime_s, 3),
         records=node.replica.records.count,
         tombstones=node.replica.records.deleted_count,
-        partitions_with_deleted=partitions_with(DELETED),
-        partitions_with_expiring=partitions_with(EXPIRING),
+        partitions_with_deleted=count_partitions_with_family(DELETED),
+        partitions_with_expiring=count_partitions_with_family(EXPIRING),
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
         verified_removals=background.verification.verified_count,

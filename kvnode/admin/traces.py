@@ -31,7 +31,7 @@ _LIMIT_DEFAULT: Final = 50
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
 
 
-class TraceViews(msgspec.Struct):
+class TraceEndpoints(msgspec.Struct):
     """Serves ``/admin/traces`` from this process's spans and those of its peers."""
 
     tracer: Tracer

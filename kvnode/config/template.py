@@ -60,7 +60,7 @@ _NEW_KEYS: Final = frozenset(
     }
 )
 #: Example values for the keys that are unset by default.
-_EXAMPLES: Final = {"lifecycle.recovery_window_s": 86_400}
+_EXAMPLE_VALUE_BY_KEY: Final = {"lifecycle.recovery_window_s": 86_400}
 #: These tables apply only to secure clusters.
 _SECURE_TABLES: Final = frozenset({"tls", "auth"})
 
@@ -270,7 +270,7 @@ def render_cluster_file(settings: ClusterSettings) -> str:
                 description += f" Default {_format_toml(default)}{_unit_hint(key, default)}."
             parts += (f"# {line}\n" for line in textwrap.wrap(description, _WIDTH))
             # TOML has no null, so the comment shows an example.
-            example = _EXAMPLES[f"{table}.{key}"] if value is None else value
+            example = _EXAMPLE_VALUE_BY_KEY[f"{table}.{key}"] if value is None else value
             parts.append(f"{'# ' if key in unset else ''}{key} = {_format_toml(example)}\n")
     parts.append(_NODES_COMMENT)
     parts += (_render_node(node) for node in settings.node)

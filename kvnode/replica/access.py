@@ -40,7 +40,7 @@ from kvnode.storage.keys import ACCESS_PREFIX, scan_prefix
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import BACKUP_KEY, ENTRIES_PER_REQUEST_MAX
+from kvnode.views.backup import BACKUP_TIME_KEY, ENTRIES_PER_REQUEST_MAX
 from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -76,7 +76,7 @@ _ROW_BY_KIND: Final = {
     _QUOTA_KIND: _QUOTA_ROW,
     _ADDRESS_KIND: _ADDRESS_ROW,
     _ISSUED_TOKENS_KIND: _ISSUED_TOKENS_ROW,
-    BACKUP_KEY: _BACKUP_TIME_ROW,
+    BACKUP_TIME_KEY: _BACKUP_TIME_ROW,
 }
 #: The scopes in the order of their bits. Add new ones only at the end.
 _SCOPES: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
@@ -256,7 +256,7 @@ class AccessRegistry:
 
     def entries_for_restore(self) -> list[Entry]:
         """Return the token and quota entries, which stay valid after a restore from backup."""
-        cluster_specific_kinds = _ADDRESS_KIND, BACKUP_KEY
+        cluster_specific_kinds = _ADDRESS_KIND, BACKUP_TIME_KEY
         return [
             entry
             for entry in sorted(self._entries.items())
@@ -313,7 +313,7 @@ class AccessRegistry:
         time_s, *numbers = _ROW_BY_KIND[kind].unpack_from(value)
         if kind == _REVOCATION_KIND:
             self.revoked[name] = time_s
-        elif kind == BACKUP_KEY:
+        elif kind == BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
         elif kind == _ADDRESS_KIND:
             self.addresses[name] = Address(value[_ADDRESS_ROW.size :].decode(), *numbers)

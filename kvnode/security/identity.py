@@ -19,6 +19,8 @@ ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes authenticate every peer)
 BACKDATE_S: Final = 86_400
 _SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
+#: The advice in an error message about a name that fails ``is_valid_name``.
+NAME_RULE: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
 
 
 class Redacted:

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from jwt.types import Options
 
-from kvnode.security.identity import is_valid_name
+from kvnode.security.identity import NAME_RULE, is_valid_name
 from kvnode.topology.settings import AuthSettings
 from kvnode.views.formatting import format_time
 
@@ -142,9 +142,9 @@ class Signer:
                 lifetime exceeds TOKEN_LIFETIME_MAX_S.
         """
         if not is_valid_name(grant.name):
-            raise ValueError(f"{grant.name!r} is not a valid token name; {_NAME_RULE}")
+            raise ValueError(f"{grant.name!r} is not a valid token name; {NAME_RULE}")
         if grant.tenant and not is_valid_name(grant.tenant):
-            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {_NAME_RULE}")
+            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {NAME_RULE}")
         if not grant.scopes:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
         if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFETIME_MAX_S:
@@ -287,7 +287,6 @@ def malformed_token_error(fault: str = "") -> Rejected:
     return Rejected(Reason.MALFORMED, text)
 
 
-_NAME_RULE: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
 #: PyJWT's time checks are disabled, because the caller's clock is used instead.
 _SKIP_TIME_CHECKS: Final[Options] = {"verify_exp": False, "verify_iat": False, "verify_nbf": False}
 

@@ -32,7 +32,7 @@ REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 #: A copy of ``kvnode.record.V1_CONTENT_BYTES_MAX``, which this layer cannot import.
 V1_CONTENT_BYTES_MAX: Final = 2048
 #: The key of the entry that records the time of the latest backup.
-BACKUP_KEY: Final = b"b"
+BACKUP_TIME_KEY: Final = b"b"
 
 Entry = tuple[bytes, bytes]
 
@@ -245,7 +245,7 @@ def backup_entry(complete_to_ms: int) -> Entry:
 
     The backup contains all writes made before the time ``complete_to_ms``.
     """
-    return BACKUP_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
+    return BACKUP_TIME_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
 
 # The request and response of ``stele restore``. Both are JSON.

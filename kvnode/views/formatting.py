@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-#: A list with more names than this is shortened to its first ``_NAMES_SHOWN``.
+#: A list with more names than this is shortened to its first ``_SHORTENED_LIST_LENGTH``.
 LISTED_NAMES_MAX: Final = 5
-_NAMES_SHOWN: Final = 3
+_SHORTENED_LIST_LENGTH: Final = 3
 #: Larger clusters are summarised, and only some of their nodes are queried about all members.
 LARGE_CLUSTER_NODES: Final = 30
 
@@ -15,7 +15,8 @@ def format_list(names: Sequence[str]) -> str:
     """Format names as ``a1, a2``, or as ``a1, a2, a3 and 97 more``."""
     if len(names) <= LISTED_NAMES_MAX:
         return ", ".join(names)
-    return f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN:,} more"
+    shown = names[:_SHORTENED_LIST_LENGTH]
+    return f"{', '.join(shown)} and {len(names) - len(shown):,} more"
 
 
 def format_count(count: int, noun: str) -> str:

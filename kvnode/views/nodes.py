@@ -18,7 +18,7 @@ from kvnode.views.rates import Traffic
 from kvnode.views.traces import TraceView
 
 #: The limit on events per response. A new reader needs several requests to get all events.
-EVENTS_MAX: Final = 500
+EVENTS_PER_RESPONSE_MAX: Final = 500
 #: The maximum length of a DNS name.
 HOST_LENGTH_MAX: Final = 253
 #: If a node's health check has this header, Envoy uses the node only as a last resort.

@@ -35,7 +35,7 @@ class Table(NamedTuple):
     omitted_row_count: int = 0
 
 
-def top_rows(
+def table_of_top_rows(
     head: Sequence[str],
     rows: Sequence[tuple[float, Sequence[str]]],
     *,
@@ -106,7 +106,7 @@ def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
         if held.count
     ]
     numbers = ("writes", "size", "oldest", "next try")
-    return top_rows(
+    return table_of_top_rows(
         ("held by", "for", *numbers),
         rows,
         numeric_columns=numbers,
@@ -118,7 +118,7 @@ def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
 def regions(pairs: Sequence[RegionPair]) -> Table:
     """Tabulate the replication lag between regions."""
     numbers = ("lag", "queued", "outbox", "to repair")
-    return top_rows(
+    return table_of_top_rows(
         ("from", "to", "replicated up to", *numbers),
         [
             (

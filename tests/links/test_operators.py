@@ -22,7 +22,7 @@ from kvnode.admin.operators import (
     SIGN_IN_PATH,
     OperatorAuthenticator,
 )
-from kvnode.admin.traces import TraceViews
+from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
@@ -61,7 +61,7 @@ class Listening:
             ],
             jobs=Jobs(clock),
             events=EventRing("b00t"),
-            traces=TraceViews(tracer, None, list),  # type: ignore[arg-type]
+            traces=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
             add_pages=SignIn(operators, "a1").add_routes,
             cluster_id=CLUSTER,
             operators=operators,
@@ -127,6 +127,11 @@ async def test_metrics_can_be_configured_as_public(listening):
     """Prometheus may have no token."""
     assert (await listening.ask("/metrics"))[0] == 200
     assert (await listening.ask())[0] == 401
+
+
+async def test_console_token_for_an_invalid_tenant_is_rejected_with_the_naming_rule(listening):
+    with pytest.raises(ValueError, match="not a valid tenant name; use 1 to 64 letters"):
+        listening.operations.operators.token_for_documents(GRANT, "my shop")
 
 
 async def test_metrics_token_grants_no_other_access(listening):

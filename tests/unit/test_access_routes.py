@@ -13,14 +13,17 @@ from structlog.testing import capture_logs
 
 from cluster.admin import api, routes
 from kvnode.admin.access import access_routes
+from kvnode.admin.erasure import erase
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, AdminListenerConfig
+from kvnode.errors import Malformed
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope, Signer, Verifier
 from kvnode.services.access import AccessSync
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import StagedChanges
 from kvnode.views.nodes import Address, Quota
 from tests.support.context import context_of
@@ -180,6 +183,16 @@ async def test_operator_can_set_tenant_quotas_and_node_addresses():
         assert status == 400
     assert node.access.quota("") == Quota(5)
     assert node.access.addresses == dict.fromkeys(("a2", "a9"), Address(**ADDRESS))
+
+
+async def test_error_for_an_invalid_tenant_name_gives_the_naming_rule():
+    node, message = StubNode(), "'my shop' is not a valid tenant name; use 1 to 64 letters"
+    async with listening(node) as client:
+        status, text = await said(client, "POST", "/admin/tenants/my%20shop")
+    assert status == 400
+    assert message in text
+    with pytest.raises(Malformed, match=message):
+        await erase(node, EraseRequest(key="order-1", tenant="my shop"), "anna")
 
 
 async def test_insecure_cluster_explains_how_to_enable_tokens():

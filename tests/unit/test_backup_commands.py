@@ -21,6 +21,7 @@ from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.backup.storage import Directory
 from cluster.commands import backup as taking
 from cluster.commands import export, restore
+from cluster.commands.options import OutputFormat, Reporter
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.loading.documents import Document
@@ -265,3 +266,21 @@ def test_excel_csv_starts_with_a_byte_order_mark(tmp_path, capsys):
         capsys, "export", str(tmp_path / "x.jsonl"), "--from", backup, "--excel", exit_code=2
     )
     assert "Add --format csv" in err
+
+
+def test_restore_prints_its_counts_under_the_released_json_keys(capsys):
+    """The Python names of some fields differ from their keys."""
+    total = RestoreResult(
+        restored=1, already_present=2, deletions=3, still_deleted=4, expired=5, possibly_deleted=6
+    )
+    restore._print_result(Reporter(OutputFormat.JSON), total, time.monotonic())
+    printed = json.loads(capsys.readouterr().out)
+    del printed["seconds"]
+    assert printed == {
+        "restored": 1,
+        "known": 2,
+        "deletions": 3,
+        "still_deleted": 4,
+        "ended": 5,
+        "held_back": 6,
+    }

@@ -130,7 +130,7 @@ def serve_events(patch, rings, down=()):
         return request
 
     patch.setattr(polling, "get", get)
-    patch.setattr(polling, "EVENTS_MAX", 2)
+    patch.setattr(polling, "EVENTS_PER_RESPONSE_MAX", 2)
 
 
 @settings(max_examples=30)

@@ -14,8 +14,8 @@ from structlog.testing import LogCapture
 
 from kvnode import tracing
 from kvnode.admin import otlp
-from kvnode.admin.otlp import OtlpExporter, exporting
-from kvnode.admin.traces import TraceViews
+from kvnode.admin.otlp import OtlpExporter, export_spans
+from kvnode.admin.traces import TraceEndpoints
 from kvnode.errors import CannotStart, Malformed
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
@@ -185,7 +185,7 @@ class OtherNodes:
 
 def views(own, **others):
     names = list(map(NodeId, others))
-    return TraceViews(own, OtherNodes(**others), lambda: names)
+    return TraceEndpoints(own, OtherNodes(**others), lambda: names)
 
 
 def shown(view):
@@ -380,13 +380,13 @@ async def test_invalid_otlp_settings_are_reported_at_startup(monkeypatch):
     monkeypatch.setattr(trace_exporter, "OTLPSpanExporter", refuse)
     settings = TraceSettings(otlp_endpoint="https://127.0.0.1:1")
     with pytest.raises(CannotStart, match="OTEL_EXPORTER_OTLP"):
-        async with exporting(new_tracer()[0], settings, structlog.get_logger()):
+        async with export_spans(new_tracer()[0], settings, structlog.get_logger()):
             pass
 
 
 async def test_without_an_endpoint_nothing_is_exported():
     tracer, _, _ = new_tracer()
-    async with exporting(tracer, TraceSettings(), structlog.get_logger()) as exporter:
+    async with export_spans(tracer, TraceSettings(), structlog.get_logger()) as exporter:
         assert exporter is None
         assert tracer.export is None
 
@@ -396,5 +396,5 @@ async def test_missing_otel_library_error_names_the_install_command(monkeypatch)
     monkeypatch.setitem(__import__("sys").modules, "opentelemetry.sdk.resources", None)
     settings = TraceSettings(otlp_endpoint="http://127.0.0.1:1")
     with pytest.raises(CannotStart, match=r"pip install '\.\[otel\]'"):
-        async with exporting(new_tracer()[0], settings, structlog.get_logger()):
+        async with export_spans(new_tracer()[0], settings, structlog.get_logger()):
             pass

@@ -38,11 +38,11 @@ from kvnode.admin.operators import (
     AuthError,
     OperatorAuthenticator,
 )
-from kvnode.admin.traces import TraceViews, trace_view
+from kvnode.admin.traces import TraceEndpoints, trace_view
 from kvnode.node import Node
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
-from kvnode.views.nodes import EVENTS_MAX
+from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
 from kvnode.views.pasting import CommandStyle
 from kvnode.views.poller import SNAPSHOT_PATH
 from kvnode.views.rates import Traffic
@@ -152,7 +152,7 @@ class Console:
         node: Node,
         traffic: Callable[[], Traffic],
         events: EventRing,
-        traces: TraceViews,
+        traces: TraceEndpoints,
         style: CommandStyle | None = None,
         operators: OperatorAuthenticator | None = None,
     ) -> None:
@@ -169,7 +169,7 @@ class Console:
             node.settings, node.rings, node.clock, contexts, node.access.with_current_address
         )
         #: The latest overview, and its rendered sections. All open pages share them.
-        self._rendered_cache: tuple[Overview | None, dict[str, str]] = None, {}
+        self._rendered_sections_cache: tuple[Overview | None, dict[str, str]] = None, {}
         package = files("kvnode.admin.console")
         self._page = package.joinpath("page.html").read_text(encoding="utf-8")
         self._files = {
@@ -177,13 +177,13 @@ class Console:
         }
 
     def add_routes(self, app: web.Application) -> None:
-        async def keep_history(_: web.Application) -> AsyncIterator[None]:
+        async def record_history_while_running(_: web.Application) -> AsyncIterator[None]:
             task = asyncio.create_task(self._record_history(), name="console history")
             yield
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-        app.cleanup_ctx.append(keep_history)
+        app.cleanup_ctx.append(record_history_while_running)
         app.on_shutdown.append(self._monitor.stop)
         router = app.router
         router.add_get("/", self._redirect)
@@ -257,9 +257,12 @@ class Console:
 
     def _sections(self) -> dict[str, str]:
         overview = self._monitor.overview
-        if self._rendered_cache[0] is not overview:
-            self._rendered_cache = overview, render_sections(self._monitor, self._command_style)
-        return self._rendered_cache[1]
+        if self._rendered_sections_cache[0] is not overview:
+            self._rendered_sections_cache = (
+                overview,
+                render_sections(self._monitor, self._command_style),
+            )
+        return self._rendered_sections_cache[1]
 
     async def _stream_updates(self, _: web.Request, response: web.StreamResponse) -> None:
         """Stream the page's changed sections to a browser.
@@ -349,6 +352,6 @@ def snapshot(
         "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
             {"id": events.id_of(event), "line": event.line}
-            for event in events.events_after(position, EVENTS_MAX)
+            for event in events.events_after(position, EVENTS_PER_RESPONSE_MAX)
         ],
     }

@@ -209,7 +209,7 @@ def render_antientropy(overview: Overview) -> str:
             left = sum(repair.partitions_left for repair in repairs.values())
             rows.append((age_s, (name, peer, when, f"{left:,}" if left else "")))
     head = ("node", "oldest repair with", "finished", "partitions left")
-    return _table(tables.top_rows(head, rows))
+    return _table(tables.table_of_top_rows(head, rows))
 
 
 def render_lifecycle(overview: Overview) -> str:
@@ -234,7 +234,7 @@ def render_lifecycle(overview: Overview) -> str:
         (max(times_s), (node, reason, f"{len(times_s):,}", duration(max(times_s))))
         for (node, reason), times_s in blocked_s.items()
     ]
-    blockers = tables.top_rows(("blocked by", "reason", "partitions", "for"), rows)
+    blockers = tables.table_of_top_rows(("blocked by", "reason", "partitions", "for"), rows)
     facts = ((name, f"{total:,}") for name, total in totals.items())
     return _definition_list(facts) + _table(blockers, "No purge is blocked.")
 

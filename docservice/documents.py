@@ -87,7 +87,7 @@ from kvnode.topology.ids import (
     DocumentId,
     creation_time_ms,
     mask_of_tenant,
-    partition_of_tail,
+    partition_of_id_tail,
     uuid8_of_key,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
@@ -393,7 +393,7 @@ class DocumentService:
         if wanted[0].key is None:
             owned = self._store.partition_for_new_id()
             if owned is None:
-                owned = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
+                owned = partition_of_id_tail(int.from_bytes(random[-2:], "big"), self.partitions)
             partition = owned
         build = self._build_records if is_text else new_documents
         return build(

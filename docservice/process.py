@@ -163,7 +163,7 @@ class Process:
                 metrics=self.metrics,
                 log=self.log,
                 capacity=self.capacity,
-                tls=certificates.contexts.clients if certificates else None,
+                tls=certificates.contexts.http_server_context if certificates else None,
             )
             await self._serve_redis(service, listener, host)
             host_names = frozenset((host, *(node.host for node in settings.node)))
@@ -176,7 +176,7 @@ class Process:
                 events=self.events,
                 traces=traces,
                 operators=operators,
-                tls=certificates.contexts.operations if certificates else None,
+                tls=certificates.contexts.ops_server_context if certificates else None,
                 allowed_hosts=host_names if settings.insecure else None,
                 add_pages=pages(operators) if pages else None,
             )
@@ -214,7 +214,7 @@ class Process:
             port=port,
             metrics=self._redis_metrics,
             log=self.log,
-            tls=self.certificates.contexts.clients if self.certificates else None,
+            tls=self.certificates.contexts.http_server_context if self.certificates else None,
         )
 
 

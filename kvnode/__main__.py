@@ -28,7 +28,7 @@ from kvnode.log import Log
 from kvnode.node import Node
 from kvnode.process import Program, run_program
 from kvnode.rpc.requests import Requester
-from kvnode.rpc.timers import COALESCING_S, Coalescing
+from kvnode.rpc.timers import COALESCING_INTERVAL_S, Coalescing
 from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
@@ -226,7 +226,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
         certificates=process.certificates,
         listen=listen,
         release=process.release,
-        coalescing=Coalescing(process.entropy.uniform(0.0, COALESCING_S)),
+        coalescing=Coalescing(process.entropy.uniform(0.0, COALESCING_INTERVAL_S)),
     )
 
 

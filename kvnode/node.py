@@ -39,7 +39,7 @@ from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Connection
-from kvnode.rpc.dispatch import Dispatch, OpenRequests
+from kvnode.rpc.dispatch import Dispatch, RequestTasks
 from kvnode.rpc.frames import Message
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import Coalescing
@@ -247,7 +247,7 @@ class Node:
             await self.background.flush_hints(
                 HINT_FLUSH_TIMEOUT_S, self.peers if self.dismissal.reason else []
             )
-            await self._open_requests.close()
+            await self._request_tasks.close()
             await self.transport.close()
         await self._engine.close()
         self.log.info("node.stopped")
@@ -355,8 +355,8 @@ class Node:
         )
 
     def _new_dispatch(self) -> Dispatch:
-        self._open_requests = OpenRequests()
-        coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._open_requests)
+        self._request_tasks = RequestTasks()
+        coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._request_tasks)
         components = (
             *(ReplicaHandlers(self.replica), TreeReader(self.replica), coordinated),
             *(self.gossip, self.checkin, self.region_links, self.access_sync, self.layouts),
@@ -457,7 +457,7 @@ class Node:
         if connected:
             if reason:
                 self.log.info("peer.connected", peer=peer)
-            if self.transport.linked(peer):
+            if self.transport.has_usable_link(peer):
                 self.has_reached_all_peers = self.has_reached_all_peers or all(
                     map(self.transport.connected, self.peers)
                 )

@@ -210,9 +210,10 @@ def open_response(
             raise WrongCluster(node, cluster_id[:_CLUSTER_ID_CHARS_MAX])
         if response.status in (*_AUTH_ERROR_STATUSES, *_REJECTION_STATUSES):
             reason = response.read(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
-            from kvnode.security.listener import NEEDS_TLS  # noqa: PLC0415 (it imports asyncio)
+            # Imported late, because the module imports asyncio.
+            from kvnode.security.listener import TLS_REQUIRED_RESPONSE  # noqa: PLC0415
 
-            if reason and NEEDS_TLS.endswith(f"{reason}\n".encode()):
+            if reason and TLS_REQUIRED_RESPONSE.endswith(f"{reason}\n".encode()):
                 raise AccessDenied(node, "it takes only TLS")
             if response.status in _REJECTION_STATUSES:
                 raise Rejected(reason)

@@ -36,7 +36,7 @@ _EXAMPLE_URL: Final = "http://127.0.0.1:8101"
 _TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
 _DEFAULT_REGION: Final = "default"
-_TO_TEXT_HINTS: Final = (
+_TEXT_CONVERSION_HINTS: Final = (
     ((bytes, bytearray), "{}.decode()"),
     ((memoryview,), "bytes({}).decode()"),
     ((date, time), "{}.isoformat()"),
@@ -253,5 +253,7 @@ def _suggest_text_conversion(value: object, name: str) -> str:
             return f"{name}.{field}"
     if isinstance(value, Enum):
         return f"{name}.value" if isinstance(value.value, str) else f"{name}.name"
-    form = next((form for kinds, form in _TO_TEXT_HINTS if isinstance(value, kinds)), "str({})")
+    form = next(
+        (form for kinds, form in _TEXT_CONVERSION_HINTS if isinstance(value, kinds)), "str({})"
+    )
     return form.format(name)

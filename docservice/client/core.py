@@ -138,7 +138,7 @@ class ClientCore(ABC):
         if self._token_source is not None and any("@" in url for url in urls):
             raise ValueError("an endpoint URL has a user name, and token= is set; use only one")
         if trust is not None and not any(url.lower().startswith("https:") for url in urls):
-            raise ValueError("ca has no effect without TLS; use https:// endpoints")
+            raise ValueError("ca= is set, but no endpoint uses TLS; use https:// endpoints")
         has_session = arguments.instance(options.get("session", True), "session", bool)
         #: The session of all calls outside ``session()`` blocks.
         self._default_session = Session() if has_session else None

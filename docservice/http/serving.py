@@ -16,7 +16,7 @@ from docservice.service import Service
 from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.log import Log
-from kvnode.security.listener import NEEDS_TLS
+from kvnode.security.listener import TLS_REQUIRED_RESPONSE
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
 
@@ -45,5 +45,5 @@ async def serve_documents(
     app = DocumentApplication(service, replies, http, tracer, metrics)
     listener = Listener(app, http, capacity, tracer.clock, log)
     new_connection = partial(Connection, asyncio.get_running_loop(), listener)
-    await listener.listen(new_connection, host, port, tls, NEEDS_TLS)
+    await listener.listen(new_connection, host, port, tls, TLS_REQUIRED_RESPONSE)
     return listener

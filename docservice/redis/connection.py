@@ -43,7 +43,7 @@ from kvnode.work import Work, start
 BACKLOG_BYTES: Final = 64 * 1024
 STALLED_BACKLOG_BYTES: Final = 8 * 1024 * 1024
 #: The room for keys in one command, in addition to the largest value. It is enough for 1,000 keys.
-KEYS_BYTES_MAX: Final = 256 * 1024
+KEY_BYTES_PER_COMMAND_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
 DRAIN_CLOSE_DELAY_S: Final = 1.0
@@ -77,7 +77,7 @@ class Connection(ClientSocket):
         self._client = Client(
             client_id, self._address, self._reserve_memory, not dispatcher.needs_token
         )
-        self._command_bytes_max = dispatcher.content_bytes_max + KEYS_BYTES_MAX
+        self._command_bytes_max = dispatcher.content_bytes_max + KEY_BYTES_PER_COMMAND_MAX
         self._parser = Parser(
             HANDSHAKE_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
         )
@@ -255,15 +255,15 @@ class Connection(ClientSocket):
         self._is_processing = False
         if not budget:
             self._schedule_processing()
-        held = self._parser.memory_bytes
+        buffered_bytes = self._parser.memory_bytes
         if (
-            held
+            buffered_bytes
             or self._input_memory.size
             or self._is_closing
             or self._is_reading_paused
             or not needs_input
         ):
-            self._update_flow_control(transport, held, needs_input)
+            self._update_flow_control(transport, buffered_bytes, needs_input)
 
     def _schedule_processing(self) -> None:
         if not self._is_processing_scheduled:
@@ -293,7 +293,7 @@ class Connection(ClientSocket):
         listener, dispatcher, client = self._listener, self._dispatcher, self._client
         command, reserved = dispatcher.find(arguments[0]), 0
         if self._reply_slots:
-            reserved = self._reserve_pipelined(command, arguments)
+            reserved = self._reserve_pipeline_memory(command, arguments)
             if not reserved:
                 return False
         if listener.in_flight < listener.requests_max or not isinstance(command, KeyCommand):
@@ -320,7 +320,7 @@ class Connection(ClientSocket):
         slot.work = start(outcome, partial(self._on_reply, slot, key))
         return True
 
-    def _reserve_pipelined(self, command: Command, arguments: list[bytes]) -> int:
+    def _reserve_pipeline_memory(self, command: Command, arguments: list[bytes]) -> int:
         """Reserve memory for a command that is to run alongside the connection's earlier commands.
 
         Returns the number of bytes reserved, or 0 if the command must wait. Such commands may fill
@@ -390,14 +390,14 @@ class Connection(ClientSocket):
         else:
             problem = (
                 f"{large.size:,} bytes; the limit is {self._dispatcher.content_bytes_max:,} for a "
-                f"value (documents.content_bytes_max) and {KEYS_BYTES_MAX:,} for keys"
+                f"value (documents.content_bytes_max) and {KEY_BYTES_PER_COMMAND_MAX:,} for keys"
             )
         return CommandError("content-too-large", f"ERR the command has {problem}")
 
     # Flow control and closing.
 
     def _update_flow_control(
-        self, transport: asyncio.Transport, held: int, needs_input: bool
+        self, transport: asyncio.Transport, buffered_bytes: int, needs_input: bool
     ) -> None:
         """Update the memory accounting for buffers, and pause or resume reading the socket.
 
@@ -408,18 +408,20 @@ class Connection(ClientSocket):
         ):
             self._abort()
             return
-        if not self._input_memory.resize(held + sum(map(len, self._blocked_command or ()))):
+        if not self._input_memory.resize(
+            buffered_bytes + sum(map(len, self._blocked_command or ()))
+        ):
             self._fail(low_memory_error())
             needs_input = True
         if self._is_closing and needs_input and not self._reply_slots:
             self._close_gracefully(transport)
-        if not needs_input or self._is_closing or not held:
+        if not needs_input or self._is_closing or not buffered_bytes:
             self._partial_command_since_s = None
         elif self._partial_command_since_s is None:
             self._partial_command_since_s = self._listener.now_s
         is_stalled = self.writing_paused and self._client.is_authenticated
         backlog_max = STALLED_BACKLOG_BYTES if is_stalled else BACKLOG_BYTES
-        pauses = held > backlog_max and not needs_input and not self._is_closing
+        pauses = buffered_bytes > backlog_max and not needs_input and not self._is_closing
         if pauses != self._is_reading_paused and not transport.is_closing() and not self._has_eof:
             self._is_reading_paused = pauses
             if pauses:

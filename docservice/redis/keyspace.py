@@ -69,9 +69,7 @@ class KeyCommands:
             self._read_options = ReadOptions(1, sloppy=settings.replication.sloppy)
         has_regions = len(settings.region_names) > 1
         everywhere = WriteOptions(majority, sloppy=False, each_region=has_regions)
-        self._exclusive_write_quorums = self._write_quorums = Quorums(
-            self._majority_read, everywhere
-        )
+        self._set_nx_quorums = self._write_quorums = Quorums(self._majority_read, everywhere)
         if redis.write_consistency == "quorum":
             self._write_quorums = Quorums(self._majority_read, WriteOptions(majority, sloppy=False))
 
@@ -168,11 +166,11 @@ class KeyCommands:
         new = NewDocument(
             arguments[2], ttl_s, to_idempotency_key(arguments[1]), exclusive=is_exclusive
         )
-        return self._put(documents, new, lost=NULL_REPLY_BY_PROTOCOL[client.protocol])
+        return self._put(documents, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.protocol])
 
     def setnx(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         new = NewDocument(arguments[2], None, to_idempotency_key(arguments[1]), exclusive=True)
-        return self._put(documents, new, stored=integer(1), lost=integer(0))
+        return self._put(documents, new, success_reply=integer(1), key_exists_reply=integer(0))
 
     def setex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
         ttl_s = ttl_seconds(arguments[2], b"EX", "setex")
@@ -187,15 +185,19 @@ class KeyCommands:
         )
 
     async def _put(
-        self, documents: DocumentService, new: NewDocument, stored: bytes = OK, lost: bytes = b""
+        self,
+        documents: DocumentService,
+        new: NewDocument,
+        success_reply: bytes = OK,
+        key_exists_reply: bytes = b"",
     ) -> bytes:
         """Store a value, and return the Redis reply.
 
         Args:
-            stored: The reply on success.
-            lost: The reply if SET NX finds that the key already exists.
+            success_reply: The reply on success.
+            key_exists_reply: The reply if SET NX finds that the key already exists.
         """
-        quorums = self._exclusive_write_quorums if new.exclusive else self._write_quorums
+        quorums = self._set_nx_quorums if new.exclusive else self._write_quorums
         deadline_s = self._deadline_s()
         try:
             await await_callback(
@@ -206,10 +208,10 @@ class KeyCommands:
         except KeyReused:
             winner = await self._await_winning_put(documents, new, deadline_s)
             if new.exclusive:
-                return lost
+                return key_exists_reply
             if winner.content != new.content:
                 raise
-        return stored
+        return success_reply
 
     async def _await_winning_put(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float

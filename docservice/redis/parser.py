@@ -133,12 +133,12 @@ class Parser:
         self._missing_argument_count = missing
         if missing:
             self._arguments, self._argument_bytes = arguments, size
-            self._stop_at_argument(data, position, size_max)
+            self._handle_unparsed_argument(data, position, size_max)
             return None
         self._advance_to_next_command(data, position)
         return arguments
 
-    def _stop_at_argument(self, data: bytes, position: int, size_max: int) -> None:
+    def _handle_unparsed_argument(self, data: bytes, position: int, size_max: int) -> None:
         """Handle an argument that is incomplete, oversized or malformed.
 
         An incomplete argument is buffered, an oversized one is discarded, and a malformed one
@@ -160,7 +160,7 @@ class Parser:
             position, self._bytes_to_discard = header.end(), length + 2
         lacking = header.end() + length + 2 - len(data)
         if lacking <= 0:
-            raise ProtocolError("a bulk string is longer than its header says")
+            raise ProtocolError("a bulk string is longer than its declared length")
         self._buffer_remainder(data, position, lacking)
 
     def _skip_oversized_argument(self, data: bytes, position: int) -> int:

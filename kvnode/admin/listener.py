@@ -53,7 +53,7 @@ from kvnode.admin.operators import (
 from kvnode.admin.traces import TraceEndpoints, require_document_id
 from kvnode.errors import Malformed, Refused
 from kvnode.native import WITHOUT_CORE
-from kvnode.security.listener import NEEDS_TLS, SecureServer
+from kvnode.security.listener import TLS_REQUIRED_RESPONSE, SecureServer
 from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
 from kvnode.topology.ids import CLUSTER_HEADER
@@ -195,7 +195,7 @@ class AdminListener:
             self._server = SecureServer(
                 self._new_connection,
                 self._config.tls,
-                plaintext_response=NEEDS_TLS,
+                plaintext_response=TLS_REQUIRED_RESPONSE,
                 on_refused=on_refused,
                 handshakes_max=CONNECTIONS_MAX,
             )

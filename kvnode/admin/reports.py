@@ -50,7 +50,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         node=node.own.id,
         region=node.region,
         zone=node.own.zone,
-        incarnation=node.gossip.membership.own().incarnation,
+        incarnation=node.gossip.membership.own_state().incarnation,
         ready=not reasons,
         reasons=reasons,
         drain_state=node.background.drain.stage,
@@ -315,7 +315,7 @@ async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.Owne
         view = await owners(node, "", node.stored_id(document_id, tenant))
         return replace(view, id=format_document_id(document_id), stored_id=view.id)
     partition = partition_of(document_id, node.rings.partitions)
-    local = node.rings.owners_in(node.region, partition)
+    local = node.rings.owners_in_region(node.region, partition)
     primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own.node_id]
     requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)

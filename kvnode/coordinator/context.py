@@ -15,7 +15,7 @@ from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import Reservations
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
-from kvnode.rpc.merges import Exceptions, MergeBatcher, Sender
+from kvnode.rpc.merges import MergeBatcher, MergeDiscrepancies, Sender
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.rpc.transport import Transport
@@ -80,7 +80,7 @@ class RequestContext:
 
     def merge_locally(
         self, flat: Sequence[bytes], target: ReplicaTarget, sender: Sender, span: OpenSpan | None
-    ) -> Exceptions:
+    ) -> MergeDiscrepancies:
         """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.
 
         ``flat`` is a list of alternating document ids and encoded records. The result maps a
@@ -90,8 +90,8 @@ class RequestContext:
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None
 
-        def durable(exceptions: Mapping[int, bytes | StoreError]) -> None:
-            response = _as_peer_response(exceptions) if exceptions else {}
+        def durable(discrepancies: Mapping[int, bytes | StoreError]) -> None:
+            response = _as_peer_response(discrepancies) if discrepancies else {}
             if part is not None:
                 codes = (held.code for held in response.values() if isinstance(held, Lost))
                 part.end(next(codes, ""))
@@ -105,8 +105,8 @@ class RequestContext:
         return _as_peer_response(found) if found else {}
 
 
-def _as_peer_response(exceptions: Mapping[int, bytes | StoreError]) -> Exceptions:
+def _as_peer_response(discrepancies: Mapping[int, bytes | StoreError]) -> MergeDiscrepancies:
     return {
         position: held if isinstance(held, bytes) else Lost(held.code, str(held), sent=False)
-        for position, held in exceptions.items()
+        for position, held in discrepancies.items()
     }

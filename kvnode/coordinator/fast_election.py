@@ -26,7 +26,7 @@ from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
 from kvnode.errors import Contested, Overloaded
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.merges import Exceptions
+from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import Op
 from kvnode.store import EncodedRecords, Result, WriteOptions
 from kvnode.topology.ring import ReplicaTarget
@@ -114,11 +114,11 @@ class FastElection:
             op=Op.VOTE_MERGE,
         )
 
-    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a peer's response, or its failure (``kvnode.rpc.merges``)."""
         if self._write is not None:
-            self._forward_response_to_write(self._write, target, exceptions)
-        elif self._is_finished or exceptions or not self._may_continue():
+            self._forward_response_to_write(self._write, target, discrepancies)
+        elif self._is_finished or discrepancies or not self._may_continue():
             self._finish(None)
         else:
             write = Write(
@@ -126,21 +126,22 @@ class FastElection:
             )
             self._write = write
             write.start(already_sent=True)
-            write.on_sent(target, exceptions)
+            write.on_sent(target, discrepancies)
             self._finish(write.results)
 
     def _forward_response_to_write(
-        self, write: Write, target: ReplicaTarget, exceptions: Exceptions
+        self, write: Write, target: ReplicaTarget, discrepancies: MergeDiscrepancies
     ) -> None:
         if any(
-            isinstance(held, Lost) and held.code == Contested.code for held in exceptions.values()
+            isinstance(held, Lost) and held.code == Contested.code
+            for held in discrepancies.values()
         ):
             # The bodies have won without this peer's vote, but the peer still needs their records.
             self._context.merges.send(
                 [target], self._records.flat, self._write_deadline_s, write, awaited=1
             )
         else:
-            write.on_sent(target, exceptions)
+            write.on_sent(target, discrepancies)
 
     def _finish(self, results: "asyncio.Future[Sequence[Result]] | None") -> None:
         if not self._is_finished:

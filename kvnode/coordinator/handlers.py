@@ -16,7 +16,7 @@ from kvnode.record import SeenCreate
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_id, parse_record_pairs, unpack
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.dispatch import Answer, OpenRequests
+from kvnode.rpc.dispatch import RequestTasks, SizedResponse
 from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire, taken_to_wire
 from kvnode.store import (
     EncodedRecords,
@@ -28,10 +28,10 @@ from kvnode.store import (
 from kvnode.topology.ids import NodeId
 
 #: Executes a request, given its fields and its deadline.
-Operation = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, Answer]]
+Operation = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, SizedResponse]]
 
 
-async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
     document_id, encoded, keyed, required, sloppy, each_region = fields
     options = WriteOptions(_check_quorum(required), bool(sloppy), bool(each_region), bool(keyed))
     verify(document_id, encoded)
@@ -41,7 +41,7 @@ async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -
     )
 
 
-async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
     *fields, each_region = fields
     return await _respond_to_read(
         coordinator.read, fields, deadline_s, each_region=bool(each_region)
@@ -50,13 +50,13 @@ async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
 
 async def _read_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> Answer:
+) -> SizedResponse:
     return await _respond_to_read(coordinator.read_here, fields, deadline_s)
 
 
 async def _respond_to_read(
     read: ReadDocument, fields: Fields, deadline_s: float, *, each_region: bool = False
-) -> Answer:
+) -> SizedResponse:
     document_id, required, sloppy, seen_create = fields
     options = ReadOptions(
         _check_quorum(required), bool(sloppy), each_region, _parse_session_state(seen_create)
@@ -64,7 +64,7 @@ async def _respond_to_read(
     return fetched_to_wire(document_id, await read(document_id, options, deadline_s))
 
 
-async def _delete(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+async def _delete(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
     document_id, encoded, required, sloppy, each_region = fields
     stored = await coordinator.delete(
         document_id,
@@ -75,7 +75,7 @@ async def _delete(coordinator: Coordinator, fields: Fields, deadline_s: float) -
     return stored_to_wire(document_id, stored)
 
 
-async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
     document_id, encoded = fields
     record = decode(document_id, encoded)
     if record.tombstone is None or not record.tombstone.erased:
@@ -85,7 +85,7 @@ async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
 
 async def _write_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> Answer:
+) -> SizedResponse:
     document_id, encoded = fields
     write = coordinator.store_from_other_region(
         document_id, encoded, deadline_s, count_quarantined=False
@@ -124,7 +124,7 @@ class CoordinatorHandlers:
     """
 
     def __init__(
-        self, coordinator: Coordinator, watermarks: Watermarks, requests: OpenRequests
+        self, coordinator: Coordinator, watermarks: Watermarks, requests: RequestTasks
     ) -> None:
         self._coordinator = coordinator
         self._watermarks = watermarks
@@ -166,7 +166,9 @@ class CoordinatorHandlers:
         storing = self._store_batch(pairs, deadline_s)
         self._requests.start(connection, request_id, storing, size_bytes)
 
-    async def _store_batch(self, pairs: list[tuple[bytes, bytes]], deadline_s: float) -> Answer:
+    async def _store_batch(
+        self, pairs: list[tuple[bytes, bytes]], deadline_s: float
+    ) -> SizedResponse:
         """Store a batch. If any write fails, wait for the others and then raise the first error."""
         writes = [self._coordinator.store_from_other_region(*pair, deadline_s) for pair in pairs]
         for results in [await write for write in writes]:

@@ -220,7 +220,7 @@ class Placement:
             if sloppy
             else (),
             extra_acks=self.ring.extra_acks(partition),
-            filling=self.ring.filling(partition),
+            filling=self.ring.filling_replicas(partition),
             is_healthy=is_healthy,
             local=targets[0] if is_local else None,
             peers=(targets[1:] if is_local else targets) if is_healthy else (),

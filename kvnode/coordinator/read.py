@@ -32,7 +32,7 @@ from kvnode.coordinator.quorum import ReadTally, Verdict
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
 from kvnode.record import Record, SeenCreate, merge
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.merges import Exceptions
+from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.requests import request_in_span
 from kvnode.store import Fetched
@@ -223,10 +223,10 @@ class Read:
                 continue
             context.counts.read_repairs += 1
 
-    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:  # noqa: ARG002
+    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
         """Handle a replica's response to a read repair (``kvnode.rpc.merges.Sender``)."""
         self._repairs_in_flight -= 1
-        self._up_to_date_replica_count += not isinstance(exceptions.get(0), Lost)
+        self._up_to_date_replica_count += not isinstance(discrepancies.get(0), Lost)
         if self._record_being_repaired is not None and not self.answer.done():
             self._finish_if_repaired(self._record_being_repaired)
 

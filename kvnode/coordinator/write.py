@@ -44,7 +44,7 @@ from kvnode.coordinator.timestamps import with_safe_timestamps
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.record import merge
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.merges import Exceptions
+from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.store import EncodedRecords, Result, Stored, UniformResults, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import ReplicaTarget
@@ -138,8 +138,8 @@ class Write:
             absent = range(len(self.records))
         else:
             needed -= 1
-            if exceptions := context.merge_locally(flat, plan.local, self, span):
-                absent = {at for at, held in exceptions.items() if isinstance(held, Lost)}
+            if discrepancies := context.merge_locally(flat, plan.local, self, span):
+                absent = {at for at, held in discrepancies.items() if isinstance(held, Lost)}
         if not already_sent:
             context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)
         return absent
@@ -200,13 +200,15 @@ class Write:
         for write in self._document_writes.values():
             write.expire()
 
-    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle an owner's response, or its failure (``kvnode.rpc.merges``)."""
-        if exceptions or self._document_writes:
-            for position in exceptions:
+        if discrepancies or self._document_writes:
+            for position in discrepancies:
                 self._track_individually(position)
             for position, write in self._document_writes.items():
-                write.on_sent(target, {0: exceptions[position]} if position in exceptions else {})
+                write.on_sent(
+                    target, {0: discrepancies[position]} if position in discrepancies else {}
+                )
         self._tally.acknowledge(target.node, hint=False)
         self._complete_batch_if_ready()
 
@@ -327,12 +329,12 @@ class DocumentWrite:
         elif target.hint_for is not None:
             self._store_hint_locally(target.hint_for)
         else:
-            exceptions = context.merge_locally(flat, target, self, write.span)
-            self.is_stored_locally = not isinstance(exceptions.get(0), Lost)
+            discrepancies = context.merge_locally(flat, target, self, write.span)
+            self.is_stored_locally = not isinstance(discrepancies.get(0), Lost)
 
-    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a node's response, or its failure (``kvnode.rpc.merges``)."""
-        held = exceptions.get(0)
+        held = discrepancies.get(0)
         if isinstance(held, Lost) and self._write.count_quarantined and held.code == StaleCopy.code:
             held = None
         if isinstance(held, bytes) and held != self._last_response_record:

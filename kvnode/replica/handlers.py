@@ -13,7 +13,7 @@ import msgspec
 from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, Record
-from kvnode.replica.replica import Exceptions, Replica
+from kvnode.replica.replica import MergeDiscrepancies, Replica
 from kvnode.rpc.batches import check_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
@@ -63,11 +63,11 @@ class ReplicaHandlers:
         pairs: list[tuple[bytes, bytes]],
     ) -> None:
         self._replica.require_space()
-        exceptions: list[Fields] = []
+        discrepancies: list[Fields] = []
 
         def on_hint_stored(index: int, kept: bool) -> None:
             if not kept:
-                exceptions.append([index, None, "hints-full", "no room for a hint"])
+                discrepancies.append([index, None, "hints-full", "no room for a hint"])
 
         for index, (document_id, encoded) in enumerate(pairs):
             try:
@@ -77,10 +77,10 @@ class ReplicaHandlers:
                     target, document_id, encoded, partial(on_hint_stored, index)
                 )
             except StoreError as error:
-                exceptions.append([index, None, error.code, str(error)])
+                discrepancies.append([index, None, error.code, str(error)])
         # Barriers fire in order, so ``on_hint_stored`` has been called for every hint before
         # this barrier fires.
-        respond = partial(_send_merge_response, connection, request_id, exceptions)
+        respond = partial(_send_merge_response, connection, request_id, discrepancies)
         self._replica.when_durable(respond, deferrable=False)
 
     def _handle_fetch(
@@ -122,19 +122,21 @@ class ReplicaHandlers:
         connection.reply(request_id, to_wire(inspect(self._replica, document_id, partition)), 256)
 
 
-def _on_merged(connection: Responder, request_id: int, exceptions: Exceptions) -> None:
+def _on_merged(connection: Responder, request_id: int, discrepancies: MergeDiscrepancies) -> None:
     rows: list[Fields] = [
         [index, result, None, None]
         if isinstance(result, bytes)
         else [index, None, result.code, str(result)]
-        for index, result in exceptions.items()
+        for index, result in discrepancies.items()
     ]
     _send_merge_response(connection, request_id, rows)
 
 
-def _send_merge_response(connection: Responder, request_id: int, exceptions: list[Fields]) -> None:
-    size_bytes = sum(len(row[1]) for row in exceptions if row[1] is not None)
-    connection.reply(request_id, [exceptions or None], size_bytes)
+def _send_merge_response(
+    connection: Responder, request_id: int, discrepancies: list[Fields]
+) -> None:
+    size_bytes = sum(len(row[1]) for row in discrepancies if row[1] is not None)
+    connection.reply(request_id, [discrepancies or None], size_bytes)
 
 
 def _on_voted(connection: Responder, request_id: int, voted: bytes, held: bytes | None) -> None:

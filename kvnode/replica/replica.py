@@ -89,21 +89,21 @@ MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
 
 #: The records of a batch that were not stored as sent, by position: the record that is now stored,
 #: or the error.
-Exceptions = dict[int, bytes | StoreError]
+MergeDiscrepancies = dict[int, bytes | StoreError]
 #: Called when a batch is durable.
-MergeDoneCallback = Callable[[Exceptions], None]
+MergeDoneCallback = Callable[[MergeDiscrepancies], None]
 
 
 class _MergeBatch(msgspec.Struct):
     """The arguments and results of one call of ``Replica.merge_all``."""
 
     pairs: list[tuple[bytes, bytes]]
-    exceptions: Exceptions
+    discrepancies: MergeDiscrepancies
     done: MergeDoneCallback
     sender_purged: int | None
     deferrable: bool
     checked: bool
-    #: The total size of the records in ``exceptions``, which must fit in one reply.
+    #: The total size of the records in ``discrepancies``, which must fit in one reply.
     reply_bytes: int = 0
 
     def fit_in_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
@@ -251,7 +251,7 @@ class Replica:
         sender_purged: int | None = None,
         deferrable: bool = False,
         checked: bool = False,
-    ) -> Exceptions:
+    ) -> MergeDiscrepancies:
         """Verify and merge (id, record) pairs, and call ``done`` once the result is durable.
 
         ``done`` receives a mapping with an entry for each record that was not stored as sent. The
@@ -267,25 +267,25 @@ class Replica:
             Overloaded: Nothing was merged.
         """
         self.require_write_capacity()
-        exceptions: Exceptions = {}
+        discrepancies: MergeDiscrepancies = {}
         others = self._merge_fast_path(
             pairs, is_verified=checked, vouched=sender_purged is not None
         )
         if others:
-            batch = _MergeBatch(pairs, exceptions, done, sender_purged, deferrable, checked)
+            batch = _MergeBatch(pairs, discrepancies, done, sender_purged, deferrable, checked)
             self._merge_step(batch, others)
         else:
-            self._engine.barrier(partial(done, exceptions), deferrable=deferrable)
-        return exceptions
+            self._engine.barrier(partial(done, discrepancies), deferrable=deferrable)
+        return discrepancies
 
     def _merge_step(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         """Merge up to MERGE_STEP_BYTES of a batch now, and the remainder after the next commit."""
-        engine, exceptions = self._engine, batch.exceptions
+        engine, discrepancies = self._engine, batch.discrepancies
         stop_bytes = engine.pending_bytes + MERGE_STEP_BYTES
         for number, index in enumerate(positions):
             if engine.pending_bytes >= stop_bytes:
                 rest = positions[number:]
-                exceptions |= dict.fromkeys(
+                discrepancies |= dict.fromkeys(
                     rest, Overloaded("the record is waiting for a later commit")
                 )
                 engine.barrier(partial(self._resume_merge, batch, rest))
@@ -297,18 +297,18 @@ class Replica:
                 vouched = batch.sender_purged == self.purged_up_to(document_id)
                 held = self.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
-                exceptions[index] = error
+                discrepancies[index] = error
             else:
                 if held is not None:
-                    exceptions[index] = batch.fit_in_reply(document_id, held)
-        engine.barrier(partial(batch.done, exceptions), deferrable=batch.deferrable)
+                    discrepancies[index] = batch.fit_in_reply(document_id, held)
+        engine.barrier(partial(batch.done, discrepancies), deferrable=batch.deferrable)
 
     def _resume_merge(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         if self._engine.full() or self._engine.is_closed:
-            batch.done(batch.exceptions)
+            batch.done(batch.discrepancies)
             return
         for index in positions:
-            del batch.exceptions[index]
+            del batch.discrepancies[index]
         self._merge_step(batch, positions)
 
     def _merge_fast_path(
@@ -744,12 +744,12 @@ class Replica:
             "this replica did not vote for the record: it already has a record or another vote "
             "for the idempotency key, or cannot vote now"
         )
-        exceptions: Exceptions = dict.fromkeys(contested, error)
-        elected = [position for position in range(len(pairs)) if position not in exceptions]
+        discrepancies: MergeDiscrepancies = dict.fromkeys(contested, error)
+        elected = [position for position in range(len(pairs)) if position not in discrepancies]
 
-        def merged(exceptions_among_elected: Exceptions) -> None:
+        def merged(exceptions_among_elected: MergeDiscrepancies) -> None:
             done(
-                exceptions
+                discrepancies
                 | {elected[index]: held for index, held in exceptions_among_elected.items()}
             )
 

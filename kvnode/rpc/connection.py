@@ -36,7 +36,13 @@ from kvnode.rpc.liveness import (
     LivenessMonitor,
     ProbeMonitor,
 )
-from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, validate_response
+from kvnode.rpc.operations import (
+    MALFORMED_RESPONSE,
+    PENDING_REQUESTS_MAX,
+    Fields,
+    Op,
+    validate_response,
+)
 from kvnode.rpc.rejections import Refusal
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
 from kvnode.security.listener import TLS_FIRST_BYTE, TLS_MISMATCH_REASON
@@ -273,7 +279,7 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(on_outcome, lost)
             return
         if (
-            len(self._pending) >= OPEN_REQUESTS_MAX
+            len(self._pending) >= PENDING_REQUESTS_MAX
             or transport.get_write_buffer_size() > UNSENT_BYTES_MAX
         ):
             lost = Lost("overloaded", "the peer cannot keep up with requests", sent=False)
@@ -414,7 +420,7 @@ class Connection(asyncio.Protocol):
             return
         fields = message[2:]
         fault = validate_response(request.response_op, fields)
-        on_outcome(Lost(BAD_ANSWER, fault, sent=True) if fault else fields)
+        on_outcome(Lost(MALFORMED_RESPONSE, fault, sent=True) if fault else fields)
 
     @property
     def certificate(self) -> Mapping[str, Any] | None:

@@ -10,7 +10,7 @@ Rules
 2. A ``StoreError`` becomes an error response: [FAILED, request id, code, detail, acked, required].
 3. A request that involves only this node runs without a task. Its response is sent before the
    handler returns, or once its write is durable. A request that waits for other nodes runs in a
-   task, and ``OpenRequests`` limits the number and size of those tasks.
+   task, and ``RequestTasks`` limits the number and size of those tasks.
 """
 
 import asyncio
@@ -24,12 +24,12 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.tracing import OpenSpan, Tracer, spans_for_request, spans_to_wire, use_span
 
 #: The limit on incoming requests that are waiting for other nodes.
-OPEN_REQUESTS_MAX: Final = 10_000
+REQUEST_TASKS_MAX: Final = 10_000
 #: The limit on the total size of the records in those requests.
 IN_FLIGHT_BYTES_MAX: Final = 64 * 1024 * 1024
 
 #: The handlers of these operations get the sender's authenticated name as their first field.
-_OPS_WITH_SENDER: Final = (
+_OPS_THAT_NEED_SENDER_NAME: Final = (
     *(Op.CHECKIN, Op.WATERMARK, Op.REPORT, Op.STANDING, Op.LAYOUT, Op.ACCESS),
     *(Op.FOLLOW, Op.SEEN, Op.FORMAT),
 )
@@ -44,10 +44,10 @@ _TRACEABLE_OPS: Final = (
 )
 
 #: The fields of a response, and their approximate size.
-Answer = tuple[Fields, int]
+SizedResponse = tuple[Fields, int]
 
 
-class OpenRequests:
+class RequestTasks:
     """Runs incoming requests as tasks if they must wait for other nodes.
 
     The number and the total size of those requests are limited.
@@ -63,12 +63,12 @@ class OpenRequests:
         self,
         connection: Responder,
         request_id: int,
-        operation: Coroutine[Any, Any, Answer],
+        operation: Coroutine[Any, Any, SizedResponse],
         size_bytes: int = 0,
     ) -> None:
         """Run an operation in a task, and send its result as the response."""
         if (
-            len(self._tasks) >= OPEN_REQUESTS_MAX
+            len(self._tasks) >= REQUEST_TASKS_MAX
             or self._size_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
         ):
             operation.close()
@@ -97,12 +97,12 @@ class Dispatch:
         self._handlers: dict[int, Handler] = {
             **handlers,
             Op.TRACED: self._handle_traced,
-            Op.TRACES: self._handle_traces,
+            Op.TRACES: self._handle_span_lookup,
         }
 
     def __call__(self, connection: Responder, peer: str, message: Message) -> None:
         """Serve one request: [operation, request id, timeout_ms, *fields]."""
-        if message[0] in _OPS_WITH_SENDER:
+        if message[0] in _OPS_THAT_NEED_SENDER_NAME:
             message = [*message[:3], peer, *message[3:]]
         handler = self._handlers.get(message[0])
         if handler is None or len(message) < 3:
@@ -125,7 +125,7 @@ class Dispatch:
         """Execute the request inside a TRACED message, and add a span to each of its traces."""
         contexts, op, *fields = fields
         if op not in _TRACEABLE_OPS:
-            raise ValueError(f"operation {op} cannot be traced")
+            raise ValueError(f"a TRACED request wraps operation {op}, which cannot be traced")
         spans = self._tracer.begin_from_contexts(contexts, f"rpc.{Op(op).name.lower()}")
         responder = _TracedResponder(connection, spans)
         try:
@@ -134,7 +134,7 @@ class Dispatch:
         except StoreError as error:
             _fail(responder, request_id, error)
 
-    def _handle_traces(
+    def _handle_span_lookup(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         spans = spans_for_request(self._tracer, fields)
@@ -166,7 +166,7 @@ class _TracedResponder:
 
 
 async def _run_and_respond(
-    connection: Responder, request_id: int, operation: Coroutine[Any, Any, Answer]
+    connection: Responder, request_id: int, operation: Coroutine[Any, Any, SizedResponse]
 ) -> None:
     try:
         fields, size_bytes = await operation

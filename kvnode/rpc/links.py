@@ -47,7 +47,7 @@ DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
 #: How long a node waits for reports that a peer is up before it dials, and the maximum backoff for
 #: such a peer.
 DIAL_DELAY_S: Final = 5.0
-DEFERRED_BACKOFF_MAX_S: Final = 30.0
+IDLE_PEER_BACKOFF_MAX_S: Final = 30.0
 #: The time limit for reconnecting to an idle peer.
 RECONNECT_TIMEOUT_S: Final = 3.0
 QUEUED_REQUESTS_MAX: Final = 1024
@@ -142,7 +142,7 @@ class Dialer:
         CURRENT.set(None)
         backoff_s = DIAL_BACKOFF_MIN_S
         may_go_idle = self._transport.may_go_idle(node)
-        backoff_max_s = DEFERRED_BACKOFF_MAX_S if may_go_idle else DIAL_BACKOFF_MAX_S
+        backoff_max_s = IDLE_PEER_BACKOFF_MAX_S if may_go_idle else DIAL_BACKOFF_MAX_S
         while self._transport.idle_peers.needs_link(node):
             dialled_s = self._transport.clock.monotonic_s()
             connected = await self._transport.connect(node)

@@ -34,7 +34,7 @@ SUSPECT_TIMEOUT_S: Final = 1.9
 #: The longest time from a frame's first byte to its last.
 FRAME_TIMEOUT_S: Final = 10.0
 #: If both ends watch a link, the acceptor waits this much longer, so that only the dialer probes.
-_ACCEPTOR_DELAY_S: Final = 0.2
+_ACCEPTOR_PROBE_DELAY_S: Final = 0.2
 #: A timer that fires later than this indicates that the process was paused.
 _PAUSE_THRESHOLD_S: Final = 0.5
 #: The shortest time between two checks, in case a timer fires too early.
@@ -87,7 +87,7 @@ class LivenessMonitor:
         self._connection = connection
         self._coalescing = coalescing
         self._probe_after_s = (
-            HEARTBEAT_INTERVAL_S if probes_first else HEARTBEAT_INTERVAL_S + _ACCEPTOR_DELAY_S
+            HEARTBEAT_INTERVAL_S if probes_first else HEARTBEAT_INTERVAL_S + _ACCEPTOR_PROBE_DELAY_S
         )
         self._timer: asyncio.TimerHandle | None = None
         self._schedule()
@@ -169,7 +169,7 @@ class ProbeMonitor(LivenessMonitor):
     #: When the peer became suspect and was probed; None if it is not suspect.
     _suspected_since_s: float | None = None
     #: Whether other nodes must be notified, because this watcher raised the suspicion itself.
-    _must_report = False
+    _must_report_suspicion = False
     _timer_due_s = 0.0
 
     def watch(self, watched: bool) -> None:
@@ -185,7 +185,7 @@ class ProbeMonitor(LivenessMonitor):
             or self._connection.last_received_s > self._suspected_since_s
         ):
             self._suspected_since_s = self._clock.monotonic_s()
-            self._must_report = report and self._is_watched
+            self._must_report_suspicion = report and self._is_watched
             self._connection.send_probe()
             self._schedule()
 
@@ -207,8 +207,8 @@ class ProbeMonitor(LivenessMonitor):
         if self._suspected_since_s is not None:
             if connection.last_received_s > self._suspected_since_s:
                 self._suspected_since_s = None
-            elif self._must_report and now_s >= self._report_due_s() - _CHECK_DELAY_MIN_S:
-                self._must_report = False
+            elif self._must_report_suspicion and now_s >= self._report_due_s() - _CHECK_DELAY_MIN_S:
+                self._must_report_suspicion = False
                 connection.on_unresponsive()
             elif now_s >= self._disconnect_due_s() - _CHECK_DELAY_MIN_S:
                 connection.abort(f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")

@@ -19,7 +19,13 @@ from math import inf
 from typing import Final, Protocol
 
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.operations import BAD_ANSWER, MERGE_RECORDS_MAX, Fields, Op, wrap_in_traced_request
+from kvnode.rpc.operations import (
+    MALFORMED_RESPONSE,
+    MERGE_RECORDS_MAX,
+    Fields,
+    Op,
+    wrap_in_traced_request,
+)
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -39,16 +45,16 @@ _BatchKey = tuple[NodeId, NodeId | None, int | None, Op]
 
 #: Lists the records of a batch that were not stored as sent. It maps the index of each one to the
 #: different record that the replica now has, or to the error.
-Exceptions = Mapping[int, bytes | Lost]
+MergeDiscrepancies = Mapping[int, bytes | Lost]
 
 
 class Sender(Protocol):
     """The callback interface for code that sends records through ``MergeBatcher``."""
 
-    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:
+    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Called once for each target replica, when its response arrives or the request fails.
 
-        All records are durable on that replica, except those that ``exceptions`` maps to ``Lost``.
+        The records are durable on that replica, unless ``discrepancies`` maps them to ``Lost``.
         """
 
 
@@ -60,10 +66,10 @@ class FutureSender:
             asyncio.get_running_loop().create_future()
         )
 
-    def on_sent(self, target: ReplicaTarget, exceptions: Exceptions) -> None:  # noqa: ARG002
+    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
         """Set the result, unless the future was cancelled."""
         if not self.outcome.done():
-            self.outcome.set_result(exceptions.get(0))
+            self.outcome.set_result(discrepancies.get(0))
 
 
 class _Batch:
@@ -93,22 +99,26 @@ class _Batch:
         )
 
     def on_outcome(self, outcome: Outcome) -> None:
-        exceptions: Exceptions = {}
+        discrepancies: MergeDiscrepancies = {}
         if not isinstance(outcome, Lost):
             try:
-                exceptions = _parse_merge_response(outcome)
+                discrepancies = _parse_merge_response(outcome)
             except (TypeError, ValueError):
-                outcome = Lost(BAD_ANSWER, "the response to a merge is malformed", sent=True)
+                outcome = Lost(
+                    MALFORMED_RESPONSE, "the response to a merge is malformed", sent=True
+                )
         if isinstance(outcome, Lost):
-            exceptions = dict.fromkeys(range(len(self.fields) // 2), outcome)
+            discrepancies = dict.fromkeys(range(len(self.fields) // 2), outcome)
         for span in self.spans:
             span.end(outcome.code if isinstance(outcome, Lost) else "")
-        first, own = 0, exceptions
+        first, own = 0, discrepancies
         for sender, target, count in self.senders:
-            if exceptions:
+            if discrepancies:
                 positions = range(first, first + count)
                 own = {
-                    index - first: exceptions[index] for index in positions if index in exceptions
+                    index - first: discrepancies[index]
+                    for index in positions
+                    if index in discrepancies
                 }
                 first += count
             sender.on_sent(target, own)
@@ -222,19 +232,19 @@ class MergeBatcher:
         )
 
 
-def _parse_merge_response(response: Fields) -> Exceptions:
+def _parse_merge_response(response: Fields) -> MergeDiscrepancies:
     """Parse a MERGE response, which lists the records that were not stored as sent.
 
     Returns a mapping by record index. Each value is an error, or the different record that the
     replica now has. Raises TypeError or ValueError.
     """
     (rows,) = response
-    exceptions: dict[int, bytes | Lost] = {}
+    discrepancies: dict[int, bytes | Lost] = {}
     for index, held, code, detail in rows or ():
         if code is not None:
-            exceptions[index] = Lost(str(code), str(detail), sent=False)
+            discrepancies[index] = Lost(str(code), str(detail), sent=False)
         elif isinstance(held, bytes):
-            exceptions[index] = held
+            discrepancies[index] = held
         elif held is not None:
             raise TypeError("a record in the response to MERGE is not bytes")
-    return exceptions
+    return discrepancies

@@ -159,12 +159,12 @@ class ReserveResult(IntEnum):
     REFUSED = 2
 
 
-#: The limit on requests in flight on one connection.
-OPEN_REQUESTS_MAX: Final = 65_536
+#: The limit on outgoing requests in flight on one connection.
+PENDING_REQUESTS_MAX: Final = 65_536
 #: The limit on records in a MERGE. The response may list each of them, and must fit in a frame.
 MERGE_RECORDS_MAX: Final = 256
 #: The error code for a malformed response.
-BAD_ANSWER: Final = "bad-answer"
+MALFORMED_RESPONSE: Final = "bad-answer"
 Fields = list[Any]
 
 

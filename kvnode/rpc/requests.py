@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from kvnode.errors import NotMember
 from kvnode.ports import Clock
 from kvnode.rpc.connection import Lost, OnOutcome, Outcome, future_callback
-from kvnode.rpc.operations import BAD_ANSWER, Fields, Op, wrap_in_traced_request
+from kvnode.rpc.operations import MALFORMED_RESPONSE, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT, OpenSpan
@@ -48,7 +48,7 @@ _ATTEMPT_TIME_FRACTION: Final = 0.6
 #: The error codes that cause failover to the next node.
 _FAILOVER_CODES: Final = (
     *("unreachable", "timeout", "overloaded"),
-    *(BAD_ANSWER, NotMember.rpc_code),
+    *(MALFORMED_RESPONSE, NotMember.rpc_code),
 )
 
 
@@ -75,7 +75,7 @@ def _end_span(child: OpenSpan, on_outcome: OnOutcome, outcome: Outcome) -> None:
     on_outcome(outcome)
 
 
-class Answer(NamedTuple):
+class FailoverResult(NamedTuple):
     """The result of ``request_in_turn``, which tries a request on one node after another."""
 
     #: The first response, or else the last node's failure.
@@ -84,7 +84,7 @@ class Answer(NamedTuple):
     maybe_applied: bool
 
     @property
-    def is_unanswered(self) -> bool:
+    def all_nodes_failed(self) -> bool:
         """Whether all nodes were skipped, for example as unreachable or overloaded."""
         return isinstance(self.outcome, Lost) and self.outcome.code in _FAILOVER_CODES
 
@@ -102,7 +102,7 @@ async def request_in_turn(
     deadline_s: float,
     fields: Fields,
     size_bytes: int,
-) -> Answer:
+) -> FailoverResult:
     """Try each node in turn until one responds. Each attempt gets part of the remaining time."""
     loop = asyncio.get_running_loop()
     lost = Lost("unreachable", "no node can be reached", sent=False)
@@ -117,7 +117,7 @@ async def request_in_turn(
         request_in_span(CURRENT.get(), transport, node, op, until_s, fields, size_bytes, done)
         result = await outcome
         if not isinstance(result, Lost) or result.code not in _FAILOVER_CODES:
-            return Answer(result, maybe_applied)
+            return FailoverResult(result, maybe_applied)
         maybe_applied = maybe_applied or result.sent
         lost = result
-    return Answer(lost, maybe_applied)
+    return FailoverResult(lost, maybe_applied)

@@ -18,11 +18,11 @@ from typing import Final, Protocol
 from kvnode.ports import Clock
 
 #: The interval at which a node's coalesced timers fire.
-COALESCING_S: Final = 0.1
+COALESCING_INTERVAL_S: Final = 0.1
 
 
 class Coalescing:
-    """Aligns timers to multiples of COALESCING_S, so that they fire together.
+    """Aligns timers to multiples of COALESCING_INTERVAL_S, so that they fire together.
 
     Args:
         phase_s: An offset that is added to those multiples. It differs between processes, so that
@@ -34,16 +34,16 @@ class Coalescing:
 
     def round_down(self, due_s: float) -> float:
         """Round ``due_s`` down to a time at which coalesced timers fire."""
-        return due_s - (due_s - self._grid_offset_s) % COALESCING_S
+        return due_s - (due_s - self._grid_offset_s) % COALESCING_INTERVAL_S
 
     def align_delay_s(self, now_s: float, pause_s: float) -> float:
         """Round a delay, so that the timer fires together with the other coalesced timers.
 
-        A delay below 1.5 * COALESCING_S is returned unchanged, because rounding could make it zero.
+        A delay below 1.5 * COALESCING_INTERVAL_S is not rounded, because it could become zero.
         """
-        if pause_s < 1.5 * COALESCING_S:
+        if pause_s < 1.5 * COALESCING_INTERVAL_S:
             return pause_s
-        return self.round_down(now_s + pause_s + COALESCING_S / 2) - now_s
+        return self.round_down(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
 
 
 class Expiring(Protocol):

@@ -73,7 +73,7 @@ OnPeerChange = Callable[[NodeId, bool, str], None]
 #: ``may_communicate``, and the others carry state that applies in every region.
 _ALWAYS_ACCEPTED_OPS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
 #: The number of header fields in a request.
-_HEADER_FIELDS: Final = 3
+_REQUEST_HEADER_FIELD_COUNT: Final = 3
 
 
 class Transport:
@@ -170,7 +170,7 @@ class Transport:
         #: The number of connections that were closed because of a protocol violation.
         self.protocol_errors = 0
 
-    def as_client(self, on_peer_change: OnPeerChange) -> "Transport":
+    def new_client_transport(self, on_peer_change: OnPeerChange) -> "Transport":
         """Create a second transport to the same nodes, for a document service.
 
         It does not connect until ``dial_all`` is called.
@@ -277,7 +277,7 @@ class Transport:
         """
         return node in self.peers or node in self.idle_peers
 
-    def linked(self, node: NodeId) -> bool:
+    def has_usable_link(self, node: NodeId) -> bool:
         """Return whether requests can be sent to ``node`` on a connection that is already open."""
         return node in self.peers
 
@@ -289,7 +289,7 @@ class Transport:
         """Return the peers that can be sent requests, including idle ones."""
         return [*self.peers, *self.idle_peers]
 
-    def linked_peers(self) -> list[NodeId]:
+    def peers_with_usable_link(self) -> list[NodeId]:
         """Return the peers that can be sent requests on a connection that is already open."""
         return list(self.peers)
 
@@ -480,7 +480,7 @@ class Transport:
             or self.peers.get(NodeId(peer)) is connection
             or self.idle_peers.is_closing(connection)
         )
-        if message[0] == Op.REST and len(message) == _HEADER_FIELDS:
+        if message[0] == Op.REST and len(message) == _REQUEST_HEADER_FIELD_COUNT:
             self.idle_peers.handle_idle_close(NodeId(peer), connection, message[1])
         elif is_allowed or message[0] in _ALWAYS_ACCEPTED_OPS:
             self._on_request(connection, peer, message)

@@ -172,9 +172,10 @@ class Certificates:
             raise ValueError("the certificate was not issued by this cluster's CA") from error
         subject = certificate_subject(own.certificate)
         if subject is None or subject != self._subject:
-            whose = f"{subject.kind} {subject.name}" if subject else "no member of a cluster"
+            whose = f"{subject.kind} {subject.name}" if subject else "an unknown subject"
             raise ValueError(
-                f"the certificate names {whose}, not {self._subject.kind} {self._subject.name}"
+                f"the certificate was issued to {whose}, "
+                f"but this process is {self._subject.kind} {self._subject.name}"
             )
 
     def _file_versions(self) -> list[tuple[int, int, int]]:

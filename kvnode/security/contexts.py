@@ -44,15 +44,17 @@ class NodeContexts:
         *self._newest_contexts, self.rpc_client_context = self._build(own, certificate, key)
         #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
         #: may present one or send a token, and clients of the HTTP API send tokens.
-        self.rpc_server_context, self.operations, self.clients = self._newest_contexts
+        self.rpc_server_context, self.ops_server_context, self.http_server_context = (
+            self._newest_contexts
+        )
         for index, context in enumerate(self._newest_contexts):
-            context.sni_callback = partial(self._use_newest, index)
+            context.sni_callback = partial(self._use_newest_context, index)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. If they are invalid, raise and keep the old ones."""
         *self._newest_contexts, self.rpc_client_context = self._build(own, certificate, key)
 
-    def _use_newest(
+    def _use_newest_context(
         self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
     ) -> None:
         """Switch a new connection to the newest TLS context, which has the current certificate.

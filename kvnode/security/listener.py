@@ -65,12 +65,12 @@ TLS_SHUTDOWN_TIMEOUT_S: Final = 1.0
 #: The host value that means all IPv4 and IPv6 addresses.
 ALL_INTERFACES: Final = "*"
 #: The errors that mean that the machine lacks IPv4 or IPv6.
-_NO_SUCH_FAMILY: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
-_NEEDS_TLS_BODY: Final = b"This port speaks HTTPS: use a URL that begins with https://.\n"
+_MISSING_ADDRESS_FAMILY_ERRNOS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+_TLS_REQUIRED_BODY: Final = b"This port speaks HTTPS: use a URL that begins with https://.\n"
 #: The response of an HTTPS listener to a plaintext request.
-NEEDS_TLS: Final = (
+TLS_REQUIRED_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n"
-    b"Content-Length: %d\r\n\r\n%b" % (len(_NEEDS_TLS_BODY), _NEEDS_TLS_BODY)
+    b"Content-Length: %d\r\n\r\n%b" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
 )
 
 
@@ -105,7 +105,7 @@ class SecureServer(msgspec.Struct, eq=False):
                 try:
                     listener = socket.create_server(address, family=family, backlog=_BACKLOG)
                 except OSError as error:
-                    if not (anywhere and error.errno in _NO_SUCH_FAMILY):
+                    if not (anywhere and error.errno in _MISSING_ADDRESS_FAMILY_ERRNOS):
                         raise
                     missing = error
                     continue
@@ -134,7 +134,7 @@ class SecureServer(msgspec.Struct, eq=False):
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
-            if len(self._handshakes) >= self.handshakes_max and not self._abort_oldest():
+            if len(self._handshakes) >= self.handshakes_max and not self._abort_oldest_handshake():
                 await asyncio.sleep(_HANDSHAKE_LIMIT_RETRY_S)
                 continue
             try:
@@ -148,7 +148,7 @@ class SecureServer(msgspec.Struct, eq=False):
             self._handshakes[task] = self._loop.time()
             task.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
-    def _abort_oldest(self) -> bool:
+    def _abort_oldest_handshake(self) -> bool:
         oldest, started_s = next(iter(self._handshakes.items()))
         if self._loop.time() - started_s < EVICTABLE_AFTER_S:
             return False

@@ -149,7 +149,7 @@ class Signer:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
         if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFETIME_MAX_S:
             raise ValueError(
-                f"a token's lifetime must be 1 to {TOKEN_LIFETIME_MAX_S // 86_400} days"
+                f"a token's lifetime must be from 1 second to {TOKEN_LIFETIME_MAX_S // 86_400} days"
             )
         return self.sign_unvalidated(grant)
 
@@ -224,7 +224,7 @@ def verify_with_key(
         Rejected: The signature is invalid, or a claim is missing or invalid.
     """
     claims, standard = _decode(token, key, algorithm, expected)
-    if not _can_be_revoked(standard.sub):
+    if not _fits_in_revocation_list(standard.sub):
         raise malformed_token_error(
             f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes"
         )
@@ -268,7 +268,7 @@ def _decode(
         raise malformed_token_error() from error
 
 
-def _can_be_revoked(name: str) -> bool:
+def _fits_in_revocation_list(name: str) -> bool:
     try:
         return len(name.encode()) <= _NAME_BYTES_MAX
     except UnicodeEncodeError:

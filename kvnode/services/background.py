@@ -137,7 +137,7 @@ class BackgroundServices(Component):
             if all(map(transport.connected, dismissed_by)):
                 all_connected.set()
 
-        transport = self._transport.as_client(on_peer_change)
+        transport = self._transport.new_client_transport(on_peer_change)
         transport.dial_all()
         with suppress(TimeoutError):
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):

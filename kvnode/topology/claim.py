@@ -282,7 +282,7 @@ class _Assignment:
         self._slots_per_partition = slots_per_partition
         self._allowed_nodes = allowed_nodes
         self._previous_holders = [sum(1 << node for node in nodes) for nodes in before]
-        self._had_holders = any(before)
+        self._has_previous_assignment = any(before)
         self.loads = [0] * len(quotas)
         self.holders: list[list[int]] = [[] for _ in before]
         for partition, nodes in enumerate(before):
@@ -308,8 +308,8 @@ class _Assignment:
         }
         #: The cache of ``_direct_candidates`` for the current cost: the nodes that can join a
         #: partition, keyed by the first such partition, and the nodes that can join none.
-        self._cost = 0
-        self._candidates_by_first_partition: dict[int, _NodeMask] = {}
+        self._cached_cost = 0
+        self._cached_direct_candidates: dict[int, _NodeMask] = {}
         self._nodes_with_direct_move: _NodeMask = 0
         self._nodes_without_direct_move: _NodeMask = 0
 
@@ -334,7 +334,7 @@ class _Assignment:
                 )
                 first = next(
                     candidate
-                    for candidate, nodes in self._candidates_by_first_partition.items()
+                    for candidate, nodes in self._cached_direct_candidates.items()
                     if nodes >> end & 1
                 )
                 last_steps = {end: (_EMPTY_SLOT, first)}
@@ -368,18 +368,18 @@ class _Assignment:
         """
         if cost not in _STEP_COSTS:
             return 0
-        if cost != self._cost:
+        if cost != self._cached_cost:
             (
-                self._cost,
-                self._candidates_by_first_partition,
+                self._cached_cost,
+                self._cached_direct_candidates,
                 self._nodes_with_direct_move,
                 self._nodes_without_direct_move,
             ) = cost, {}, 0, 0
         unknown = sinks & ~(self._nodes_with_direct_move | self._nodes_without_direct_move)
         for partition, takers in self._unfilled_partitions.items() if unknown else ():
             if found := takers[cost + 1] & unknown:
-                self._candidates_by_first_partition[partition] = (
-                    self._candidates_by_first_partition.get(partition, 0) | found
+                self._cached_direct_candidates[partition] = (
+                    self._cached_direct_candidates.get(partition, 0) | found
                 )
                 self._nodes_with_direct_move |= found
                 unknown ^= found
@@ -392,13 +392,13 @@ class _Assignment:
         """Invalidate the cached results for a partition whose holders have changed."""
         del self._partitions[partition]
         self._partitions[partition] = {}
-        self._nodes_with_direct_move ^= self._candidates_by_first_partition.pop(partition, 0)
+        self._nodes_with_direct_move ^= self._cached_direct_candidates.pop(partition, 0)
         self._unfilled_partitions.pop(partition, None)
         if len(self.holders[partition]) < self._slots_per_partition:
             takers = self._unfilled_partitions[partition] = self._candidates_by_cost(
                 partition, _EMPTY_SLOT
             )
-            self._nodes_without_direct_move &= ~takers[self._cost + 1]
+            self._nodes_without_direct_move &= ~takers[self._cached_cost + 1]
 
     def _cheapest_paths(
         self, sinks: _NodeMask
@@ -448,7 +448,7 @@ class _Assignment:
                         nearer |= found
                 improved |= dict.fromkeys(_nodes_in_mask(nearer))
             frontier = list(improved)
-            if not self._had_holders and frontier:
+            if not self._has_previous_assignment and frontier:
                 # No step has a negative cost here, so a node that is further than a sink cannot
                 # lead to a nearer one.
                 reached = [labels[node] for node in _nodes_in_mask(sinks) if node in labels]

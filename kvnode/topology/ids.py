@@ -49,10 +49,10 @@ def partition_of(document_id: bytes, partitions: int) -> PartitionId:
 
     Those bits are uniformly random. ``partitions`` is a power of two in 1..65536.
     """
-    return partition_of_tail(document_id[14] << 8 | document_id[15], partitions)
+    return partition_of_id_tail(document_id[14] << 8 | document_id[15], partitions)
 
 
-def partition_of_tail(tail: int, partitions: int) -> PartitionId:
+def partition_of_id_tail(tail: int, partitions: int) -> PartitionId:
     """Return the partition of a document, given the last 16 bits of its id (the tail)."""
     return PartitionId(tail * partitions >> 16)
 

@@ -49,7 +49,7 @@ from msgspec import Meta
 
 from kvnode.topology.claim import claim
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import Move, Owners, Ring
+from kvnode.topology.ring import MoveRoles, Owners, Ring
 from kvnode.topology.settings import NODES_MAX, NodeSettings
 
 _DIGEST_BYTES: Final = 8
@@ -103,7 +103,9 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         if len(ids) != len(self.members):
             raise ValueError(f"the layout of region {self.region} lists a member twice")
         if not len(self.old) == len(self.new) == len(self.target):
-            raise ValueError("old, new and target owners cover different numbers of partitions")
+            raise ValueError(
+                "the layout's old, new and target assignments have different numbers of partitions"
+            )
         for owners in (self.old, self.new, self.target):
             for partition, replicas in enumerate(owners):
                 if not ids.issuperset(replicas):
@@ -187,7 +189,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
             return Ring(self.epoch, self.partitions, self.copies, self.new)
         filling, switched = self.phase is Phase.FILL, self.phase is Phase.SWITCH
         holders: list[tuple[NodeId, ...]] = []
-        moves: dict[int, Move] = {}
+        moves: dict[int, MoveRoles] = {}
         for partition, (old, new) in enumerate(zip(self.old, self.new, strict=True)):
             gained = tuple(node for node in new if node not in old)
             if not gained:
@@ -195,7 +197,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
                 continue
             readers = new if switched else old
             holders.append((*readers, *(n for n in (*old, *new) if n not in readers)))
-            moves[partition] = Move(readers, gained if filling else ())
+            moves[partition] = MoveRoles(readers, gained if filling else ())
         return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
 
 
@@ -261,7 +263,7 @@ def start_layout_change(
         ValueError: The change is impossible. The message is meant for an operator.
     """
     if not layout.is_stable:
-        raise ValueError(f"region {layout.region} is being changed: wait for that to finish")
+        raise ValueError(f"region {layout.region} is already rebalancing; wait for that to finish")
     wanted = dict(weights or {})
     for node in (*remove, *wanted):
         if node not in layout.ids:
@@ -277,12 +279,14 @@ def start_layout_change(
             raise ValueError(f"{newcomer.id} is in region {newcomer.region}, not {layout.region}")
         members.append(newcomer)
     if len(members) > NODES_MAX:
-        raise ValueError(f"a region has at most {NODES_MAX} nodes, including leaving ones")
+        raise ValueError(
+            f"a region may have at most {NODES_MAX} nodes, counting those that are being removed"
+        )
     staying = [member for member in members if member.node_id not in remove]
     if len(staying) < layout.copies:
         raise ValueError(
             f"{len(staying)} nodes would be left in region {layout.region}, "
-            f"which keeps {layout.copies} copies of each document"
+            f"which keeps {layout.copies} copies of each document and needs a node for each copy"
         )
     target = claim(staying, layout.partitions, layout.copies, layout.new)
     started = msgspec.structs.replace(

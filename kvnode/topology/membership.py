@@ -48,9 +48,9 @@ from kvnode.topology.ids import NodeId
 MEMBERS_MAX: Final = 1024
 #: After this many intervals without contact, a member is queried, then suspected, then declared
 #: dead. A process has time to restart before it is suspected.
-LIVENESS_QUERY_INTERVALS: Final = 2.0
-SUSPECT_INTERVALS: Final = 4.0
-DEAD_INTERVALS: Final = 30.0
+INTERVALS_UNTIL_LIVENESS_QUERY: Final = 2.0
+INTERVALS_UNTIL_SUSPECT: Final = 4.0
+INTERVALS_UNTIL_DEAD: Final = 30.0
 #: After a member has responded to a liveness query, it is not queried again for this many
 #: intervals.
 QUERY_COOLDOWN_INTERVALS: Final = 10.0
@@ -166,7 +166,7 @@ class Membership:
     def members(self) -> tuple[Member, ...]:
         return tuple(self._members.values())
 
-    def own(self) -> Member:
+    def own_state(self) -> Member:
         """Return this node's own membership state.
 
         Its incarnation (start count) is normally the one passed to the constructor. It is higher if
@@ -192,24 +192,24 @@ class Membership:
             if peer in self._silent_since_s or peer not in before
         }
         self._summary_hash = b""
-        self._update_up()
+        self._update_live_members()
 
-    def connected(self, node: NodeId) -> None:
+    def on_connected(self, node: NodeId) -> None:
         self._silent_since_s.pop(node, None)
         self._queried_heartbeats.pop(node, None)
 
-    def disconnected(self, node: NodeId, now_s: float) -> None:
+    def on_disconnected(self, node: NodeId, now_s: float) -> None:
         if node in self._members:
             self._silent_since_s[node] = now_s
 
     def increment_heartbeat(self, ring_epoch: int) -> None:
-        own = self.own()
+        own = self.own_state()
         self._set_own(
             msgspec.structs.replace(own, heartbeat=own.heartbeat + 1, ring_epoch=ring_epoch)
         )
 
     def _set_own(self, own: Member) -> None:
-        if own.ring_epoch != self.own().ring_epoch:
+        if own.ring_epoch != self.own_state().ring_epoch:
             self._urgent_updates[self.node] = own
         self._members[self.node] = own
         self._summary_hash = b""
@@ -294,7 +294,7 @@ class Membership:
 
     def refute(self, incarnation: int, heartbeat: int) -> None:
         """Refute a suspicion of this node, by announcing a heartbeat newer than the given one."""
-        own = self.own()
+        own = self.own_state()
         if (incarnation, heartbeat) >= own.heartbeat_version:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
             self._set_own(own)
@@ -325,7 +325,7 @@ class Membership:
 
         Members that are already queried, suspect or dead are skipped.
         """
-        limit_s = LIVENESS_QUERY_INTERVALS * self._interval_s
+        limit_s = INTERVALS_UNTIL_LIVENESS_QUERY * self._interval_s
         return self.liveness_queries_for(
             node
             for node, since_s in self._silent_since_s.items()
@@ -350,9 +350,9 @@ class Membership:
         changes: list[MemberChanged] = []
         for peer in self._silent_since_s:
             silent_s = self.silent_s(peer, now_s)
-            if silent_s < SUSPECT_INTERVALS * self._interval_s:
+            if silent_s < INTERVALS_UNTIL_SUSPECT * self._interval_s:
                 continue
-            dead = silent_s >= DEAD_INTERVALS * self._interval_s
+            dead = silent_s >= INTERVALS_UNTIL_DEAD * self._interval_s
             status = Status.DEAD if dead else Status.SUSPECT
             known = self._members[peer]
             if status > known.status:
@@ -367,10 +367,10 @@ class Membership:
         self._summary_hash = b""
         if before == after:
             return []
-        self._update_up()
+        self._update_live_members()
         return [MemberChanged(member.node, before, after, silent_s)]
 
-    def _update_up(self) -> None:
+    def _update_live_members(self) -> None:
         self.up = frozenset(
             node for node, known in self._members.items() if known.status is Status.ALIVE
         )

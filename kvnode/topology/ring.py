@@ -37,7 +37,7 @@ FALLBACKS_MAX: Final = 99
 Owners = tuple[tuple[NodeId, ...], ...]
 
 
-class Move(msgspec.Struct, frozen=True):
+class MoveRoles(msgspec.Struct, frozen=True):
     """The roles of a partition's owners while the partition is being moved."""
 
     #: The owners that serve reads, in preference order. There are ``copies`` of them.
@@ -58,7 +58,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
     #: The primaries of each partition. During a move they include both the old and the new owner.
     owners: Owners
     #: The partitions that are being moved (``kvnode.topology.layout``).
-    moves: Mapping[int, Move] = {}
+    moves: Mapping[int, MoveRoles] = {}
 
     def primaries(self, partition: PartitionId) -> tuple[NodeId, ...]:
         """Return a partition's replicas in preference order.
@@ -67,25 +67,25 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         """
         return self.owners[partition]
 
-    def _move(self, partition: PartitionId) -> Move:
-        return self.moves.get(partition) or Move(self.owners[partition], ())
+    def _move_roles(self, partition: PartitionId) -> MoveRoles:
+        return self.moves.get(partition) or MoveRoles(self.owners[partition], ())
 
     def readers(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        return self._move(partition).readers
+        return self._move_roles(partition).readers
 
-    def filling(self, partition: PartitionId) -> tuple[NodeId, ...]:
+    def filling_replicas(self, partition: PartitionId) -> tuple[NodeId, ...]:
         """Return a partition's new replicas that are still copying its data.
 
         They receive writes, but their acknowledgements do not count towards a quorum yet.
         """
-        return self._move(partition).filling
+        return self._move_roles(partition).filling
 
     def voters(self, partition: PartitionId) -> tuple[NodeId, ...]:
         """Return the replicas of a partition that count towards a quorum.
 
         This omits new replicas that are still copying the partition's data.
         """
-        filling = self.filling(partition)
+        filling = self.filling_replicas(partition)
         return tuple(node for node in self.owners[partition] if node not in filling)
 
     def extra_acks(self, partition: PartitionId) -> int:

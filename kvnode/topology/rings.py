@@ -77,7 +77,7 @@ class Rings:
         rings = self.by_region.values()
         return [owner for ring in rings for owner in ring.primaries(PartitionId(partition))]
 
-    def owners_in(self, region: str, partition: int) -> tuple[NodeId, ...]:
+    def owners_in_region(self, region: str, partition: int) -> tuple[NodeId, ...]:
         return self.by_region[region].primaries(PartitionId(partition))
 
     def nodes_with_readers_first(self, region: str, partition: int) -> list[NodeId]:

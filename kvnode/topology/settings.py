@@ -27,7 +27,7 @@ WEIGHT_MAX: Final = 1000
 _PositiveSeconds = Annotated[float, Meta(gt=0)]
 _Bytes = Annotated[int, Meta(ge=0)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
-_PortOrNone = Annotated[int, Meta(ge=0, le=65535)]
+_PortOrZero = Annotated[int, Meta(ge=0, le=65535)]
 _Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
 #: A number of replicas, or a named consistency level.
 Quorum = Literal["one", "quorum", "all"] | Annotated[int, Meta(ge=1)]
@@ -188,8 +188,8 @@ class EdgeSettings(_Table, frozen=True, kw_only=True):
     """``[edge]``: the load balancer's address, and the drain period."""
 
     host: str = "127.0.0.1"
-    port: _PortOrNone = 0
-    admin_port: _PortOrNone = 0
+    port: _PortOrZero = 0
+    admin_port: _PortOrZero = 0
     drain_s: Annotated[float, Meta(ge=0)] = 2.0
 
 

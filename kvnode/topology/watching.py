@@ -34,12 +34,12 @@ REGION_MONITOR_COUNT: Final = 3
 NEIGHBOUR_CIRCLE_COUNT: Final = 2
 
 
-def is_large_cluster(nodes: int) -> bool:
-    return nodes > SMALL_CLUSTER_NODES_MAX
+def is_large_cluster(node_count: int) -> bool:
+    return node_count > SMALL_CLUSTER_NODES_MAX
 
 
-def may_go_idle(nodes: int) -> bool:
-    return nodes > FULL_MESH_NODES_MAX
+def cluster_closes_idle_links(node_count: int) -> bool:
+    return node_count > FULL_MESH_NODES_MAX
 
 
 def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
@@ -50,10 +50,15 @@ def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
     """
     found: dict[NodeId, None] = {}
     for circle in range(NEIGHBOUR_CIRCLE_COUNT):
-        position = _position(node, circle)
-        ordered = sorted(others, key=lambda other: _position(other, circle))
+        position = _position_on_circle(node, circle)
+        ordered = sorted(others, key=lambda other: _position_on_circle(other, circle))
         after = next(
-            (index for index, other in enumerate(ordered) if _position(other, circle) > position), 0
+            (
+                index
+                for index, other in enumerate(ordered)
+                if _position_on_circle(other, circle) > position
+            ),
+            0,
         )
         # Index -1 wraps around the circle.
         found.update(dict.fromkeys(ordered[index] for index in (after - 1, after) if ordered))
@@ -77,10 +82,12 @@ def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection
     The choice differs between remote regions.
     """
     return nsmallest(
-        REGION_MONITOR_COUNT, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0)
+        REGION_MONITOR_COUNT,
+        nodes,
+        key=lambda node: _position_on_circle(NodeId(f"{region} {node}"), 0),
     )
 
 
 @lru_cache(maxsize=16_384)
-def _position(node: NodeId, circle: int) -> bytes:
+def _position_on_circle(node: NodeId, circle: int) -> bytes:
     return hashlib.blake2b(node.encode(), digest_size=8, salt=bytes([circle])).digest()

@@ -471,7 +471,7 @@ def test_connections_are_reused(client, proxy):
 
 
 def test_no_request_is_sent_to_server_with_untrusted_certificate(driver, new_proxy):
-    secure = new_proxy(tls=contexts("a1").clients)
+    secure = new_proxy(tls=contexts("a1").http_server_context)
     driver.connect(secure.url, token="token")
     assert failure(driver.create("text")) == ("untrusted", "not_applied")
     assert secure.requests == []

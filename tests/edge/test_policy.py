@@ -336,7 +336,7 @@ def test_load_balancer_terminates_tls_and_verifies_node_certificates(program, tm
 
     def tls(name):
         signer = theirs if name == "a3" else ours
-        return NodeContexts(signer.certificate, certified(signer, name)).clients
+        return NodeContexts(signer.certificate, certified(signer, name)).http_server_context
 
     with (
         fake_cluster("a1", "a2", "a3", tls=tls) as (settings, nodes),

@@ -67,7 +67,10 @@ def renewed(name="a1", days=300):
 async def seen(certificates):
     """What a new connection is shown: whose it is for nodes, and the end of what clients see."""
     found = []
-    for context in (certificates.contexts.rpc_server_context, certificates.contexts.clients):
+    for context in (
+        certificates.contexts.rpc_server_context,
+        certificates.contexts.http_server_context,
+    ):
         server = SecureServer(asyncio.Protocol, context)
         await server.start(HOST, 0)
         port = server.sockets[0].getsockname()[1]
@@ -221,7 +224,7 @@ def test_node_file_without_credentials_is_rejected_with_advice(files):
     with pytest.raises(ConfigError, match="--secret-file"):
         read_credentials(bare, "a1", None, files)
     files.change(replace(credentials("a3"), name="a1"))
-    with pytest.raises(ConfigError, match="the certificate names node a3, not node a1"):
+    with pytest.raises(ConfigError, match="issued to node a3, but this process is node a1"):
         files.read()
     with pytest.raises(ConfigError, match="no credentials for a2, only for a1"):
         read_credentials(files.path, "a2", None, files)

@@ -65,7 +65,7 @@ class Listening:
             add_pages=SignIn(operators, "a1").add_routes,
             cluster_id=CLUSTER,
             operators=operators,
-            tls=contexts("a1").operations,
+            tls=contexts("a1").ops_server_context,
         )
         self.port = 0
         #: The addresses of those who failed the handshake, and why.

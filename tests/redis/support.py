@@ -86,7 +86,7 @@ async def serving(*, redis=None, regions="a", content_bytes_max=2048, **options)
             port=0,
             metrics=metrics,
             log=structlog.wrap_logger(None, processors=[keep]),
-            tls=contexts("a1").clients if web.ENCRYPTED else None,
+            tls=contexts("a1").http_server_context if web.ENCRYPTED else None,
         )
         yield RedisServed(served, port, metrics)
     assert metrics.connection_count == 0

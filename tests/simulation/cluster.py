@@ -353,8 +353,8 @@ class SimCluster(Clients):
         """The primaries of a document in all regions, each region's in preference order."""
         return tuple(self.rings.owners(partition_of(document_id, self.ring.partitions)))
 
-    def owners_in(self, region, document_id):
-        return self.rings.owners_in(region, partition_of(document_id, self.ring.partitions))
+    def owners_in_region(self, region, document_id):
+        return self.rings.owners_in_region(region, partition_of(document_id, self.ring.partitions))
 
     def region(self, name):
         return [str(node) for node in self.rings.nodes_of(name)]
@@ -372,7 +372,7 @@ class SimCluster(Clients):
         assert sorted(owners) in [sorted(primaries) for primaries in self.ring.owners]
         for number in count():
             key = f"key-{number}"
-            if sorted(self.owners_in(REGION, id_of_key(key))) == sorted(owners):
+            if sorted(self.owners_in_region(REGION, id_of_key(key))) == sorted(owners):
                 yield key
 
     def keys_in(self, partition):

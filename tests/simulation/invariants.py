@@ -251,7 +251,7 @@ class DiskWatch:
                 self._violated("I23", f"{what}, and no owner has it", document_id)
             return
         region = self._rings.region_of[NodeId(disk.name)]
-        owners = self._rings.owners_in(region, partition)
+        owners = self._rings.owners_in_region(region, partition)
         missing = [owner for owner in owners if not self._has_all(owner, document_id, old)]
         if missing:
             self._violated("I23", f"{what}, and {missing} lack it", document_id)
@@ -348,7 +348,7 @@ class DiskWatch:
         encoded = disk.values.get(purge_key(partition))
         if not any(partition in layout.partitions_gained_by(owner) for _, layout in self.layouts):
             return False
-        if owner in self._rings.by_region[self._rings.region_of[owner]].filling(partition):
+        if owner in self._rings.by_region[self._rings.region_of[owner]].filling_replicas(partition):
             return True
         fenced = encoded is not None and decode_purge_state(encoded).fenced
         return fenced or (held is not None and self.is_purged(disk, document_id, held))
@@ -357,7 +357,7 @@ class DiskWatch:
         """Whether a region's owners have promised to purge a deletion."""
         partition = partition_of(document_id, self._rings.partitions)
         bucket = record.tombstone.purge_at_ms // self._bucket_ms
-        disks = [self._disks[owner] for owner in self._rings.owners_in(region, partition)]
+        disks = [self._disks[owner] for owner in self._rings.owners_in_region(region, partition)]
         purges = [disk.values.get(purge_key(partition)) for disk in disks]
         return all(state and decode_purge_state(state).promised > bucket for state in purges)
 
@@ -395,7 +395,7 @@ class DiskWatch:
         what = f"{disk.name} dropped its hint {describe(old)}"
         partition = partition_of(document_id, self._rings.partitions)
         ring = self._rings.by_region[self._rings.region_of[NodeId(disk.name)]]
-        if target not in self._owners(document_id) or target in ring.filling(partition):
+        if target not in self._owners(document_id) or target in ring.filling_replicas(partition):
             # One that is being filled gets it from the others, and the holder may not know yet that
             # it becomes an owner.
             if old is not None and not self._is_with_an_owner(document_id, old):

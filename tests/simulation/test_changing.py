@@ -59,7 +59,7 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     assert (job.total, job.state) == (plan.moves, JobState.RUNNING)
     jobs = cluster.nodes["a1"].serving.jobs
     refused(lambda: jobs.cancel(job), "can't be cancelled")
-    refused(lambda: first.leave("a2"), "is being changed")
+    refused(lambda: first.leave("a2"), "is already rebalancing")
     # The other nodes learn of it.
     await asyncio.sleep(1.0)
     refused(lambda: layout_changes(cluster, "a2").replace("a2"), "a layout change is in progress")

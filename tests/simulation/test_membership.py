@@ -8,7 +8,7 @@ from kvnode.rpc.links import DIAL_BACK_BACKOFF_MAX_S
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
-from kvnode.topology.membership import DEAD_INTERVALS, Status
+from kvnode.topology.membership import INTERVALS_UNTIL_DEAD, Status
 from kvnode.topology.watching import neighbours
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import converge
@@ -35,7 +35,7 @@ async def test_node_declared_dead_is_seen_as_alive_after_it_restarts(cluster):
     cluster.kill("a3")
     await asyncio.sleep(SUSPECTED_S)
     assert seen(cluster, "a1", "a3").status is Status.SUSPECT
-    await asyncio.sleep(DEAD_INTERVALS)
+    await asyncio.sleep(INTERVALS_UNTIL_DEAD)
     for watcher in ("a1", "a2", "a4", "a5"):
         assert seen(cluster, watcher, "a3").status is Status.DEAD
     await cluster.restart("a3")
@@ -175,7 +175,7 @@ def apart(cluster):
     for one, machine in cluster.nodes.items():
         peers = machine.serving.transport
         for other in map(NodeId, cluster.nodes):
-            if peers.connected(other) and not peers.linked(other):
+            if peers.connected(other) and not peers.has_usable_link(other):
                 yield one, other
 
 

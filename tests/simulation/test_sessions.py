@@ -225,7 +225,7 @@ async def test_session_reads_its_own_write_from_another_region(cluster):
 async def test_cross_region_session_read_tries_all_replicas_in_the_remote_region(cluster):
     """The node that is asked there has missed it, or has the older of two bodies."""
     session = SimSession()
-    asked_first, _, holder = cluster.owners_in("a", id_of_key("key"))
+    asked_first, _, holder = cluster.owners_in_region("a", id_of_key("key"))
     cluster.loop.network.partition([holder], [one for one in cluster.nodes if one != holder])
     first = await cluster.create(holder, "first", key="key", session=session)
     # This is more than clocks differ.
@@ -275,7 +275,7 @@ async def test_session_read_skips_a_hung_remote_node(cluster):
     """Its connections still stand, but another owner there is asked within the read's own time."""
     session = SimSession()
     created = await cluster.create("a2", CONTENT, key="key", write=3, session=session)
-    cluster.pause(cluster.owners_in("a", created.document_id)[0])
+    cluster.pause(cluster.owners_in_region("a", created.document_id)[0])
     for via in B:
         await must_read(cluster, via, created, session)
 

@@ -422,7 +422,7 @@ async def serving(
         metrics=metrics,
         capacity=capacity,
         log=log,
-        tls=contexts("a1").clients if ENCRYPTED else tls,
+        tls=contexts("a1").http_server_context if ENCRYPTED else tls,
     )
     served = Served(
         *(listener, store, clock, metrics, logged.entries, tracer.store),

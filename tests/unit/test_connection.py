@@ -271,7 +271,7 @@ async def test_requests_fail_fast_when_the_send_buffer_is_full(connected, monkey
 
 async def test_requests_in_flight_are_bounded_in_number(connected, monkeypatch):
     """Each is memory on both sides."""
-    monkeypatch.setattr(connection_module, "OPEN_REQUESTS_MAX", 3)
+    monkeypatch.setattr(connection_module, "PENDING_REQUESTS_MAX", 3)
     dialler, _ = connected
     asked = [dialler.ask("a2", number) for number in range(4)]
     assert await asked[3].lost() == ("overloaded", False)

@@ -49,7 +49,7 @@ from kvnode.store import (
 )
 from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
-from kvnode.topology.ring import Move, Ring
+from kvnode.topology.ring import MoveRoles, Ring
 from kvnode.topology.settings import HintSettings
 from kvnode.work import await_callback, run_concurrently, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
@@ -839,7 +839,7 @@ async def test_a_stale_replica_is_repaired_once():
 async def test_quorum_read_during_rebalancing_writes_its_result_to_the_replicas(quorum, held):
     """While a partition moves."""
     region = Region(A4)
-    moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: Move(OWNERS, ())})
+    moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: MoveRoles(OWNERS, ())})
     region.placement.adopt(moving, dict.fromkeys(NODES, "z"))
     await region.hold(held, held, held)
     await region.read(quorum, sloppy=True)

@@ -69,7 +69,7 @@ class Node:
                 own=member("a1", host="10.0.0.1"),
                 rings=rings_with({"a": [(NodeId("a1" if is_member else "a2"),)]}),
                 transport=SimpleNamespace(
-                    linked_peers=lambda: self.linked, handshake_failures=self.refused
+                    peers_with_usable_link=lambda: self.linked, handshake_failures=self.refused
                 ),
                 allow_writes=self._allow,
                 clock=SimpleNamespace(monotonic_s=lambda: self.now_s),

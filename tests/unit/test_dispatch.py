@@ -20,7 +20,7 @@ from kvnode.replica.handlers import Inspection, ReplicaHandlers, from_wire
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import Reservations
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.dispatch import Dispatch, OpenRequests
+from kvnode.rpc.dispatch import Dispatch, RequestTasks
 from kvnode.rpc.frames import FRAME_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.operations import (
     MERGE_RECORDS_MAX,
@@ -165,7 +165,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             accepts_from=region_links.accepts_from,
         )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
-        requests = OpenRequests()
+        requests = RequestTasks()
         handlers = {
             **ReplicaHandlers(replica).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
@@ -504,7 +504,7 @@ async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     handlers = CoordinatorHandlers(
         SimpleNamespace(store_from_other_region=store_from_other_region),
         Watermarks(RINGS, A1),
-        OpenRequests(),
+        RequestTasks(),
     )
     pairs = [(bytes([number]) * 16, ENCODED) for number in range(3)]
     if {*fates} == {"stored"}:
@@ -532,8 +532,8 @@ def test_fenced_replica_accepts_records_only_from_peers_with_equal_purge_progres
     ):
         merge(answers, 7, 1.0, [hint_for, True, sender_purged, [ID, ENCODED]])
         loop.run_all()
-        ((_, _, exceptions),) = answers.sent
-        assert (exceptions[0][2] if exceptions else None) == expected
+        ((_, _, discrepancies),) = answers.sent
+        assert (discrepancies[0][2] if discrepancies else None) == expected
         answers.sent.clear()
     merge(answers, 7, 1.0, ["a3", True, None, [ID, ENCODED[:-1]]])
     loop.run_all()

@@ -17,7 +17,7 @@ from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId
-from kvnode.topology.membership import DEAD_INTERVALS, MemberChanged, Status, to_wire
+from kvnode.topology.membership import INTERVALS_UNTIL_DEAD, MemberChanged, Status, to_wire
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
 from kvnode.topology.watching import NEIGHBOUR_CIRCLE_COUNT, neighbours
 from tests.support.context import context_of
@@ -142,7 +142,7 @@ class Node:
     def connected(self, node):
         return node in self.linked
 
-    def linked_peers(self):
+    def peers_with_usable_link(self):
         return list(self.linked)
 
     def watch(self, nodes):
@@ -221,7 +221,7 @@ async def test_each_status_change_is_logged_once():
     world = World(3)
     await world.run(10)
     world.kill(A3)
-    await world.run(DEAD_INTERVALS + 5)
+    await world.run(INTERVALS_UNTIL_DEAD + 5)
     world.start(A3, incarnation=6)
     await world.run(ROUNDS_S)
     events = ["member.suspected", "member.declared_dead", "member.revived"]
@@ -240,7 +240,7 @@ async def test_hung_node_is_declared_dead_by_all_at_about_the_same_time(size, ot
     await world.run(_DOUBTED_S + 1.0 + SUSPECT_TIMEOUT_S + 1.0)
     left = [node for node in world.nodes.values() if node.name != A1]
     assert all(set(node.linked) == {one.name for one in left} - {node.name} for node in left)
-    await world.run(DEAD_INTERVALS + 2)
+    await world.run(INTERVALS_UNTIL_DEAD + 2)
     assert world.statuses(A1) == {Status.DEAD}
     assert {member for node in left for _, member in node.events} == {A1}
 

@@ -12,7 +12,7 @@ from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.replica.replica import MERGE_STEP_BYTES
 from kvnode.rpc import connection, dispatch
 from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack
-from kvnode.rpc.dispatch import OpenRequests
+from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import exchange
@@ -103,7 +103,7 @@ async def test_total_size_of_requests_in_flight_is_limited():
     async def operation():
         return [], 0
 
-    requests, answers = OpenRequests(), Answers()
+    requests, answers = RequestTasks(), Answers()
     for request_id in (1, 2):
         requests.start(answers, request_id, operation(), dispatch.IN_FLIGHT_BYTES_MAX)
     for _ in range(3):

@@ -17,7 +17,7 @@ from cluster.admin.routes import readiness
 from cluster.commands import access
 from cluster.errors import UsageError
 from cluster.planner import plan_cluster
-from kvnode.security.listener import NEEDS_TLS
+from kvnode.security.listener import TLS_REQUIRED_RESPONSE
 from kvnode.views.nodes import Readiness
 from tests.support.trusted import contexts, write_cluster
 
@@ -40,7 +40,7 @@ class Refusing(Ready):
 
 
 class Secure(Ready):
-    status, body = 400, NEEDS_TLS.splitlines(keepends=True)[-1]
+    status, body = 400, TLS_REQUIRED_RESPONSE.splitlines(keepends=True)[-1]
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def at(node, port):
 
 def test_secure_node_is_reached_over_tls(node):
     assert api.url(node, 8101) == "https://127.0.0.1:8101"
-    with listener(contexts("a1").operations) as port:
+    with listener(contexts("a1").ops_server_context) as port:
         assert readiness(at(node, port), 5.0).ready
     # Such as that of a document service, which no file names.
     assert api.is_secure(api.copy_node(node, id="127.0.0.1:10109"))
@@ -82,7 +82,7 @@ def test_secure_node_is_reached_over_tls(node):
 def test_detects_a_different_node_at_the_expected_address(node):
     """A drain of a1 must not reach a2."""
     with (
-        listener(contexts("a2").operations) as port,
+        listener(contexts("a2").ops_server_context) as port,
         pytest.raises(NoResponse, match="node a2 responded at the address of a1"),
     ):
         readiness(at(node, port), 5.0)
@@ -103,7 +103,7 @@ def test_detects_a_different_node_at_the_expected_address(node):
 )
 def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why, remedy):
     """Else it looks as if the node were down, and is started again in vain."""
-    context = cluster_id and contexts("a1", cluster_id=cluster_id).operations
+    context = cluster_id and contexts("a1", cluster_id=cluster_id).ops_server_context
     with (
         listener(context or None, answers) as port,
         pytest.raises(AccessDenied, match=why) as barred,

@@ -101,7 +101,9 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
             now_s += 60
         else:
             at = nodes.index(b)
-            nodes[at] = member(b.node, names, now_s=now_s, incarnation=b.own().incarnation + 1)
+            nodes[at] = member(
+                b.node, names, now_s=now_s, incarnation=b.own_state().incarnation + 1
+            )
 
     for _ in range(2):  # one round to refute, one to tell
         for a in nodes:
@@ -293,11 +295,11 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         elif deed < 0.6:
             node = random.choice([B, C, D])
             if random.random() < 0.5:
-                membership.connected(node)
+                membership.on_connected(node)
                 model.silent_s.pop(node, None)
                 model.doubted.pop(node, None)
             elif node in model.known:
-                membership.disconnected(node, now_s)
+                membership.on_disconnected(node, now_s)
                 model.silent_s[node] = now_s
         elif deed < 0.9:
             news = [_row(random, model.known) for _ in range(random.randint(1, 3))]
@@ -319,7 +321,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
             model.urgent.clear()
         known = tuple(model.known[node] for node in sorted(model.known))
         assert membership.members() == known
-        assert membership.own() == model.known[A]
+        assert membership.own_state() == model.known[A]
         assert membership.up == {one.node for one in known if one.status is ALIVE}
         for node in NODES:
             assert membership.silent_s(node, now_s + 1) == model.silence_s(node, now_s + 1)

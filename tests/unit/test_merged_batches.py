@@ -77,25 +77,25 @@ class Merged:
         assert len(self.answers) == 0, "answered before anything can be durable"
 
     def merge_each(self, pairs, sender_purged):
-        exceptions = {}
+        discrepancies = {}
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
                 vouched = sender_purged == self.replica.purged_up_to(document_id)
                 held = self.replica.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
-                exceptions[index] = error
+                discrepancies[index] = error
             else:
                 if held is not None:
-                    exceptions[index] = held
-        self.replica.when_durable(lambda: self.answered(exceptions), deferrable=False)
+                    discrepancies[index] = held
+        self.replica.when_durable(lambda: self.answered(discrepancies), deferrable=False)
 
-    def answered(self, exceptions):
+    def answered(self, discrepancies):
         """Errors are compared by their text."""
         self.answers.append(
             {
                 index: what if isinstance(what, bytes) else f"{what.code}: {what}"
-                for index, what in exceptions.items()
+                for index, what in discrepancies.items()
             }
         )
 

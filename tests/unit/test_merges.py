@@ -38,8 +38,8 @@ class Told:
     def __init__(self):
         self.outcomes = []
 
-    def on_sent(self, target, exceptions):
-        self.outcomes.append((target, exceptions))
+    def on_sent(self, target, discrepancies):
+        self.outcomes.append((target, discrepancies))
 
 
 class Sending:
@@ -93,8 +93,8 @@ def test_each_sender_gets_the_outcome_of_its_record_once(rows):
         if row is not None
     ]
     told = Sending().outcomes([answer or None], len(rows))
-    for row, ((target, exceptions),) in zip(rows, told, strict=True):
-        held = exceptions.get(0)
+    for row, ((target, discrepancies),) in zip(rows, told, strict=True):
+        held = discrepancies.get(0)
         assert target == TARGETS[0]
         if isinstance(row, str):
             assert (held.code, held.sent) == (row, False)

@@ -147,7 +147,7 @@ class Node:
     def connected_peers(self):
         return [one for one in self.net.nodes if one != self.name and self.connected(one)]
 
-    linked_peers = persistent_peers = connected_peers
+    peers_with_usable_link = persistent_peers = connected_peers
 
     def request(self, peer, op, _, fields, __, on_outcome):
         """See ``Transport``. A node says that it knows a layout when that is on its disk."""

@@ -16,7 +16,7 @@ from kvnode.coordinator.placement import (
 )
 from kvnode.topology.claim import claim
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import Move, ReplicaTarget, Ring
+from kvnode.topology.ring import MoveRoles, ReplicaTarget, Ring
 from tests.support.rings import candidate
 
 PARTITIONS = 16
@@ -190,12 +190,12 @@ def test_reads_use_a_new_replica_only_after_it_has_its_data():
     """Until then it may lack documents, though it gets all writes."""
     old, new, other = [NodeId(f"a{number}") for number in range(1, 4)]
     zones = dict.fromkeys((old, new, other), "z1")
-    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: Move((old,), (new,))})
+    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old,), (new,))})
     for node, answered in ((old, {0}), (new, set()), (other, {1})):
         placement = Placement(moving, node, zones, lambda _: True, {})
         assert {one for one in range(2) if placement.serves_reads[one]} == answered
     # Its readers are still others than its owners, so W owners are too few.
-    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: Move((old, other), ())})
+    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old, other), ())})
     placement = Placement(moving, old, zones, lambda _: True, {})
     assert not placement.write_plan(PartitionId(0), sloppy=True).is_healthy
     assert not placement.is_fully_replicated(len(zones))

@@ -59,9 +59,9 @@ BODIES = [b"a" * 16, b"b" * 16]
 def merge_one(replica, document_id, record, done):
     """Merge as requests do, and raise what they are told of a refusal."""
 
-    def merged(exceptions):
-        if not isinstance(exceptions.get(0), StoreError):
-            done(exceptions.get(0))
+    def merged(discrepancies):
+        if not isinstance(discrepancies.get(0), StoreError):
+            done(discrepancies.get(0))
 
     told = replica.merge_all([(document_id, encode(document_id, record))], merged, checked=True)
     if isinstance(told.get(0), StoreError):

@@ -90,7 +90,7 @@ def agrees_with_its_layouts(rings):
             assert rings.partitions_of(node) == ring.partitions_of(node) == partitions
             assert rings.other_regions(node) == [one for one in "ab" if one != layout.region]
     for partition in map(PartitionId, range(rings.partitions)):
-        near, far = (rings.owners_in(region, partition) for region in "ab")
+        near, far = (rings.owners_in_region(region, partition) for region in "ab")
         assert rings.owners(partition) == [*near, *far]
         readers = rings.by_region["a"].readers(partition)
         others = [node for node in rings.nodes_of("a") if node not in readers]

@@ -486,7 +486,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
 
         return SimpleNamespace(flush=flush)
 
-    def as_client(look):
+    def new_client_transport(look):
         def dial_all():
             for node, after_s in zip(refuse, linked_s, strict=True):
                 loop.call_later(after_s, lambda node=node: linked.add(node) or look(node))
@@ -500,7 +500,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
     node = SimpleNamespace(
         handoff=handing("itself"),
         _replica=SimpleNamespace(hints=SimpleNamespace(targets=lambda: hints)),
-        _transport=SimpleNamespace(as_client=as_client),
+        _transport=SimpleNamespace(new_client_transport=new_client_transport),
         _context=context_of(),
     )
     began_s = loop.time()

@@ -17,7 +17,7 @@ from kvnode.rpc.liveness import (
     SUSPECT_TIMEOUT_S,
 )
 from kvnode.rpc.operations import Op
-from kvnode.rpc.timers import COALESCING_S, Coalescing, DeadlineSweep
+from kvnode.rpc.timers import COALESCING_INTERVAL_S, Coalescing, DeadlineSweep
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.peers import handshake_of
 
@@ -127,16 +127,16 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
     assert len(sweep) == 0
 
 
-@given(st.floats(0, COALESCING_S), st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 100))
+@given(st.floats(0, COALESCING_INTERVAL_S), st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 100))
 def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
     """A heartbeat is never late, and a service is as often early as late, but never at once."""
     coalescing = Coalescing(phase_s)
-    assert now_s - COALESCING_S <= coalescing.round_down(now_s) <= now_s
+    assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down(now_s) <= now_s
     moved_s = coalescing.align_delay_s(now_s, pause_s)
-    assert abs(moved_s - pause_s) <= COALESCING_S / 2 + 1e-6
+    assert abs(moved_s - pause_s) <= COALESCING_INTERVAL_S / 2 + 1e-6
     assert moved_s >= pause_s * 0.6
-    if pause_s >= 2 * COALESCING_S:
-        steps = (coalescing.round_down(one_s) - now_s - moved_s) / COALESCING_S
+    if pause_s >= 2 * COALESCING_INTERVAL_S:
+        steps = (coalescing.round_down(one_s) - now_s - moved_s) / COALESCING_INTERVAL_S
         assert steps == pytest.approx(round(steps), abs=1e-3)
 
 

@@ -84,12 +84,12 @@ def test_each_side_sees_the_subject_of_the_peer_certificate():
         (credentials("root", "operator"), Subject("operator", CLUSTER, "root")),
         (None, None),
     ):
-        accepted, _ = shake(contexts("a1").operations, client_context(OURS, own))
+        accepted, _ = shake(contexts("a1").ops_server_context, client_context(OURS, own))
         assert subject_of(accepted.getpeercert()) == subject
 
 
 def test_expired_certificate_can_be_renewed():
-    listener = NodeContexts(OURS, credentials("a1", age_days=9)).operations
+    listener = NodeContexts(OURS, credentials("a1", age_days=9)).ops_server_context
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         shake(listener, client_context(OURS))
     shake(listener, client_context(OURS, allow_expired=True))
@@ -122,7 +122,7 @@ def test_permission_check_rejects_exposed_secrets_but_allows_mounted_ones(
 def test_client_can_verify_a_node_by_its_address_alone():
     hosts = ["10.0.0.1", "a1.example"]
     own = authority().credentials("node", CLUSTER, "a1", hosts, now_s=time.time())
-    listener = NodeContexts(OURS, own).clients
+    listener = NodeContexts(OURS, own).http_server_context
     browser = ssl.create_default_context(cadata=OURS)
     for host in (*hosts, "localhost"):
         shake(listener, browser, host)

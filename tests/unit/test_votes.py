@@ -18,7 +18,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.store import Counts
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
-from kvnode.topology.ring import Move, Ring
+from kvnode.topology.ring import MoveRoles, Ring
 from tests.support.rings import rings_with
 
 NODES = [NodeId(f"n{i}") for i in range(4)]
@@ -210,7 +210,7 @@ async def test_split_vote_is_decided_only_if_the_partition_is_not_rebalancing(mo
     """Rule 3: one that takes over later was not asked."""
     monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):
-        moves = {} if moved is None else {moved: Move(OWNERS, ())}
+        moves = {} if moved is None else {moved: MoveRoles(OWNERS, ())}
         answer, voters = await election(ring=Ring(1, 2, 3, (OWNERS, OWNERS), moves))
         for body, vote in zip(BODIES, voters.waiting, strict=True):
             vote([body, None])

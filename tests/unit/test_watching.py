@@ -132,12 +132,12 @@ class Node:
         context = context_of(name, rings=RINGS, transport=self, clock=clock, entropy=entropy)
         self.neighbours = Neighbours(context)
 
-    def linked(self, node):
-        return node in self.linked_peers()
+    def has_usable_link(self, node):
+        return node in self.peers_with_usable_link()
 
-    connected = linked
+    connected = has_usable_link
 
-    def linked_peers(self):
+    def peers_with_usable_link(self):
         return [node for node in HERE + THERE if node not in {self.name, *self.gone}]
 
     def watch(self, nodes):
@@ -235,7 +235,10 @@ def test_only_connections_to_peers_that_share_no_partitions_may_close_when_idle(
     layout, owners = rings.layouts["b"], owners["b"][::-1]
     rings.adopt(replace(layout, epoch=2, old=owners, new=owners, target=owners))
     assert [one for one in THERE if may_go_idle(one)] == THERE[3:7]
-    assert [watching.may_go_idle(len(HERE) + more) for more in (0, 1)] == [False, True]
+    assert [watching.cluster_closes_idle_links(len(HERE) + more) for more in (0, 1)] == [
+        False,
+        True,
+    ]
     monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", len(HERE + THERE))
     assert not any(map(may_go_idle, THERE)), "there are few"
 

@@ -290,7 +290,7 @@ class BackupReader(Component):
         if self._replica.serves(partition):
             confirming.append(self._node)
         for region in self._rings.by_region:
-            owners = self._rings.owners_in(region, partition)
+            owners = self._rings.owners_in_region(region, partition)
             is_gone = self._replica.region_states.is_gone(region)
             if not is_gone and 2 * sum(owner in confirming for owner in owners) <= len(owners):
                 return False

@@ -167,7 +167,11 @@ class LayoutChanges(Component):
     def _can_rebuild(self, partition: int) -> bool:
         """Return whether enough other replicas are up to serve a partition during its rebuild."""
         region, copies = self._layouts.own.region, self._layouts.own.copies
-        local = [owner for owner in self._rings.owners_in(region, partition) if owner != self._node]
+        local = [
+            owner
+            for owner in self._rings.owners_in_region(region, partition)
+            if owner != self._node
+        ]
         others = [owner for owner in self._rings.owners(partition) if owner != self._node]
         required = min(copies - 1, copies // 2 + 1)
         return sum(map(self._is_up, local)) >= required and any(map(self._is_up, others))

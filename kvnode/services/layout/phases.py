@@ -44,7 +44,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase, next_phase_layout
 from kvnode.topology.rings import Version
-from kvnode.topology.watching import may_go_idle
+from kvnode.topology.watching import cluster_closes_idle_links
 
 #: How often the progress of a change is checked and announced.
 INTERVAL_S: Final = 0.25
@@ -247,7 +247,7 @@ class LayoutProtocol(Component):
         first = self._next_announcement_peer_index % max(1, len(candidates))
         # In a large cluster, one announcement per node is enough for each node to receive them
         # often.
-        one_is_enough = not outdated and may_go_idle(len(self._rings.region_of))
+        one_is_enough = not outdated and cluster_closes_idle_links(len(self._rings.region_of))
         recipients = (candidates[first:] + candidates[:first])[
             : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
         ]
@@ -419,7 +419,7 @@ class LayoutProtocol(Component):
     def _on_layout_durable(self) -> None:
         self.versions = self._rings.versions
         # Peers without an open connection learn of the layout from other nodes.
-        for peer in self._transport.linked_peers():
+        for peer in self._transport.peers_with_usable_link():
             self._announce_layout_state(peer)
 
 

@@ -64,7 +64,7 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.watching import may_go_idle
+from kvnode.topology.watching import cluster_closes_idle_links
 
 #: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
 #: larger than any difference in clock rates.
@@ -123,7 +123,7 @@ class CheckIn(Component):
         rings, node, before = self._rings, self._node, self._same_region_replicas
         self._same_region_replicas = {
             partition: [
-                owner for owner in rings.owners_in(self._region, partition) if owner != node
+                owner for owner in rings.owners_in_region(self._region, partition) if owner != node
             ]
             for partition in rings.partitions_of(node)
         }
@@ -188,7 +188,10 @@ class CheckIn(Component):
         peer (rule 6).
         """
         incarnations, rings = self._replica.incarnations, self._rings
-        if not may_go_idle(len(rings.region_of)) or peer in self._lease_granting_peers:
+        if (
+            not cluster_closes_idle_links(len(rings.region_of))
+            or peer in self._lease_granting_peers
+        ):
             return incarnations.newest_peer_incarnations(peer)
         shared = rings.partitions_of(peer)
         owners = (owner for partition in shared for owner in rings.owners(partition))

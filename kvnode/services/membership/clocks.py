@@ -114,7 +114,7 @@ class ClockWatch(Component):
         return before
 
     def _filter_connected(self, peers: Iterable[NodeId]) -> Iterable[NodeId]:
-        return filter(self._transport.linked, peers)
+        return filter(self._transport.has_usable_link, peers)
 
     def _probe_peer_clocks(self, peers: Iterable[NodeId]) -> None:
         for peer in list(peers):

@@ -86,7 +86,7 @@ class Dismissal(Component):
         """
         now_s = self._clock.monotonic_s()
         if self.reason:
-            reached = self._transport.linked_peers() or self._transport.handshake_failures
+            reached = self._transport.peers_with_usable_link() or self._transport.handshake_failures
             if now_s - self._dismissed_at_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
                 raise CannotStart(self.reason)
         elif not (rejection := self._node_id_rejection_reason()):
@@ -107,7 +107,7 @@ class Dismissal(Component):
         """
         # A node that is not a member yet may legitimately be unknown to its peers.
         is_member = self._node in self._rings.layouts[self._region].ids
-        if not is_member or self._transport.linked_peers():
+        if not is_member or self._transport.peers_with_usable_link():
             return ""
         refusals = self._transport.handshake_failures.values()
         return next((refusal.reason for refusal in refusals if refusal.is_node_name_rejection), "")

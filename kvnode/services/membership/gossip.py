@@ -78,7 +78,7 @@ class Gossip(Component):
         membership, now_s = self.membership, self._clock.monotonic_s()
         self.neighbours.refresh()
         epoch = self._rings.by_region[self._region].epoch
-        if membership.own().ring_epoch != epoch:
+        if membership.own_state().ring_epoch != epoch:
             membership.increment_heartbeat(epoch)
         self._log_changes(membership.check_timeouts(now_s))
         self._spread_suspicions(membership.due_liveness_queries(now_s))
@@ -97,13 +97,13 @@ class Gossip(Component):
 
     def peer_connected(self, peer: NodeId) -> None:
         """Exchange membership state with a newly connected peer, to clear any earlier suspicion."""
-        self.membership.connected(peer)
+        self.membership.on_connected(peer)
         self.neighbours.peer_changed(peer)
         if self._rings.region_of[peer] == self._region:
             self._send_updates(peer, self.membership.updates_for_new_peer(peer))
 
     def peer_disconnected(self, peer: NodeId) -> None:
-        self.membership.disconnected(peer, self._clock.monotonic_s())
+        self.membership.on_disconnected(peer, self._clock.monotonic_s())
         self.neighbours.peer_changed(peer)
 
     def peer_unresponsive(self, peer: NodeId) -> None:

@@ -34,7 +34,7 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings, Version
 from kvnode.topology.watching import (
-    may_go_idle,
+    cluster_closes_idle_links,
     neighbours,
     remote_monitoring_order,
     remote_region_monitors,
@@ -59,7 +59,10 @@ class DeferredConnectionPolicy:
 
     def __call__(self, peer: NodeId) -> bool:
         rings, node = self._rings, self._node
-        if not may_go_idle(len(rings.region_of)) or rings.region_of[peer] == rings.region_of[node]:
+        if (
+            not cluster_closes_idle_links(len(rings.region_of))
+            or rings.region_of[peer] == rings.region_of[node]
+        ):
             return False
         if self._layout_versions != rings.versions:
             self._layout_versions = rings.versions
@@ -101,7 +104,7 @@ class Neighbours(Component):
 
     @property
     def _connects_on_demand(self) -> bool:
-        return may_go_idle(len(self._rings.region_of))
+        return cluster_closes_idle_links(len(self._rings.region_of))
 
     def refresh(self) -> None:
         """Select the neighbours again if connections or layouts have changed."""
@@ -109,7 +112,7 @@ class Neighbours(Component):
             return
         self.needs_refresh = False
         transport, region_of = self._transport, self._rings.region_of
-        linked = frozenset(transport.linked_peers())
+        linked = frozenset(transport.peers_with_usable_link())
         # Non-members are included, because a node that is about to join must detect failures too.
         local_peers = [
             peer for peer in region_of if region_of[peer] == self._region and peer in linked
@@ -211,14 +214,18 @@ class Neighbours(Component):
     def _connected_nodes_in_region(self) -> list[NodeId]:
         region_of = self._rings.region_of
         local_nodes = [node for node in region_of if region_of[node] == self._region]
-        return [node for node in local_nodes if node == self._node or self._transport.linked(node)]
+        return [
+            node
+            for node in local_nodes
+            if node == self._node or self._transport.has_usable_link(node)
+        ]
 
     def _notify_subscribers(self) -> None:
         self._notification_scheduled = False
         live = self._connected_nodes_in_region()
         # A disconnected subscriber has switched to another node.
         self._liveness_subscribers = dict.fromkeys(
-            filter(self._transport.linked, self._liveness_subscribers)
+            filter(self._transport.has_usable_link, self._liveness_subscribers)
         )
         for subscriber in self._liveness_subscribers:
             self._transport.request(
@@ -269,7 +276,7 @@ class Neighbours(Component):
             del self._liveness_reporter_by_region[region]
         if region in self._live_nodes_by_region:
             nodes = self._rings.nodes_of(region)
-            if not any(map(self._transport.linked, nodes)):
+            if not any(map(self._transport.has_usable_link, nodes)):
                 del self._live_nodes_by_region[region]
                 self._report_live_nodes_to_transport()
 

@@ -106,7 +106,7 @@ class RegionRepair(OutboxReader):
 
     def _choose_local_replica(self, document_id: DocumentId) -> NodeId:
         partition = partition_of(document_id, self._rings.partitions)
-        owners = self._rings.owners_in(self._region, partition)
+        owners = self._rings.owners_in_region(self._region, partition)
         return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
 
     async def _poll_repairs(self, region: str, repairs: Sequence[PendingRegionRepair]) -> None:
@@ -114,7 +114,7 @@ class RegionRepair(OutboxReader):
         incomplete: dict[int, None] = {}
         by_owner: dict[NodeId, list[PendingRegionRepair]] = {}
         for repair in repairs:
-            for owner in self._rings.owners_in(self._region, repair.partition):
+            for owner in self._rings.owners_in_region(self._region, repair.partition):
                 by_owner.setdefault(owner, []).append(repair)
         sent = {
             owner: self._requester.send(

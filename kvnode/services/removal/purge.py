@@ -305,7 +305,7 @@ class Purge(Component):
                 return node, code
         for region in self._region_states.other_active_regions:
             if not self._has_majority(region, partition, unresponsive):
-                return self._rings.owners_in(region, partition)[0], "minority"
+                return self._rings.owners_in_region(region, partition)[0], "minority"
         return None
 
     def long_absent_nodes(self) -> list[NodeId]:
@@ -317,7 +317,7 @@ class Purge(Component):
         return [node for node in region if node != self._node and self._is_absent(node)]
 
     def _has_majority(self, region: str, partition: int, missing: Container[NodeId]) -> bool:
-        owners = self._rings.owners_in(region, partition)
+        owners = self._rings.owners_in_region(region, partition)
         return 2 * sum(owner not in missing for owner in owners) > len(owners)
 
     def _record_veto(self, proposal: Proposal, node: NodeId, reason: str) -> None:

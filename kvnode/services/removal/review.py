@@ -157,7 +157,9 @@ class CopyReview(Component):
             own.set_result(list(self._replica.fetch(copy.document_id, header)))
             return [own]
         owners = [
-            owner for owner in self._rings.owners_in(self._region, partition) if owner != self._node
+            owner
+            for owner in self._rings.owners_in_region(self._region, partition)
+            if owner != self._node
         ]
         return [
             self._requester.send(owner, Op.FETCH, [copy.document_id, header]) for owner in owners

@@ -205,7 +205,7 @@ class Handoff(Component):
             stored_at_ms, record = decode_hint(encoded_hint)
             partition = partition_of(document_id, self._rings.partitions)
             is_expired = hints.is_expired(stored_at_ms, certainly_passed_ms)
-            is_moved = target not in self._rings.owners_in(self._region, partition)
+            is_moved = target not in self._rings.owners_in_region(self._region, partition)
             removal_reason: HintRemovalReason = (
                 "expired" if is_expired and not is_moved else "delivered"
             )

@@ -131,7 +131,7 @@ class RepairLedger(Component):
         return [self.sequence, done]
 
     def _check_and_request_repairs(self, region: str, partition: int, since: int) -> bool:
-        owners = self._rings.owners_in(region, partition)
+        owners = self._rings.owners_in_region(region, partition)
         missing = [peer for peer in owners if not self.was_repaired_since(partition, peer, since)]
         if self._replica.owns(partition):
             for peer in missing:

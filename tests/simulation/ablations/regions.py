@@ -106,8 +106,8 @@ class _LastOwner:
     def __getattr__(self, name):
         return getattr(self._rings, name)
 
-    def owners_in(self, region, partition):
-        return self._rings.owners_in(region, partition)[-1:]
+    def owners_in_region(self, region, partition):
+        return self._rings.owners_in_region(region, partition)[-1:]
 
 
 @instead(repair, "deliver", "assert", first_failing(_FALLBACK))

@@ -22,7 +22,7 @@ from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,
-    name_of,
+    name_in_key,
     purge_key,
     record_key,
     region_state_key,
@@ -163,7 +163,7 @@ class Spoken:
 
     def heard(self, machine, key, value, changes):
         """Judge a revision that a disk is about to store. Returns what is wrong with that."""
-        region, word = name_of(key), int.from_bytes(value, "big")
+        region, word = name_in_key(key), int.from_bytes(value, "big")
         if word > self._latest.get(region, 0):
             self._latest[region] = word
             self._risen.setdefault(region, []).append((self._true_s(), word))

@@ -110,21 +110,21 @@ def verify(document_id: bytes, encoded: bytes) -> None:
     """
     size = len(encoded)
     if size < _HEADER_START.size:
-        msg = f"record of {size} bytes, expected at least {HEADER_BYTES}"
+        msg = f"the record has {size} bytes, but its header alone needs {HEADER_BYTES}"
         raise CorruptRecord(msg)
     crc, version, flags = _HEADER_START.unpack_from(encoded)
     # For a small record, copying the body costs a third as much as creating a memoryview.
     computed = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
     if computed != crc:
-        msg = f"record's CRC mismatch: stored {crc:08x}, computed {computed:08x}"
+        msg = f"the record's stored CRC is {crc:08x}, but its bytes have CRC {computed:08x}"
         raise CorruptRecord(msg)
     if version != 1:
         _verify_newer_version(version, flags, encoded)
     elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
-        msg = f"record of {size} bytes, expected {HEADER_BYTES}..{V1_RECORD_BYTES_MAX}"
+        msg = f"the record has {size} bytes, but must have {HEADER_BYTES} to {V1_RECORD_BYTES_MAX}"
         raise CorruptRecord(msg)
     elif not _HAS_CREATE <= flags <= _HAS_CREATE | _HAS_TOMBSTONE:
-        msg = f"record has flags {flags:#x}: neither a create nor a tombstone"
+        msg = f"the record's flags {flags:#x} mark neither a document nor a tombstone"
         raise CorruptRecord(msg)
 
 
@@ -132,13 +132,13 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
     """Validate a record whose version is not 1. The caller has already checked its CRC."""
     if version > VERSION:
         msg = (
-            f"record has version {version}, and this release reads up to {VERSION}: "
+            f"the record has version {version}, and this release reads up to {VERSION}: "
             "upgrade this node"
         )
         raise UnsupportedFormat(msg)
     size = len(encoded)
     if version == 0 or flags not in _VALID_V2_FLAGS or size < _ATTRIBUTES_OFFSET:
-        msg = f"invalid record: version {version}, flags {flags:#x}, {size} bytes"
+        msg = f"the record's version ({version}), flags ({flags:#x}) or size ({size}) is invalid"
         raise CorruptRecord(msg)
     (attributes,) = _ATTRIBUTES_LENGTH.unpack_from(encoded, HEADER_BYTES)
     content = size - _ATTRIBUTES_OFFSET - attributes
@@ -149,7 +149,10 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
         in_limits = attributes <= ATTRIBUTES_BYTES_MAX and 0 <= content <= CONTENT_BYTES_MAX
         valid = in_limits and not fits_version_1
     if not valid:
-        msg = f"invalid record: flags {flags:#x}, {size} bytes, of which {attributes} attributes"
+        msg = (
+            f"the record's size ({size} bytes, including {attributes} bytes of attributes) is "
+            f"invalid for its flags ({flags:#x})"
+        )
         raise CorruptRecord(msg)
 
 

@@ -37,7 +37,7 @@ from kvnode.config.nodefile import TrustBundle, read_tables_and_bundle, read_tru
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.identity import Credentials, Redacted, is_valid_name
+from kvnode.security.identity import NAME_RULE, Credentials, Redacted, is_valid_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import CertificateWarning, expiry_warning
@@ -302,9 +302,7 @@ class ClusterFiles:
     def new_operator(self, name: str) -> Path:
         """Create the operator file for another person, and return its path."""
         if not is_valid_name(name):
-            raise UsageError(
-                f"{name!r} is not a valid operator name. Use letters, digits and ._@- only."
-            )
+            raise UsageError(f"{name!r} is not a valid operator name: {NAME_RULE}.")
         path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{FILE_SUFFIX}"
         if path.exists():
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")

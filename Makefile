@@ -106,11 +106,11 @@ test-fast: $(INSTALLED_TEST) ## Run the real-cluster tests; requires the native 
 
 .PHONY: oldest
 oldest: $(INSTALLED_DEV) ## Test with the oldest supported library versions
-	@$(BIN)/pytest -n 0 -m long tests/packaging/test_oldest.py
+	@$(BIN)/pytest -n 0 -m long tests/packaging/test_oldest_dependencies.py
 
 .PHONY: pythons
 pythons: $(INSTALLED_DEV) ## Test a fresh clone with each available Python version
-	@$(BIN)/pytest -n 0 -rs -m long tests/packaging/test_pythons.py
+	@$(BIN)/pytest -n 0 -rs -m long tests/packaging/test_python_versions.py
 
 .PHONY: lint
 lint: $(INSTALLED_DEV) ## Check style, format and types

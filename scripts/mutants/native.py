@@ -43,13 +43,13 @@ _DATABASE: Final = (
     *("tests/native/test_reads.py", _MODEL),
 )
 _RECORDS: Final = (
-    *("tests/native/test_merging.py", "tests/native/test_records.py"),
+    *("tests/native/test_merge.py", "tests/native/test_records.py"),
     *("tests/unit/test_presence.py", "tests/unit/test_hashtree.py"),
-    *("tests/unit/test_merged_batches.py", _MODEL),
+    *("tests/unit/test_batch_merge.py", _MODEL),
 )
 _REQUESTS: Final = (
     *(f"tests/native/test_{name}.py" for name in ("http", "reads", "creates")),
-    *("tests/http/test_independence.py", "tests/http/test_sessions.py", _MODEL),
+    *("tests/http/test_request_independence.py", "tests/http/test_sessions.py", _MODEL),
 )
 #: The tests of each source file, by its stem. Files that are not listed handle requests.
 TESTS: Final = {

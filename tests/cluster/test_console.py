@@ -16,7 +16,8 @@ from playwright.sync_api import Route, expect
 
 pytestmark = pytest.mark.cluster
 
-#: For a browser on a busy machine. ``tests/simulation/test_visible.py`` says how soon all is seen.
+#: Generous, for a browser on a busy machine. ``tests/simulation/test_fault_visibility.py`` checks
+#: how soon a fault is shown.
 SEEN_WITHIN_MS = 60_000
 expect.set_options(timeout=SEEN_WITHIN_MS)
 

@@ -22,7 +22,7 @@ from scripts.bench.results import Table, lines_of, write_to_docs
 from tests.simulation.checker.history import Kind
 from tests.simulation.cluster import DOCS, SimCluster, settings_of
 from tests.simulation.loop import Order, SimLoop
-from tests.simulation.test_ringchange import begin, changed
+from tests.simulation.test_rebalancing import begin, changed
 
 SIZES = ("1x9", "3x9", "4x25")
 #: Rounds that begin with a start are over by then, and so is the work that a load has left.

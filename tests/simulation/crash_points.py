@@ -38,7 +38,7 @@ from tests.simulation.convergence import converge, ended, fenced, level, settle
 from tests.simulation.histories import works
 from tests.simulation.run import simulate
 from tests.simulation.test_lifecycle import purged
-from tests.simulation.test_ringchange import begin, changed, phases
+from tests.simulation.test_rebalancing import begin, changed, phases
 
 #: Work that an operation leaves behind its answer is struck as well.
 _BEHIND_S = 0.02

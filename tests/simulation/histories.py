@@ -33,7 +33,7 @@ from tests.simulation.programs import Programs
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.strikes import OldDisks, Strikes, Words
-from tests.simulation.test_ringchange import begin, changed
+from tests.simulation.test_rebalancing import begin, changed
 
 #: Nodes that were away, or whose disk was struck, are rebuilt by then.
 _REBUILT_S = 60.0

@@ -19,7 +19,7 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import fenced, hints, unlevel, unshipped, wrong_books
 from tests.simulation.run import simulated
-from tests.simulation.test_ringchange import begin, changed
+from tests.simulation.test_rebalancing import begin, changed
 
 INTERVAL_S = 2.0
 #: There is no room for any hint.

@@ -33,8 +33,8 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
+from tests.simulation.test_rebalancing import FOUR, begin, changed
 from tests.simulation.test_regions import TWO
-from tests.simulation.test_ringchange import FOUR, begin, changed
 
 PATIENCE_S = 10.0
 #: Of each way between the command and a node. A backup takes a while by that.

@@ -16,7 +16,7 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import hints, settle
 from tests.simulation.run import simulated
 from tests.support.owners import Fate, virtually
-from tests.unit.test_delivery import A2, A4, SHARES, Region
+from tests.unit.test_hinted_handoff import A2, A4, SHARES, Region
 
 WINDOW_S = 5.0
 

@@ -23,7 +23,7 @@ from tests.simulation.convergence import fenced, settle
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_lifecycle import ending, purged
-from tests.simulation.test_ringchange import begin, phases
+from tests.simulation.test_rebalancing import begin, phases
 
 RACERS = 8
 ONE_WINNER = {"won": 1, "deleted": RACERS - 1}

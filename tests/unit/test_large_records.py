@@ -20,7 +20,7 @@ from kvnode.storage.keys import HINT_PREFIX, salvage_prefix
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.peers import pair
-from tests.unit import test_delivery, test_exchange, test_scrub, test_shipping
+from tests.unit import test_hinted_handoff, test_repair_exchange, test_scrub, test_shipping
 
 LATER_MS = 10**9
 CONTENT = Random(0).randbytes(CONTENT_BYTES_MAX)
@@ -144,7 +144,7 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
     """All are in one leaf or bucket: the first only here, the next on both sides, then there."""
     record, batches = large(expires_at_ms), []
     sides = [(record, None)] * 7 + [(record, record)] * 2 + [(None, record)] * 14
-    two = test_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))
+    two = test_repair_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))
     scans = watch_scans(two.here.replica), watch_scans(two.there.replica)
     for name in ("_push", "_pull"):
 
@@ -162,8 +162,8 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
 
 @virtually
 async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
-    monkeypatch.setattr(test_delivery, "MISSED", large())
-    region, target = test_delivery.Region(), test_delivery.A2
+    monkeypatch.setattr(test_hinted_handoff, "MISSED", large())
+    region, target = test_hinted_handoff.Region(), test_hinted_handoff.A2
     missed, scans = await region.miss(target, 8), watch_scans(region.replica)
     assert region.book.ids_in_partition(target, 0, b"", 100) == missed
     assert len([*salvage_prefix(region.replica._engine, HINT_PREFIX)]) == len(missed)

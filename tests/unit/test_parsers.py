@@ -1,7 +1,7 @@
 """Whatever bytes a parser of ours is given, it has a value for them or refuses them in its own way.
 
 The bytes are right ones with mistakes in them, and noise. Checksums are made to fit again: damage
-is found by them, a mistaken peer is not. ``test_stored_rows`` of the simulation is about rows.
+is found by them, a mistaken peer is not. ``test_corrupt_rows`` of the simulation is about rows.
 """
 
 import contextlib

@@ -13,22 +13,28 @@ from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.layout import Layout, Phase
 from kvnode.topology.ring import Ring
-from tests.simulation import test_moving, test_ringchange
+from tests.simulation import test_rebalancing, test_rebalancing_safety
 from tests.simulation.ablations import ablation, first_failing, instead
 
 _KNOWN = partial(
-    test_ringchange.test_delete_is_visible_across_a_network_partition_during_rebalancing,
+    test_rebalancing.test_delete_is_visible_across_a_network_partition_during_rebalancing,
     after_s=1.0,
 )
-_LAST = test_ringchange.test_write_stored_only_on_the_old_replica_reaches_the_new_one
-_SHOWN = test_ringchange.test_quorum_reads_are_monotonic_during_rebalancing
-_UNDER_WAY = test_moving.test_write_in_flight_during_a_phase_change_reaches_the_new_replica
-_UNHEARD = test_moving.test_old_replica_rejects_writes_from_an_outdated_coordinator
-_GIVEN = test_moving.test_old_replica_hands_over_the_only_copy_of_a_record_before_dropping_it
-_HINTED = partial(test_moving.test_hint_for_an_old_replica_is_sent_to_a_current_one, killed=False)
-_EMPTY = test_moving.test_no_node_is_rebuilt_from_a_still_empty_new_replica
-_ELECTED = test_moving.test_adding_a_replica_does_not_let_two_creates_win_the_same_key
-_OLD = test_ringchange.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
+_LAST = test_rebalancing.test_write_stored_only_on_the_old_replica_reaches_the_new_one
+_SHOWN = test_rebalancing.test_quorum_reads_are_monotonic_during_rebalancing
+_UNDER_WAY = (
+    test_rebalancing_safety.test_write_in_flight_during_a_phase_change_reaches_the_new_replica
+)
+_UNHEARD = test_rebalancing_safety.test_old_replica_rejects_writes_from_an_outdated_coordinator
+_GIVEN = (
+    test_rebalancing_safety.test_old_replica_hands_over_the_only_copy_of_a_record_before_dropping_it
+)
+_HINTED = partial(
+    test_rebalancing_safety.test_hint_for_an_old_replica_is_sent_to_a_current_one, killed=False
+)
+_EMPTY = test_rebalancing_safety.test_no_node_is_rebuilt_from_a_still_empty_new_replica
+_ELECTED = test_rebalancing_safety.test_adding_a_replica_does_not_let_two_creates_win_the_same_key
+_OLD = test_rebalancing.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
 
 
 @instead(Ring, "extra_acks", "I3", first_failing(_KNOWN))

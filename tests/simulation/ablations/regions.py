@@ -23,7 +23,7 @@ from kvnode.services.regions.shipping import Shipping
 from kvnode.services.removal.purge import Purge
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.rings import Rings
-from tests.simulation import test_partings, test_regions
+from tests.simulation import test_region_loss, test_regions
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_returns
 
@@ -174,11 +174,11 @@ def fenced_replicas_acknowledge_remote_writes(self, original, *what, vouched=Fal
     return original(self, *what, vouched=True)
 
 
-_CALM = test_partings.test_healthy_region_declared_gone_stops_serving_until_readmitted
-_WRONG = test_partings.test_wrongly_declaring_a_region_gone_resurrects_nothing
-_BACK = test_partings.test_lost_region_is_fully_rebuilt_when_it_returns
+_CALM = test_region_loss.test_healthy_region_declared_gone_stops_serving_until_readmitted
+_WRONG = test_region_loss.test_wrongly_declaring_a_region_gone_resurrects_nothing
+_BACK = test_region_loss.test_lost_region_is_fully_rebuilt_when_it_returns
 
-_WHATEVER = test_partings.test_region_declared_gone_resurrects_nothing_under_random_faults
+_WHATEVER = test_region_loss.test_region_declared_gone_resurrects_nothing_under_random_faults
 
 
 @ablation("I22.*know nothing", partial(_CALM, 0))

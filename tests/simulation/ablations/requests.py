@@ -44,18 +44,18 @@ from kvnode.topology.ring import ReplicaTarget
 from tests.simulation import (
     test_antientropy,
     test_handoff,
-    test_keys,
+    test_idempotency_keys,
     test_lifecycle,
     test_membership,
-    test_programs,
-    test_reading,
+    test_python_client,
+    test_reads,
+    test_rebalancing,
     test_regions,
-    test_ringchange,
 )
 from tests.simulation.ablations import ablation, first_failing, instead, played, without_comparing
 from tests.simulation.histories import random_history
 from tests.support.memory import MemoryEngine
-from tests.unit import test_silence
+from tests.unit import test_liveness
 
 
 @instead(Engine, "barrier", "I18: ", played(random_history, 0))
@@ -137,7 +137,7 @@ def hints_forgotten_at_restart(*_):
     MemoryEngine,
     "get",
     "DID NOT RAISE DocumentNotFound",
-    partial(test_reading.test_reads_never_return_data_that_is_not_durable, 0),
+    partial(test_reads.test_reads_never_return_data_that_is_not_durable, 0),
 )
 def reads_return_uncommitted_data(self, key):
     """A read returns data that is not durable yet."""
@@ -192,7 +192,9 @@ def keys_assumed_unused(patch):
     patch.setattr(KeyedCreates, "_is_key_unused_locally", lambda *_: True)
 
 
-_RACE = partial(test_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2)
+_RACE = partial(
+    test_idempotency_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2
+)
 
 
 @instead(
@@ -208,7 +210,9 @@ def fast_election_ignores_other_votes(self, original, pairs):
     FastElection,
     "start",
     "no durable vote",
-    first_failing(test_keys.test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create),
+    first_failing(
+        test_idempotency_keys.test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create
+    ),
 )
 def record_sent_before_the_vote_is_durable(self, original):
     """A power loss can erase the coordinator's vote, so a conflicting create may also win."""
@@ -220,7 +224,9 @@ def record_sent_before_the_vote_is_durable(self, original):
     KeyedCreates,
     "_create_after_failed_fast_election",
     "unavailable|I12: ",
-    first_failing(test_keys.test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost),
+    first_failing(
+        test_idempotency_keys.test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost
+    ),
 )
 async def failed_fast_election_reported_as_not_applied(self, *arguments):
     """Peers may have stored the record, but the client is told that nothing was written."""
@@ -232,7 +238,9 @@ async def failed_fast_election_reported_as_not_applied(self, *arguments):
     "cast",
     r"heard \['created', 'created'\]",
     first_failing(
-        partial(test_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2)
+        partial(
+            test_idempotency_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2
+        )
     ),
 )
 def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
@@ -245,7 +253,7 @@ def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
     Read,
     "_repair",
     "a majority of its replicas do not have it",
-    partial(test_reading.test_quorum_read_repairs_a_document_found_on_only_one_replica, 0),
+    partial(test_reads.test_quorum_read_repairs_a_document_found_on_only_one_replica, 0),
 )
 def stale_replicas_not_repaired(self, merged, *_, **__):
     """Reads report stale replicas as repaired without repairing them."""
@@ -266,9 +274,7 @@ def deadlines_not_enforced(self):
     """A request to an unresponsive node never times out."""
 
 
-@ablation(
-    "DID NOT RAISE Unavailable", partial(test_reading.test_corrupt_records_are_never_served, 0)
-)
+@ablation("DID NOT RAISE Unavailable", partial(test_reads.test_corrupt_records_are_never_served, 0))
 def record_checksums_not_verified(patch):
     """Record checksums are not verified."""
     for module in (kvnode.codec, kvnode.replica.replica):
@@ -277,7 +283,7 @@ def record_checksums_not_verified(patch):
 
 @ablation(
     "after 10 s still: .*'deleted'",
-    partial(test_reading.test_read_repair_updates_every_stale_replica_that_responded, 0),
+    partial(test_reads.test_read_repair_updates_every_stale_replica_that_responded, 0),
 )
 def read_repair_skips_matching_replicas(patch):
     """Read repair skips a replica that matched the first copy, although another had a newer one."""
@@ -316,7 +322,7 @@ def incarnations_not_counted(*arguments):
 @ablation(
     "assert",
     partial(
-        test_silence.test_local_process_pause_does_not_cause_peers_to_be_suspected,
+        test_liveness.test_local_process_pause_does_not_cause_peers_to_be_suspected,
         5.0,
         is_doubt=False,
     ),
@@ -346,7 +352,7 @@ def suspicions_not_refuted(self, incarnation, heartbeat):
     """A node does not refute a suspicion about itself."""
 
 
-healthy = first_failing(test_reading.test_next_request_sees_an_acknowledged_write)
+healthy = first_failing(test_reads.test_next_request_sees_an_acknowledged_write)
 
 
 @instead(ReadTally, "add_absent", "I29: not found", healthy)
@@ -369,9 +375,9 @@ def slow_replicas_not_awaited(self, _):
     return self.clock.monotonic_s()
 
 
-_LOST = test_programs.test_retried_create_with_lost_responses_stores_one_document
-_DEADLINE = test_programs.test_retries_stop_at_the_call_deadline
-_STANDS_IN = test_ringchange.test_newly_joined_node_acts_as_fallback_for_a_failed_node
+_LOST = test_python_client.test_retried_create_with_lost_responses_stores_one_document
+_DEADLINE = test_python_client.test_retries_stop_at_the_call_deadline
+_STANDS_IN = test_rebalancing.test_newly_joined_node_acts_as_fallback_for_a_failed_node
 _RETURNS = test_lifecycle.test_purge_is_postponed_if_an_absent_node_returns_during_the_vote
 
 
@@ -399,14 +405,14 @@ def stale_fallbacks_kept_after_layout_change(self, original, *new):
     self._fallbacks = before
 
 
-@instead(wire, "creating", "assert", partial(_LOST, 0, test_programs.CREATES["create_many"]))
+@instead(wire, "creating", "assert", partial(_LOST, 0, test_python_client.CREATES["create_many"]))
 def bulk_creates_without_generated_keys(original, document, *refused):
     """The client generates no idempotency keys for bulk creates, so a retry creates duplicates."""
     made = original(document, *refused)
     return {name: one for name, one in made.items() if document.key or "key" not in name}
 
 
-@ablation("assert", partial(_DEADLINE, 0, test_programs.CALLS["get_many"]))
+@ablation("assert", partial(_DEADLINE, 0, test_python_client.CALLS["get_many"]))
 def deadline_reset_by_each_retry(patch):
     """Each request of a bulk call gets the full timeout instead of the remaining time."""
     original = AsyncClient._send_with_retries

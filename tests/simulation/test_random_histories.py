@@ -1,6 +1,6 @@
 """Random histories of random clusters, judged by what clients saw and what disks hold.
 
-``STELE_SEEDS=1000 pytest tests/simulation/test_histories.py`` plays more of them.
+``STELE_SEEDS=1000 pytest tests/simulation/test_random_histories.py`` plays more of them.
 """
 
 import os

@@ -23,7 +23,7 @@ from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_partings import purged
+from tests.simulation.test_region_loss import purged
 from tests.simulation.test_regions import COMPARED
 
 FOUR = settings_of(spares=1, antientropy=AntiEntropySettings(interval_s=5.0))

@@ -8,7 +8,7 @@ from kvnode.security.listener import UNKNOWN_HOST
 from kvnode.views.rejections import Rejection
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_ringchange import changed
+from tests.simulation.test_rebalancing import changed
 
 
 @simulated(settings_of(nodes=4))

@@ -17,7 +17,7 @@ from kvnode.views.layout import CommitRequest, StagedChanges
 from kvnode.views.nodes import DrainState
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_ringchange import FOUR, changed, spare
+from tests.simulation.test_rebalancing import FOUR, changed, spare
 
 
 def layout_changes(cluster, name="a1"):

@@ -11,7 +11,13 @@ from kvnode.services.service import Work
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner, virtually
-from tests.unit import test_delivery, test_exchange, test_giving_away, test_scrub, test_shipping
+from tests.unit import (
+    test_hinted_handoff,
+    test_partition_transfer,
+    test_repair_exchange,
+    test_scrub,
+    test_shipping,
+)
 
 ID = DocumentId(bytes(16))
 LIVE = Record(Create(b"secret", 1, 0, b"c" * 32))
@@ -65,7 +71,7 @@ async def test_scrub_reports_an_unsupported_record_and_leaves_it_unchanged(monke
 async def test_anti_entropy_skips_an_unsupported_record(side):
     other = DocumentId(b"\x01" + bytes(15))
     records = (DELETED, LIVE) if side == "here" else (LIVE, DELETED)
-    two = test_exchange.Two({ID: records, other: (LIVE, None)})
+    two = test_repair_exchange.Two({ID: records, other: (LIVE, None)})
     is_kept = await plant(getattr(two, side), ID)
     assert (await two.compare()).complete == [0, 1]
     assert is_kept()
@@ -74,13 +80,15 @@ async def test_anti_entropy_skips_an_unsupported_record(side):
 
 @virtually
 async def test_unsupported_hint_is_kept_and_the_others_are_delivered():
-    region, target = test_delivery.Region(), test_delivery.A2
+    region, target = test_hinted_handoff.Region(), test_hinted_handoff.A2
     assert region.book.store_hint(target, ID, later(ID), lambda _: None)
     missed = await region.miss(target, 3)
     assert not region.book.store_hint(target, ID, encode(ID, LIVE), lambda _: None)
     await region.run(5.0)
     assert region.having(target, missed) == len(missed)
-    assert region.nodes[test_delivery.A1].disk.values[hint_key(target, ID)].endswith(later(ID))
+    assert (
+        region.nodes[test_hinted_handoff.A1].disk.values[hint_key(target, ID)].endswith(later(ID))
+    )
 
 
 @virtually
@@ -99,8 +107,8 @@ async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipp
 
 @virtually
 async def test_handover_skips_an_unsupported_record(monkeypatch):
-    monkeypatch.setattr(test_giving_away.transfer, "_HANDOVER_RECORDS_PER_RUN", 1)
-    leaver, partition = test_giving_away.Leaver(), test_giving_away.LOST[0]
+    monkeypatch.setattr(test_partition_transfer.transfer, "_HANDOVER_RECORDS_PER_RUN", 1)
+    leaver, partition = test_partition_transfer.Leaver(), test_partition_transfer.LOST[0]
     leaver.transfer._log.warning = leaver.transfer._log.info
     ids = [leaver.put(partition, number) for number in range(3)]
     is_kept = await plant(leaver.owner, ids[0])

@@ -19,7 +19,7 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.convergence import hints
 from tests.simulation.run import simulated
-from tests.simulation.test_ringchange import (
+from tests.simulation.test_rebalancing import (
     begin,
     begun,
     changed,

@@ -21,7 +21,7 @@ from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
 from kvnode.errors import ConfigError
-from kvnode.process import Program, run_program
+from kvnode.process import ProgramContext, run_program
 from kvnode.security.certificates import CHECK_INTERVAL_S
 from kvnode.streams import protect_standard_streams
 from kvnode.topology.rings import rings_of
@@ -109,7 +109,7 @@ def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -
     ]
 
 
-async def _run(arguments: argparse.Namespace, program: Program) -> None:
+async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
     file, log = arguments.cluster_file, program.log
     credentials = read_credentials(file, None, arguments.secret_file, log)
     host, certificates = _listen_host(arguments, credentials), credentials.certificates

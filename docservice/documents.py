@@ -49,7 +49,7 @@ from docservice.creation import (
     split_into_batches,
     with_canonical_content,
 )
-from docservice.events import DocumentEvents, Origin
+from docservice.events import DocumentEvents, GetLogFields
 from docservice.session import Session, SessionEntry, deleted_entry, live_entry
 from docservice.tenants import TenantStore
 from kvnode import native
@@ -71,7 +71,7 @@ from kvnode.store import (
     Done,
     EncodedRecords,
     Fetched,
-    OwnDisk,
+    LocalReplica,
     ReadOptions,
     Result,
     Stored,
@@ -95,7 +95,7 @@ from kvnode.tracing import CURRENT
 from kvnode.work import run_concurrently
 
 #: A document to create, with its request's session and log fields.
-_CreateItem = tuple[NewDocument, Session, Origin]
+_CreateItem = tuple[NewDocument, Session, GetLogFields]
 _new_document_of_item: Final = itemgetter(0)
 
 #: The tenant of clients without a token, and of documents that predate tenants.
@@ -189,7 +189,7 @@ class DocumentService:
     Args:
         secret: The cluster's secret. It is needed only for tenants other than the default one.
         counts: The metrics for the calls to the store.
-        own: This process's database, which ``read_local`` reads.
+        local_replica: This process's database, which ``read_local`` reads.
         events: Logs creates and deletes.
     """
 
@@ -203,12 +203,12 @@ class DocumentService:
         region: str,
         secret: bytes = b"",
         counts: CoordinatorMetrics | None = None,
-        own: OwnDisk | None = None,
+        local_replica: LocalReplica | None = None,
         events: DocumentEvents | None = None,
     ) -> None:
         self._store = TenantStore(store, clock, counts)
         #: The tenant's name, and the mask that is XORed with its ids to get the stored ids.
-        self.tenant, self.mask = DEFAULT_TENANT, bytes(DOCUMENT_ID_BYTES)
+        self.tenant, self.id_mask = DEFAULT_TENANT, bytes(DOCUMENT_ID_BYTES)
         self._tenant_services: dict[str, DocumentService] = {}
         self._clock = clock
         self._entropy = entropy
@@ -221,25 +221,25 @@ class DocumentService:
         #: The minimum time before a record can be purged, unless the document has a TTL.
         self.purge_delay_min_ms = max(self._retention_ms, self._clock_skew_ms)
         #: The two-byte hash of this region's name.
-        self.region = region_tag(region)
+        self.region_tag = region_tag(region)
         self._secret = secret
         #: The number of copies of each document.
         self.copies = replication.copies
         #: Converts a request's consistency level to quorum sizes.
-        self.quorums = partial(quorums_of, replication)
-        self.default_quorums = self.quorums()
+        self.resolve_quorums = partial(quorums_of, replication)
+        self.default_quorums = self.resolve_quorums()
         self._events = events
         self._wall_ms = clock.wall_ms
         self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
         self._build_records = select_record_builder()
-        self._local_replica = own if native.core is not None else None
+        self._local_replica = local_replica if native.core is not None else None
         self._local_read_histogram = (
             counts.local_quorum_histograms["read"][1] if counts is not None else None
         )
         self._native_read_live: Any = None
         self._native_record_in_session: Any = None
         if native.core is not None:
-            terms = self.region, self.purge_delay_min_ms
+            terms = self.region_tag, self.purge_delay_min_ms
             self._native_read_live = partial(native.core.read_live, Create, *terms, self.partitions)
             self._native_record_in_session = partial(native.core.note_shown, *terms)
 
@@ -259,7 +259,7 @@ class DocumentService:
             service = copy(self)
             service.tenant, service._tenant_services = tenant, {}  # noqa: SLF001 (a copy of this one)
             mask = mask_of_tenant(self._secret, tenant)
-            service.mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
+            service.id_mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
             service._store = self._store.for_tenant(tenant, mask)  # noqa: SLF001
             if len(self._tenant_services) >= _CACHED_TENANTS_MAX:
                 del self._tenant_services[next(iter(self._tenant_services))]
@@ -276,7 +276,7 @@ class DocumentService:
         options: WriteOptions,
         deadline_s: float,
         session: Session,
-        origin: Origin,
+        get_log_fields: GetLogFields,
         done: Done[Created | StoreError],
     ) -> None:
         """Create a document, and pass the result to ``done``. The store may batch it with others.
@@ -295,7 +295,7 @@ class DocumentService:
             )
         if not is_short_text(new):
             new = with_canonical_content(new)
-        creation = new, session, origin
+        creation = new, session, get_log_fields
         if type(new.content) is str:
             self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
         elif len(new.content) <= V1_CONTENT_BYTES_MAX:
@@ -312,7 +312,7 @@ class DocumentService:
         options: WriteOptions,
         deadline_s: float,
         session: Session,
-        origin: Origin = dict,
+        get_log_fields: GetLogFields = dict,
     ) -> Sequence[Created | StoreError]:
         """Create several documents for one client, and return a result or an error for each.
 
@@ -326,7 +326,7 @@ class DocumentService:
         batches = split_into_batches(wanted)
         writes = (
             self._create_batch(
-                [(wanted[index], session, origin) for index in batch], options, deadline_s
+                [(wanted[index], session, get_log_fields) for index in batch], options, deadline_s
             )
             for batch in batches
         )
@@ -381,9 +381,9 @@ class DocumentService:
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.rows:
-            known = session.known(self.id_of_key(new.key))
-            if known is not None and known.deleted and not self._may_be_purged(known):
-                return KeyDeleted(deleted_or_expired_message(known.until_ms, self._clock.wall_ms()))
+            entry = session.entry_for(self.id_of_key(new.key))
+            if entry is not None and entry.deleted and not self._may_be_purged(entry):
+                return KeyDeleted(deleted_or_expired_message(entry.until_ms, self._clock.wall_ms()))
         return None
 
     def _build_ids_and_records(self, wanted: list[NewDocument]) -> BuiltRecords:
@@ -404,7 +404,7 @@ class DocumentService:
             self.partitions,
             self._cluster_id,
             self.tenant,
-            self.mask,
+            self.id_mask,
         )
 
     def _finish_creates(
@@ -422,15 +422,17 @@ class DocumentService:
                 events = None
         else:
             results = list(map(_to_create_result, built, stored))
-        for (_, session, origin), (document_id, _), result in zip(
+        for (_, session, get_log_fields), (document_id, _), result in zip(
             creations, built, results, strict=True
         ):
             if isinstance(result, Created):
                 self._record_in_session(session, document_id, result.create, now_ms)
                 if events is not None and not result.replayed:
-                    events.created(self.tenant, document_id, result.create, result.stored, origin)
+                    events.created(
+                        self.tenant, document_id, result.create, result.stored, get_log_fields
+                    )
             elif isinstance(result, KeyDeleted):
-                session.note(document_id, self._deleted_entry(None))
+                session.add_entry(document_id, self._deleted_entry(None))
         return results
 
     async def rewrite_to_quorum(
@@ -455,18 +457,23 @@ class DocumentService:
         it returns None, nothing has changed, and the caller falls back to ``read``. A traced
         request always falls back, so that it gets its spans.
         """
-        own = self._local_replica
-        if own is None or options.quorum != 1 or options.each_region or CURRENT.get() is not None:
+        local_replica = self._local_replica
+        if (
+            local_replica is None
+            or options.quorum != 1
+            or options.each_region
+            or CURRENT.get() is not None
+        ):
             return None
-        database = own.database()
+        database = local_replica.database()
         if database is None:
             return None
         started_s = self._clock.monotonic_s()
-        wanted = document_id, session.noted, session.received
-        live = self._native_read_live(database, self.mask, self._wall_ms(), wanted)
-        if live is None or not own.can_read_locally(live[0]):
+        wanted = document_id, session.added_rows, session.received_rows
+        live = self._native_read_live(database, self.id_mask, self._wall_ms(), wanted)
+        if live is None or not local_replica.can_read_locally(live[0]):
             return None
-        _, create, session.noted = live
+        _, create, session.added_rows = live
         if self._local_read_histogram is not None:
             self._local_read_histogram.add(self._clock.monotonic_s() - started_s)
         return Found(create, Fetched(Record(create), 1, 1, self.copies))
@@ -478,20 +485,20 @@ class DocumentService:
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
-        known = session.known(document_id)
-        if known is not None and known.deleted and not self._may_be_purged(known):
-            raise DocumentDeleted(self._deleted_message(document_id, known.until_ms))
-        if known is not None:
-            options = msgspec.structs.replace(options, seen=known.seen_create)
+        entry = session.entry_for(document_id)
+        if entry is not None and entry.deleted and not self._may_be_purged(entry):
+            raise DocumentDeleted(self._deleted_message(document_id, entry.until_ms))
+        if entry is not None:
+            options = msgspec.structs.replace(options, seen=entry.seen_create)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
         except Unavailable as error:
-            if known is None or known.deleted or isinstance(error, ReadTimeout):
+            if entry is None or entry.deleted or isinstance(error, ReadTimeout):
                 raise
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
         record, acked, required = fetched.record, fetched.answered, fetched.required
-        if known is not None and known.is_newer_than(record) and not self._may_be_purged(known):
+        if entry is not None and entry.is_newer_than(record) and not self._may_be_purged(entry):
             # No replica has the document, and it cannot have been purged yet, so it must still be
             # in transit to them.
             raise SessionUnreachable(
@@ -500,10 +507,10 @@ class DocumentService:
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
-        forbidden = known is not None and create is not None and known.must_hide(create)
+        forbidden = entry is not None and create is not None and entry.must_hide(create)
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
             seen = self._deleted_entry(record)
-            session.note(document_id, seen)
+            session.add_entry(document_id, seen)
             reason = self._deleted_message(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         self._record_in_session(session, document_id, create, self._wall_ms())
@@ -516,7 +523,7 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         condition: Callable[[Create | None], bool] | None = None,
-        origin: Origin = dict,
+        get_log_fields: GetLogFields = dict,
         *,
         erase: bool = False,
     ) -> Stored:
@@ -538,13 +545,17 @@ class DocumentService:
             stored = Stored(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
-            session.note(document_id, self._deleted_entry(stored.record))
+            session.add_entry(document_id, self._deleted_entry(stored.record))
         if self._events is not None:
-            self._events.deleted(self.tenant, document_id, stored, origin, erased=erase)
+            self._events.deleted(self.tenant, document_id, stored, get_log_fields, erased=erase)
         return stored
 
     async def take(
-        self, document_id: DocumentId, deadline_s: float, session: Session, origin: Origin = dict
+        self,
+        document_id: DocumentId,
+        deadline_s: float,
+        session: Session,
+        get_log_fields: GetLogFields = dict,
     ) -> Found:
         """Read a document and erase it in one step, so that at most one caller gets it.
 
@@ -553,29 +564,31 @@ class DocumentService:
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         After WriteTimeout the document may be erased although nobody got it.
         """
-        known = session.known(document_id)
-        if known is not None and self._may_be_purged(known):
-            known = None
-        if known is not None and known.deleted:
-            raise DocumentDeleted(self._deleted_message(document_id, known.until_ms))
+        entry = session.entry_for(document_id)
+        if entry is not None and self._may_be_purged(entry):
+            entry = None
+        if entry is not None and entry.deleted:
+            raise DocumentDeleted(self._deleted_message(document_id, entry.until_ms))
         now_ms = self._wall_ms()
         erasure = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erased=True))
         taken = await self._store.take(document_id, erasure, deadline_s)
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
-            if known is not None:
+            if entry is not None:
                 raise SessionUnreachable(
                     "no replica has received the document yet", acked=acked, required=required
                 )
             raise DocumentNotFound(acked=acked, required=required)
         seen = self._deleted_entry(record)
-        session.note(document_id, seen)
+        session.add_entry(document_id, seen)
         if taken.create is None:
             reason = self._deleted_message(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
             stored = Stored(record, acked, required, taken.copies, 0)
-            self._events.deleted(self.tenant, document_id, stored, origin, erased=True, taken=True)
+            self._events.deleted(
+                self.tenant, document_id, stored, get_log_fields, erased=True, taken=True
+            )
         return Found(taken.create, Fetched(record, acked, required, taken.copies))
 
     async def _is_unused_future_id(
@@ -607,8 +620,8 @@ class DocumentService:
         majority = resolve_quorum("quorum", self.copies)
         required = max(options.quorum, majority)
         strict = msgspec.structs.replace(options, quorum=required, sloppy=False)
-        known = session.known(document_id)
-        if known is not None and known.deleted:
+        entry = session.entry_for(document_id)
+        if entry is not None and entry.deleted:
             # The session has seen the delete, but only the replicas have the document to compare.
             session = Session()
         try:
@@ -632,18 +645,20 @@ class DocumentService:
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
     ) -> None:
         if self._native_record_in_session is not None:
-            noted = self._native_record_in_session(
-                document_id, create, session.noted, session.received, now_ms
+            added_rows = self._native_record_in_session(
+                document_id, create, session.added_rows, session.received_rows, now_ms
             )
-            if noted is not None:
-                session.noted = noted
+            if added_rows is not None:
+                session.added_rows = added_rows
                 return
         limits = {"retention_ms": self._retention_ms, "clock_skew_ms": self._clock_skew_ms}
-        session.note(document_id, live_entry(create, region=self.region, now_ms=now_ms, **limits))
+        session.add_entry(
+            document_id, live_entry(create, region=self.region_tag, now_ms=now_ms, **limits)
+        )
 
     def _deleted_entry(self, record: Record | None) -> SessionEntry:
         now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms
-        return deleted_entry(record, region=self.region, now_ms=now_ms, clock_skew_ms=skew_ms)
+        return deleted_entry(record, region=self.region_tag, now_ms=now_ms, clock_skew_ms=skew_ms)
 
     def _deleted_message(self, document_id: DocumentId, until_ms: int) -> str:
         """Return the message for a deleted document, including when its key can be reused."""
@@ -651,9 +666,9 @@ class DocumentService:
             return "it was deleted, or has expired"
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
-    def _may_be_purged(self, known: SessionEntry) -> bool:
+    def _may_be_purged(self, entry: SessionEntry) -> bool:
         """Whether a session entry is so old that its document may already have been purged."""
-        return self._clock.wall_ms() > known.until_ms + self._clock_skew_ms
+        return self._clock.wall_ms() > entry.until_ms + self._clock_skew_ms
 
 
 def _to_create_result(built: tuple[DocumentId, Create], result: Result) -> Created | StoreError:

@@ -21,7 +21,7 @@ from kvnode.topology.ids import format_document_id
 
 #: Returns log fields that identify a request. It is called only if a line is written, and fields
 #: without a value are left out.
-Origin = Callable[[], Mapping[str, str | None]]
+GetLogFields = Callable[[], Mapping[str, str | None]]
 
 
 class DocumentEvents:
@@ -43,12 +43,17 @@ class DocumentEvents:
         return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 
     def created(
-        self, tenant: str, document_id: bytes, create: Create, acks: AckCounts, origin: Origin
+        self,
+        tenant: str,
+        document_id: bytes,
+        create: Create,
+        acks: AckCounts,
+        get_log_fields: GetLogFields,
     ) -> None:
         """Log an acknowledged create."""
         unlogged = self._create_log_sampler.admit(self._now_s())
         if unlogged is not None:
-            fields = _common_log_fields(tenant, document_id, acks, origin, unlogged)
+            fields = _common_log_fields(tenant, document_id, acks, get_log_fields, unlogged)
             self._log.info("document.created", **fields, **_size_and_expiry_fields(create))
 
     def deleted(
@@ -56,7 +61,7 @@ class DocumentEvents:
         tenant: str,
         document_id: bytes,
         stored: Stored,
-        origin: Origin,
+        get_log_fields: GetLogFields,
         *,
         erased: bool = False,
         taken: bool = False,
@@ -64,15 +69,15 @@ class DocumentEvents:
         """Log an acknowledged delete or take. Deletes of unknown documents are logged too."""
         unlogged = self._delete_log_sampler.admit(self._now_s())
         if unlogged is not None:
-            fields = _common_log_fields(tenant, document_id, stored, origin, unlogged)
+            fields = _common_log_fields(tenant, document_id, stored, get_log_fields, unlogged)
             fields |= {name: True for name, on in (("erased", erased), ("taken", taken)) if on}
             self._log.info("document.deleted", **fields)
 
 
 def _common_log_fields(
-    tenant: str, document_id: bytes, acks: AckCounts, origin: Origin, unlogged: int
+    tenant: str, document_id: bytes, acks: AckCounts, get_log_fields: GetLogFields, unlogged: int
 ) -> dict[str, object]:
-    optional = {**origin(), "tenant": tenant, "unlogged": unlogged}
+    optional = {**get_log_fields(), "tenant": tenant, "unlogged": unlogged}
     return {
         "document": format_document_id(document_id),
         "acks": acks.acked,

@@ -12,7 +12,7 @@ import msgspec
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, bytes_of
 from docservice.documents import Created, DocumentDeleted, DocumentNotFound, DocumentService
-from docservice.events import Origin
+from docservice.events import GetLogFields
 from docservice.session import Session
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 from kvnode.record import Create
@@ -47,7 +47,7 @@ def put(
     quorums: Quorums,
     deadline_s: float,
     session: Session,
-    origin: Origin,
+    get_log_fields: GetLogFields,
     done: Done[Created | Unchanged | StoreError],
 ) -> None:
     """Store a document under its key, and pass the result to the callback ``done``.
@@ -68,7 +68,7 @@ def put(
         else:
             done(result)
 
-    documents.create(new, quorums.write, deadline_s, session, origin, on_created)
+    documents.create(new, quorums.write, deadline_s, session, get_log_fields, on_created)
 
 
 async def _compare_with_stored(

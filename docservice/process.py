@@ -34,12 +34,12 @@ from kvnode.capacity.limits import (
     rejection_slots_within_file_limit,
 )
 from kvnode.errors import CannotStart
-from kvnode.process import SHUTDOWN_GRACE_S, Program
+from kvnode.process import SHUTDOWN_GRACE_S, ProgramContext
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
 from kvnode.security.tokens import Verifier
 from kvnode.services.jobs import Jobs
-from kvnode.store import DocumentStore, OwnDisk
+from kvnode.store import DocumentStore, LocalReplica
 from kvnode.system import SystemClock, SystemEntropy, tune_garbage_collector
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.rates import Traffic
@@ -61,7 +61,7 @@ class Process:
 
     def __init__(
         self,
-        program: Program,
+        program: ProgramContext,
         settings: ClusterSettings,
         secret: bytes,
         certificates: Certificates | None,
@@ -112,7 +112,7 @@ class Process:
         | None = None,
         directory: Path | None = None,
         counts: CoordinatorMetrics | None = None,
-        own: OwnDisk | None = None,
+        local_replica: LocalReplica | None = None,
     ) -> AsyncIterator[Listener]:
         """Serve the document and admin APIs inside a ``with`` block, then shut down gracefully.
 
@@ -123,7 +123,7 @@ class Process:
             drain, stop: See ``Signals.begin_serving``.
             pages: Returns a function that adds the console's routes, if the process has a console.
             directory: The data directory of the process, if it has one.
-            counts, own: See ``DocumentService``.
+            counts, local_replica: See ``DocumentService``.
         """
         settings, tracer, certificates = self.settings, traces.tracer, self.certificates
         async with (
@@ -151,7 +151,7 @@ class Process:
                 log=self.log,
                 authenticator=authenticator,
                 counts=counts,
-                own=own,
+                local_replica=local_replica,
             )
             self.registry.register(MetricCollector(partial(access_metrics, service)))
             listener = await serve_documents(

@@ -73,7 +73,7 @@ class _TokenBucket:
         return f"{self._rate_per_s:,g} {self._unit_name}"
 
 
-class Account:
+class QuotaAccount:
     """One tenant's remaining quota on this node."""
 
     __slots__ = (
@@ -126,11 +126,11 @@ class Quotas:
     def __init__(self, access: AccessRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
         #: An account lives as long as a token of its tenant is cached.
-        self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
+        self._accounts: WeakValueDictionary[str, QuotaAccount] = WeakValueDictionary()
         #: The usage of tenants, by metric label.
         self.usage = {DEFAULT_TENANT_LABEL: Usage(), OTHER_TENANTS_LABEL: Usage()}
 
-    def account(self, tenant: str) -> Account:
+    def account(self, tenant: str) -> QuotaAccount:
         """Return the tracker of a tenant's remaining quota, and create it if necessary."""
         account = self._accounts.get(tenant)
         if account is None:
@@ -138,7 +138,7 @@ class Quotas:
             if label not in self.usage and len(self.usage) >= TENANT_LABELS_MAX + 2:
                 label = OTHER_TENANTS_LABEL
             usage = self.usage.setdefault(label, Usage())
-            account = self._accounts[tenant] = Account(
+            account = self._accounts[tenant] = QuotaAccount(
                 self._access.quota(tenant), usage, self._clock
             )
         return account

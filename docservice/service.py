@@ -19,14 +19,14 @@ import msgspec
 from docservice.authentication import Authenticator
 from docservice.documents import DocumentService
 from docservice.events import DocumentEvents
-from docservice.quotas import Account, Quotas
-from docservice.session import Tokens
+from docservice.quotas import QuotaAccount, Quotas
+from docservice.session import SessionTokenCodec
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import RecentCache
 from kvnode.security.tokens import Grant, Scope
-from kvnode.store import DocumentStore, OwnDisk
+from kvnode.store import DocumentStore, LocalReplica
 from kvnode.topology.settings import ClusterSettings
 
 _CALLER_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -42,7 +42,7 @@ class Caller(msgspec.Struct, frozen=True):
 
     documents: DocumentService
     grant: Grant | None = None
-    account: Account | None = None
+    account: QuotaAccount | None = None
 
 
 class Service:
@@ -52,7 +52,7 @@ class Service:
         secret: The cluster's secret.
         authenticator: Checks tokens. Without it, every client is admitted to the default tenant.
         counts: The metrics that count the calls to the store.
-        own: This process's database, for the fast path of local reads.
+        local_replica: This process's database, for the fast path of local reads.
     """
 
     def __init__(
@@ -67,16 +67,16 @@ class Service:
         log: Log,
         authenticator: Authenticator | None = None,
         counts: CoordinatorMetrics | None = None,
-        own: OwnDisk | None = None,
+        local_replica: LocalReplica | None = None,
     ) -> None:
         self.region = region
         self.settings = settings
         #: This process's replica, if it has one.
-        self.own = own
+        self.local_replica = local_replica
         #: The metrics of calls to the store, if they are collected.
         self.counts = counts
         #: Encodes and decodes session tokens.
-        self.sessions = Tokens(secret)
+        self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
         self._wall_ms = clock.wall_ms
@@ -89,12 +89,12 @@ class Service:
             region=region,
             secret=secret,
             counts=counts,
-            own=own,
+            local_replica=local_replica,
             events=DocumentEvents(log, clock, settings.log.documents_per_s),
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
-        self.anonymous = Caller(self.documents) if authenticator is None else None
-        self._callers_by_token: RecentCache[tuple[Caller, Grant, Account]] = RecentCache(
+        self.anonymous_caller = Caller(self.documents) if authenticator is None else None
+        self._callers_by_token: RecentCache[tuple[Caller, Grant, QuotaAccount]] = RecentCache(
             _CALLER_CACHE_BYTES_MAX
         )
         if authenticator is not None:
@@ -112,8 +112,8 @@ class Service:
             scope: None if the adapter calls ``require`` later, for each operation.
             address: Returns the client's address. It is called only for a token that is not cached.
         """
-        if self.anonymous is not None:
-            return self.anonymous
+        if self.anonymous_caller is not None:
+            return self.anonymous_caller
         cached = self._callers_by_token.get(token)
         if cached is None or cached[1].expires_s * 1000 <= self._wall_ms():
             cached = self._authenticate(token, address())
@@ -128,13 +128,13 @@ class Service:
         if self.authenticator is not None and caller.grant is not None:
             self.authenticator.require(caller.grant, scope)
 
-    def _authenticate(self, token: str, address: str) -> tuple[Caller, Grant, Account]:
+    def _authenticate(self, token: str, address: str) -> tuple[Caller, Grant, QuotaAccount]:
         assert self.authenticator is not None
         assert self.quotas is not None
         grant = self.authenticator.grant(token, address)
         account = self.quotas.account(grant.tenant)
         cached = Caller(self.documents.for_tenant(grant.tenant), grant, account), grant, account
-        self._callers_by_token.keep(token, cached, len(token) + _CACHED_CALLER_BYTES)
+        self._callers_by_token.put(token, cached, len(token) + _CACHED_CALLER_BYTES)
         return cached
 
     def _evict_callers(self) -> None:

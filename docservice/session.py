@@ -48,7 +48,7 @@ TAG_BYTES: Final = 16
 _KEY_DERIVATION_LABEL: Final = b"stele session token"
 _SHA256_BLOCK_BYTES: Final = 64
 _UINT32_SECONDS_MAX: Final = 2**32 - 1
-#: The id, deleted, region, seen_s, until_ms, created_at_ms and the first bytes of the checksum.
+#: The id, deleted, region, observed_at_s, until_ms, created_at_ms and the checksum prefix.
 _ENTRY_ROW: Final = Struct(">16s?2sIQQ3s")
 _ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_ROW.size
 _ALL_BUT_ONE_ROW_BYTES: Final = _ROWS_BYTES_MAX - _ENTRY_ROW.size
@@ -65,13 +65,13 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     #: The region in which it was seen, as ``kvnode.record.region_tag``.
     region: bytes
     #: When it was seen, in seconds since 1970.
-    seen_s: int
+    observed_at_s: int
     #: For a live document, the time before which it can't be purged. For a deleted document, a
     #: cutoff: only a document with the same id that was created later counts as new.
     until_ms: int
     #: This and the next field identify a live document; see ``kvnode.record.SeenCreate``.
     created_at_ms: int = 0
-    checksum_prefix: bytes = bytes(SeenCreate.HEAD_BYTES)
+    checksum_prefix: bytes = bytes(SeenCreate.CHECKSUM_PREFIX_BYTES)
 
     @property
     def seen_create(self) -> SeenCreate | None:
@@ -100,7 +100,7 @@ def live_entry(
     until_ms = create.created_at_ms + max(retention_ms, clock_skew_ms)
     if create.expires_at_ms != NEVER_MS:
         until_ms = min(until_ms, create.expires_at_ms)
-    head = create.checksum[: SeenCreate.HEAD_BYTES]
+    head = create.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
     return SessionEntry(
         False, region, _to_uint32_seconds(now_ms), until_ms, create.created_at_ms, head
     )
@@ -124,7 +124,7 @@ def deleted_entry(
     return SessionEntry(True, region, _to_uint32_seconds(now_ms), until_ms)
 
 
-def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
+def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     """Merge two session entries for the same document. The result is independent of their order."""
     for entry, other in ((a, b), (b, a)):
         if entry.created_at_ms > other.until_ms:
@@ -147,46 +147,48 @@ class Session(msgspec.Struct, gc=False, eq=False):
     """
 
     #: The encoded entries from the client's token, newest first.
-    received: bytes = b""
+    received_rows: bytes = b""
     #: The encoded entries for this request's results, newest first ("noted" in the native core).
-    noted: bytes = b""
+    added_rows: bytes = b""
 
-    def known(self, document_id: bytes) -> SessionEntry | None:
+    def entry_for(self, document_id: bytes) -> SessionEntry | None:
         """Return the session's entry for a document, or None if it has none."""
-        for rows in (self.noted, self.received):
+        for rows in (self.added_rows, self.received_rows):
             if rows and (at := _find_row(rows, document_id)) >= 0:
                 return _unpack_entry(rows, at)
         return None
 
-    def note(self, document_id: bytes, known: SessionEntry) -> None:
+    def add_entry(self, document_id: bytes, entry: SessionEntry) -> None:
         """Record whether a document is live or deleted, for the session token of the response."""
-        before = self.known(document_id)
+        before = self.entry_for(document_id)
         if before is not None:
-            known = join(before, known)
-        row, rest = _pack_entry(document_id, known), self.noted
-        self.noted = row + _without_row(rest, document_id)[:_ALL_BUT_ONE_ROW_BYTES] if rest else row
+            entry = merge_entries(before, entry)
+        row, rest = _pack_entry(document_id, entry), self.added_rows
+        self.added_rows = (
+            row + _without_row(rest, document_id)[:_ALL_BUT_ONE_ROW_BYTES] if rest else row
+        )
 
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
         entries: dict[bytes, SessionEntry] = {}
-        for rows in (self.received, other.received):
+        for rows in (self.received_rows, other.received_rows):
             for at in range(0, len(rows), _ENTRY_ROW.size):
-                document_id, known = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
+                document_id, entry = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
                 before = entries.get(document_id)
-                entries[document_id] = known if before is None else join(before, known)
-        newest = sorted(entries.items(), key=lambda item: (-item[1].seen_s, item[0]))
-        self.received = b"".join(_pack_entry(*item) for item in newest)
+                entries[document_id] = entry if before is None else merge_entries(before, entry)
+        newest = sorted(entries.items(), key=lambda item: (-item[1].observed_at_s, item[0]))
+        self.received_rows = b"".join(_pack_entry(*item) for item in newest)
 
     @property
     def rows(self) -> bytes:
         """The encoded entries for the response's session token, newest first, up to ENTRIES_MAX."""
-        rows, noted = self.received, self.noted
-        for at in range(0, len(noted), _ENTRY_ROW.size):
-            rows = _without_row(rows, noted[at : at + DOCUMENT_ID_BYTES])
-        return (noted + rows)[:_ROWS_BYTES_MAX]
+        rows, added_rows = self.received_rows, self.added_rows
+        for at in range(0, len(added_rows), _ENTRY_ROW.size):
+            rows = _without_row(rows, added_rows[at : at + DOCUMENT_ID_BYTES])
+        return (added_rows + rows)[:_ROWS_BYTES_MAX]
 
 
-class Tokens:
+class SessionTokenCodec:
     """Encodes and decodes session tokens, with a key derived from the cluster's secret."""
 
     def __init__(self, secret: bytes) -> None:
@@ -200,7 +202,7 @@ class Tokens:
     def write(self, session: Session) -> str:
         """Encode a session as a token."""
         if self._native_codec is not None:
-            token: str = self._native_codec.write(session.noted, session.received)
+            token: str = self._native_codec.write(session.added_rows, session.received_rows)
             return token
         body = MAGIC + session.rows
         return b2a_base64(body + self._hmac_tag(body), newline=False).decode()
@@ -243,8 +245,8 @@ class Tokens:
         return outer.digest()[:TAG_BYTES]
 
 
-def _recency_key(known: SessionEntry) -> tuple[int, int, bytes]:
-    return -known.seen_s, known.until_ms, known.region
+def _recency_key(entry: SessionEntry) -> tuple[int, int, bytes]:
+    return -entry.observed_at_s, entry.until_ms, entry.region
 
 
 def _find_row(rows: bytes, document_id: bytes) -> int:
@@ -260,15 +262,15 @@ def _without_row(rows: bytes, document_id: bytes) -> bytes:
     return rows[:at] + rows[at + _ENTRY_ROW.size :] if at >= 0 else rows
 
 
-def _pack_entry(document_id: bytes, known: SessionEntry) -> bytes:
+def _pack_entry(document_id: bytes, entry: SessionEntry) -> bytes:
     return _ENTRY_ROW.pack(
         document_id,
-        known.deleted,
-        known.region,
-        known.seen_s,
-        known.until_ms,
-        known.created_at_ms,
-        known.checksum_prefix,
+        entry.deleted,
+        entry.region,
+        entry.observed_at_s,
+        entry.until_ms,
+        entry.created_at_ms,
+        entry.checksum_prefix,
     )
 
 

@@ -159,16 +159,16 @@ class TenantStore:
         assert request is not None, "a span can only be started within a traced request"
         span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
         if self._tenant:
-            span.note(tenant=self._tenant)
+            span.set_attributes(tenant=self._tenant)
         if options is None:
             return span
         if isinstance(options, ReadOptions):
-            span.note(read_quorum=options.quorum, session=options.seen is not None)
+            span.set_attributes(read_quorum=options.quorum, session=options.seen is not None)
         else:
-            span.note(write_quorum=options.quorum)
+            span.set_attributes(write_quorum=options.quorum)
             if name == "create":
-                span.note(keyed=options.keyed)
-        span.note(sloppy=options.sloppy, each_region=options.each_region)
+                span.set_attributes(keyed=options.keyed)
+        span.set_attributes(sloppy=options.sloppy, each_region=options.each_region)
         return span
 
 
@@ -187,18 +187,18 @@ def _end_span(span: OpenSpan, result: object) -> None:
     error_code = ""
     match result:
         case Stored():
-            span.note(acked=result.acked, required=result.required)
-            span.note(copies=result.copies, hints=result.hints)
+            span.set_attributes(acked=result.acked, required=result.required)
+            span.set_attributes(copies=result.copies, hints=result.hints)
         case Fetched():
-            span.note(answered=result.answered, required=result.required)
-            span.note(copies=result.copies, found=result.record is not None)
+            span.set_attributes(answered=result.answered, required=result.required)
+            span.set_attributes(copies=result.copies, found=result.record is not None)
         case Taken():
-            span.note(acked=result.acked, required=result.required)
-            span.note(copies=result.copies, won=result.create is not None)
+            span.set_attributes(acked=result.acked, required=result.required)
+            span.set_attributes(copies=result.copies, won=result.create is not None)
         case StoreError():
-            span.note(code=result.code, outcome=result.outcome)
+            span.set_attributes(code=result.code, outcome=result.outcome)
             if isinstance(result, Unavailable):
-                span.note(acked=result.acked, required=result.required)
+                span.set_attributes(acked=result.acked, required=result.required)
             error_code = result.code if result.retryable else ""
         case _:
             error_code = "abandoned"

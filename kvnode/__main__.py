@@ -26,7 +26,7 @@ from kvnode.config.nodefile import sole_credentials_name
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
-from kvnode.process import Program, run_program
+from kvnode.process import ProgramContext, run_program
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, Coalescing
 from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
@@ -83,7 +83,7 @@ def _open_engine(
     Raises CannotStart.
     """
 
-    def failed(error: BaseException) -> None:
+    def on_write_failure(error: BaseException) -> None:
         if isinstance(error, ClosedWhileDiskFull):
             # Services that wait for a commit would never finish.
             log.info("node.stopped", detail="the disk is full; unacknowledged writes are dropped")
@@ -102,7 +102,7 @@ def _open_engine(
             log.error("engine.failed", detail=detail)
             os._exit(1)
 
-    def make_room() -> None:
+    def release_ballast() -> None:
         log.warning("disk.filled", detail="a write ran out of space; releasing the ballast file")
         try:
             disk.release()
@@ -112,7 +112,7 @@ def _open_engine(
                 f"cannot be deleted: {error}"
             ) from error
 
-    def space_changed(is_out: bool) -> None:
+    def on_disk_full_changed(is_out: bool) -> None:
         disk.is_out_of_space = is_out
         if is_out:
             detail = f"this node only serves reads until space is freed for {directory}"
@@ -125,21 +125,21 @@ def _open_engine(
     except CannotStart as error:
         if not is_disk_full_error(error):
             raise
-        make_room()
+        release_ballast()
         _recover(directory, identity, storage, log)
     return LevelDBEngine(
         directory,
         asyncio.get_running_loop(),
         fsync=storage.fsync,
-        failed=failed,
-        make_room=make_room,
-        space_changed=space_changed,
+        failed=on_write_failure,
+        make_room=release_ballast,
+        space_changed=on_disk_full_changed,
     )
 
 
 def _recover(directory: Path, identity: Identity, storage: StorageSettings, log: Log) -> None:
     """Recover from a crash, or replace a corrupt database. Raises CannotStart."""
-    _check_last_crash(directory, log)
+    _check_tables_after_crash(directory, log)
     for cut in truncate_torn_writes(directory, synced=storage.fsync == "always"):
         detail = f"a write was in flight when this node last stopped; truncated {cut}"
         log.warning("database.mended", detail=detail)
@@ -153,7 +153,7 @@ def _recover(directory: Path, identity: Identity, storage: StorageSettings, log:
         log.error("database.replaced", reason=replaced.reason, detail=detail)
 
 
-def _check_last_crash(directory: Path, log: Log) -> None:
+def _check_tables_after_crash(directory: Path, log: Log) -> None:
     """Check all tables if the previous process was killed by SIGBUS.
 
     Raises CannotStart.
@@ -230,7 +230,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
     )
 
 
-async def _run(arguments: argparse.Namespace, program: Program) -> None:
+async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
     if not arguments.node:
         raise ConfigError(
             f"{arguments.cluster_file} is not a node file. Specify the node with --node."
@@ -258,7 +258,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             node.access,
             traces,
             region=node.region,
-            host=node.listen,
+            host=node.listen_host,
             ports=(node.own.http_port, node.own.ops_port),
             checks=partial(run_checks, node),
             routes=routes(node, given.settings),
@@ -271,7 +271,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             ),
             directory=arguments.directory,
             counts=calls,
-            own=node.coordinator,
+            local_replica=node.coordinator,
         ) as data:
             draining = node.background.drain
             draining.request_counts = lambda: (int(process.traffic().requests), data.in_flight)

@@ -106,7 +106,7 @@ class KeyReused(StoreError):
     code = "key-reused"
 
 
-class Contested(StoreError):
+class VoteNotGranted(StoreError):
     """A replica did not vote for this request body in the election for its idempotency key."""
 
     code = "contested"

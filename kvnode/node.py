@@ -131,7 +131,7 @@ class Node:
         self.rings = rings.copy()
         self._secret = secret
         self.certificates = certificates
-        self.listen = listen or own.host
+        self.listen_host = listen or own.host
         self._release = release
         self._coalescing = coalescing
         self._engine = engine
@@ -199,7 +199,7 @@ class Node:
         await self._fence_if_database_replaced()
         self.dismissal.check_replaced()
         self._started_at_s = self.clock.monotonic_s()
-        await self.transport.listen(self.listen, self.own.rpc_port)
+        await self.transport.listen(self.listen_host, self.own.rpc_port)
         self.transport.dial_all()
         services: list[Service] = [
             self.gossip,
@@ -417,7 +417,7 @@ class Node:
         )
 
     def _allow_writes(self, allowed: bool) -> None:
-        self.coordinator.writes.is_member = allowed and not self.dismissal.reason
+        self.coordinator.writes.may_coordinate = allowed and not self.dismissal.reason
 
     def _connect_to_new_node(self, newcomer: NodeSettings) -> None:
         self.rings.region_of.setdefault(newcomer.node_id, newcomer.region)

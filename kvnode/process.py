@@ -110,7 +110,7 @@ class Signals:
             self._file.reopen()
 
 
-class Program(NamedTuple):
+class ProgramContext(NamedTuple):
     """The log and the signal handling that ``run_program`` passes to a server."""
 
     log: Log
@@ -122,7 +122,7 @@ class Program(NamedTuple):
 def run_program(
     kind: str,
     name: str,
-    serve: Callable[[Program], Coroutine[Any, Any, None]],
+    serve: Callable[[ProgramContext], Coroutine[Any, Any, None]],
     *,
     refusal: type[Exception],
 ) -> int:
@@ -138,11 +138,11 @@ def run_program(
     log = process_log(events.append, file, **{kind: name})
     stopped, refused, failed = f"{kind}.stopped", f"{kind}.refused", f"{kind}.failed"
 
-    def end(signal_name: str) -> None:
+    def exit_during_startup(signal_name: str) -> None:
         log.info(stopped, detail=f"{signal_name} arrived during start-up")
         exit_immediately(0)
 
-    program = Program(log, events, Signals(log, file, end))
+    program = ProgramContext(log, events, Signals(log, file, exit_during_startup))
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(serve(program))

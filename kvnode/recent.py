@@ -30,10 +30,10 @@ class RecentCache(Generic[T]):
             entry = self._old_generation.get(key)
             if entry is None:
                 return None
-            self.keep(key, *entry)
+            self.put(key, *entry)
         return entry[0]
 
-    def keep(self, key: Hashable, value: T, size_bytes: int) -> None:
+    def put(self, key: Hashable, value: T, size_bytes: int) -> None:
         self._old_generation.pop(key, None)
         entry = self._new_generation.pop(key, None)
         if entry is not None:

@@ -97,7 +97,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 class SeenCreate(msgspec.Struct, frozen=True, gc=False):
     """Identifies the version of a document that a client has read, to detect stale later reads."""
 
-    HEAD_BYTES: ClassVar[int] = 3
+    CHECKSUM_PREFIX_BYTES: ClassVar[int] = 3
 
     created_at_ms: int
     #: A prefix of the checksum. It matters only if an idempotency key was used with two bodies in
@@ -120,7 +120,7 @@ class SeenCreate(msgspec.Struct, frozen=True, gc=False):
         create = record.create
         if create.created_at_ms != self.created_at_ms:
             return create.created_at_ms < self.created_at_ms
-        return create.checksum[: self.HEAD_BYTES] <= self.checksum_prefix
+        return create.checksum[: self.CHECKSUM_PREFIX_BYTES] <= self.checksum_prefix
 
 
 def region_tag(region: str) -> bytes:

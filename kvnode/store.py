@@ -41,7 +41,8 @@ class ReadOptions(msgspec.Struct, frozen=True):
     #: The create that the caller has already seen. An older state is returned only if all replicas
     #: agree on it.
     seen: SeenCreate | None = None
-    #: The peer request that a failed ``OwnDisk.confirm`` has already sent. This read reuses it.
+    #: The peer request that a failed ``LocalReplica.confirm_with_peer`` has already sent. This
+    #: read reuses it.
     sent_confirmation: object = None
 
 
@@ -195,7 +196,7 @@ def single_result_or_raise(results: Sequence[Result]) -> Stored:
     return result
 
 
-class Counts(msgspec.Struct):
+class CoordinatorCounts(msgspec.Struct):
     """Counters of a node's coordinator, since the node started."""
 
     #: Reads that sent a second request because the first one was slow.
@@ -245,7 +246,7 @@ def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
 OnConfirmed = Callable[[ReadOptions | None], None]
 
 
-class OwnDisk(Protocol):
+class LocalReplica(Protocol):
     """Direct access to the replica in this process, for the fast path of reads."""
 
     def database(self) -> object | None:
@@ -254,7 +255,7 @@ class OwnDisk(Protocol):
     def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition without consulting others."""
 
-    def confirm(
+    def confirm_with_peer(
         self,
         partition: PartitionId,
         document_id: bytes,

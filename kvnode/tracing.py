@@ -51,10 +51,10 @@ _OUTBOX_CONTEXTS_BYTES_MAX: Final = 48 * 1024
 _CLOCK_OFFSET_TOLERANCE_US: Final = 2000
 
 #: The value of a span's attribute.
-Value = str | int | float | bool
+AttributeValue = str | int | float | bool
 Kind = Literal["server", "client", "internal"]
 #: The name of the attribute that is used to find a document's traces.
-DOCUMENT: Final = "document"
+DOCUMENT_ID_ATTRIBUTE: Final = "document"
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -71,13 +71,15 @@ class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     #: The start, as Unix time in microseconds.
     started_us: int
     duration_us: int
-    attributes: tuple[tuple[str, Value], ...]
+    attributes: tuple[tuple[str, AttributeValue], ...]
     #: The code of an error; empty if nothing failed.
     error: str
 
     @property
-    def document(self) -> Value | None:
-        return next((value for name, value in self.attributes if name == DOCUMENT), None)
+    def document(self) -> AttributeValue | None:
+        return next(
+            (value for name, value in self.attributes if name == DOCUMENT_ID_ATTRIBUTE), None
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -89,11 +91,11 @@ class OpenSpan:
     context: bytes
     parent_id: bytes
     #: The wall time at which the monotonic clock read 0.
-    epoch_us: int
+    wall_clock_offset_us: int
     #: May be replaced by a better name until the span ends.
     name: str
     kind: Kind
-    attributes: dict[str, Value]
+    attributes: dict[str, AttributeValue]
     started_s: float
     is_ended: bool = False
 
@@ -105,14 +107,14 @@ class OpenSpan:
     def span_id(self) -> bytes:
         return self.context[TRACE_ID_BYTES:]
 
-    def child(self, name: str, kind: Kind = "internal", **attributes: Value) -> "OpenSpan":
+    def child(self, name: str, kind: Kind = "internal", **attributes: AttributeValue) -> "OpenSpan":
         """Start a child span on this node. It may outlive its parent."""
         tracer = self.tracer
         context = self.trace_id + tracer.entropy.random_bytes(SPAN_ID_BYTES)
-        arguments = self.epoch_us, name, kind, attributes, tracer.clock.monotonic_s()
+        arguments = self.wall_clock_offset_us, name, kind, attributes, tracer.clock.monotonic_s()
         return OpenSpan(tracer, context, self.span_id, *arguments)
 
-    def note(self, **attributes: Value) -> None:
+    def set_attributes(self, **attributes: AttributeValue) -> None:
         self.attributes |= attributes
 
     def end(self, error: str = "", *, seconds: float | None = None) -> None:
@@ -134,7 +136,7 @@ class OpenSpan:
             self.name,
             self.kind,
             self.tracer.node,
-            self.epoch_us + round(self.started_s * 1e6),
+            self.wall_clock_offset_us + round(self.started_s * 1e6),
             max(0, round(seconds * 1e6)),
             tuple(self.attributes.items()),
             error,
@@ -221,10 +223,10 @@ class Tracer:
         """
         trace_id = parent[:TRACE_ID_BYTES] or trace_id or self.entropy.random_bytes(TRACE_ID_BYTES)
         context = trace_id + self.entropy.random_bytes(SPAN_ID_BYTES)
-        epoch_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
-        if not 0 <= self._wall_clock_offset_us - epoch_us <= _CLOCK_OFFSET_TOLERANCE_US:
+        wall_clock_offset_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
+        if not 0 <= self._wall_clock_offset_us - wall_clock_offset_us <= _CLOCK_OFFSET_TOLERANCE_US:
             # The wall clock is rounded down, so the largest offset is the most accurate.
-            self._wall_clock_offset_us = epoch_us
+            self._wall_clock_offset_us = wall_clock_offset_us
         began_s = self.clock.monotonic_s() if started_s is None else started_s
         parent_id = parent[TRACE_ID_BYTES:]
         return OpenSpan(
@@ -310,7 +312,7 @@ class TraceStore:
 #: The limit on spans in a response to TRACES. More would not fit in a frame.
 RESPONSE_SPANS_MAX: Final = 1000
 #: The limit on trace ids in one TRACES request.
-TRACES_MAX: Final = 200
+TRACE_IDS_PER_REQUEST_MAX: Final = 200
 
 
 def spans_for_request(tracer: Tracer, fields: list[Any]) -> list[Span]:
@@ -322,8 +324,12 @@ def spans_for_request(tracer: Tracer, fields: list[Any]) -> list[Span]:
     trace_ids, document_id = fields
     if not (isinstance(document_id, bytes) and isinstance(trace_ids, list)):
         raise TypeError("a TRACES request must have a list of trace ids and a document id")
-    if len(trace_ids) > TRACES_MAX or not all(isinstance(item, bytes) for item in trace_ids):
-        raise TypeError(f"a TRACES request must have at most {TRACES_MAX} trace ids, as bytes")
+    if len(trace_ids) > TRACE_IDS_PER_REQUEST_MAX or not all(
+        isinstance(item, bytes) for item in trace_ids
+    ):
+        raise TypeError(
+            f"a TRACES request must have at most {TRACE_IDS_PER_REQUEST_MAX} trace ids, as bytes"
+        )
     found = [tracer.store.trace(trace_id) for trace_id in trace_ids]
     if document_id:
         found += tracer.store.traces_of_document(format_document_id(document_id))

@@ -16,7 +16,7 @@ import msgspec
 T = TypeVar("T")
 
 
-class Work(msgspec.Struct, Generic[T], eq=False):
+class SuspendedCoroutine(msgspec.Struct, Generic[T], eq=False):
     """A coroutine that runs without an asyncio task, and is suspended on a future."""
 
     coroutine: Coroutine[Any, Any, T]
@@ -41,7 +41,9 @@ class Work(msgspec.Struct, Generic[T], eq=False):
             self.awaited.add_done_callback(self.resume, context=self.context)
 
 
-def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -> Work[T] | None:
+def start(
+    coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]
+) -> SuspendedCoroutine[T] | None:
     """Run a coroutine until it has to wait. Returns None if it has finished by then.
 
     Args:
@@ -58,7 +60,7 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
         if not isinstance(error, asyncio.CancelledError):
             raise
     else:
-        work = Work(coroutine, done, context, awaited)
+        work = SuspendedCoroutine(coroutine, done, context, awaited)
         awaited.add_done_callback(work.resume, context=context)
         return work
     return None
@@ -85,17 +87,17 @@ async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequ
     their own exceptions.
     """
     results: dict[int, T] = {}
-    works: list[Work[T] | None] = []
+    works: list[SuspendedCoroutine[T] | None] = []
     all_done: asyncio.Future[None] | None = None
 
-    def end(index: int, result: T | None) -> None:
+    def on_result(index: int, result: T | None) -> None:
         results[index] = cast("T", result)
         if all_done is not None and len(results) == len(works) and not all_done.done():
             all_done.set_result(None)
 
     try:
         for index, coroutine in enumerate(coroutines):
-            works.append(start(coroutine, partial(end, index)))
+            works.append(start(coroutine, partial(on_result, index)))
         if len(results) < len(works):
             all_done = asyncio.get_running_loop().create_future()
             await all_done

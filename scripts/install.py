@@ -18,9 +18,9 @@ EXTRAS = ("otel", "s3")
 #: The core may need a newer glibc than this host has. Stele then works without it.
 _WARN = """
 import sys
-from kvnode.native import WITHOUT_CORE
-if WITHOUT_CORE:
-    print("stele.pyz: warning:", WITHOUT_CORE, file=sys.stderr)
+from kvnode.native import NO_CORE_WARNING
+if NO_CORE_WARNING:
+    print("stele.pyz: warning:", NO_CORE_WARNING, file=sys.stderr)
 """
 
 

@@ -47,7 +47,7 @@ from docservice.http.headers import (
     timeout_ms,
 )
 from docservice.http.objects import ObjectApi
-from docservice.http.pages import Pages
+from docservice.http.pages import DocsPages
 from docservice.http.problems import method_not_allowed, rejection
 from docservice.http.replies import (
     BULK,
@@ -80,7 +80,7 @@ _QUERY_CACHE_SIZE: Final = 256
 CallerOrError = Caller | Exception | None
 
 
-class MissedLocalRead(msgspec.Struct):
+class FastPathMiss(msgspec.Struct):
     """The read options and deadline of a GET that the local fast path could not serve.
 
     They are passed on to the normal read path, so that it need not parse the request again.
@@ -101,17 +101,19 @@ class DocumentApi:
         self._now_s = clock.monotonic_s
         self.timeout_ms_max = http.request_timeout_ms
         self._body_reader = BodyReader()
-        self._routing_hints = RoutingHints(service.own, service.settings, clock.monotonic_s)
+        self._routing_hints = RoutingHints(
+            service.local_replica, service.settings, clock.monotonic_s
+        )
         self._bulk_runner = BulkRunner(service, replies)
         content_bytes_max = service.documents.content_bytes_max
-        self._pages = Pages(
-            replies, secure=service.anonymous is None, content_bytes_max=content_bytes_max
+        self._pages = DocsPages(
+            replies, secure=service.anonymous_caller is None, content_bytes_max=content_bytes_max
         )
         #: Parses a query string.
-        self.quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
-        self._object_api = ObjectApi(service, replies, self.quorums, clock)
+        self.parse_quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
+        self._object_api = ObjectApi(service, replies, self.parse_quorums, clock)
         self.creates = CreateApi(
-            service, replies, self._routing_hints, self.quorums, self.timeout_ms_max, clock
+            service, replies, self._routing_hints, self.parse_quorums, self.timeout_ms_max, clock
         )
 
     async def respond(
@@ -121,7 +123,7 @@ class DocumentApi:
         path: str,
         query: str,
         caller: CallerOrError,
-        attempt: MissedLocalRead | None = None,
+        attempt: FastPathMiss | None = None,
     ) -> Reply | None:
         """Serve any request. Returns None if the client has disconnected."""
         request, replies = exchange.request, self.replies
@@ -131,8 +133,10 @@ class DocumentApi:
             return await await_callback(partial(self.creates.respond, exchange, caller, query))
         try:
             if isinstance(caller, Caller):
-                sessions = self._service.sessions
-                session = parse_session(headers, sessions) if SESSION in headers else Session()
+                session_tokens = self._service.session_tokens
+                session = (
+                    parse_session(headers, session_tokens) if SESSION in headers else Session()
+                )
                 if route is DOCUMENT or route is DOCUMENTS:
                     reply = await self._read_or_delete(
                         request, caller.documents, session, path, query, attempt
@@ -146,7 +150,7 @@ class DocumentApi:
             elif caller is not None:
                 reply = replies.error(caller, headers)
             elif cors is not None and (lines := cors.preflight(method, headers)):
-                return replies.no_content(lines + cors.lines(headers))
+                return replies.no_content(lines + cors.header_lines(headers))
             else:
                 reply = self._pages.respond(method, path, headers)
         except ClientGone:
@@ -154,7 +158,7 @@ class DocumentApi:
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = replies.error(error, headers, session)
         account = caller.account if isinstance(caller, Caller) else None
-        return replies.complete(reply, route, request, account)
+        return replies.finalize(reply, route, request, account)
 
     async def _read_or_delete(
         self,
@@ -163,7 +167,7 @@ class DocumentApi:
         session: Session,
         path: str,
         query: str,
-        attempt: MissedLocalRead | None,
+        attempt: FastPathMiss | None,
     ) -> Reply:
         """Read or delete a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
@@ -178,10 +182,10 @@ class DocumentApi:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
         if method == "DELETE":
             reply = await self._delete(documents, document_id, query, session, headers)
-            reply.head += self._routing_hints.line(document_id, documents.tenant)
+            reply.head += self._routing_hints.header_line(document_id, documents.tenant)
             return replies.add_content_location(reply, document_id) if by_key else reply
         if attempt is None:
-            options = self.quorums(query).read
+            options = self.parse_quorums(query).read
             deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
             require_json_accepted(headers)
             found = documents.read_local(document_id, options, session)
@@ -194,8 +198,8 @@ class DocumentApi:
             reply = replies.not_modified(found, session, by_key=by_key)
         else:
             reply = replies.document(document_id, found, session, by_key=by_key)
-        reply.native = is_local
-        reply.head += self._routing_hints.line(document_id, documents.tenant)
+        reply.used_native_core = is_local
+        reply.head += self._routing_hints.header_line(document_id, documents.tenant)
         return replies.add_content_location(reply, document_id) if by_key else reply
 
     async def _delete(
@@ -208,16 +212,16 @@ class DocumentApi:
     ) -> Reply:
         erase, query = pop_erase(query) if query else (False, "")
         quorums, effective_timeout_ms = (
-            self.quorums(query),
+            self.parse_quorums(query),
             timeout_ms(headers, self.timeout_ms_max),
         )
         condition, request_id = parse_delete_condition(headers), self.replies.new_request_id()
-        deadline_s, origin = (
+        deadline_s, get_log_fields = (
             self._now_s() + effective_timeout_ms / 1000,
             partial(log_fields, headers, request_id),
         )
         stored = await documents.delete(
-            document_id, quorums, deadline_s, session, condition, origin, erase=erase
+            document_id, quorums, deadline_s, session, condition, get_log_fields, erase=erase
         )
         return self.replies.deleted(stored, session, request_id)
 
@@ -240,7 +244,9 @@ class DocumentApi:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_SUFFIX)])
         if query:
             raise rejection(
-                "invalid-query", "A take accepts no query parameters, except key at /documents/take"
+                "invalid-query",
+                "Unexpected query parameter: /documents/take accepts only key, "
+                "and /documents/{id}/take accepts none",
             )
         if IDEMPOTENCY_KEY in headers or not CONDITIONAL_HEADERS.isdisjoint(headers):
             # Load balancers would retry a request that has an idempotency key.
@@ -251,8 +257,8 @@ class DocumentApi:
             require_json_body(headers)
         require_json_accepted(headers)
         deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
-        origin = partial(log_fields, headers, None)
-        found = await documents.take(document_id, deadline_s, session, origin)
+        get_log_fields = partial(log_fields, headers, None)
+        found = await documents.take(document_id, deadline_s, session, get_log_fields)
         # As after a read by key, no cache may store the response.
         reply = replies.document(document_id, found, session, by_key=True)
         return replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY else reply
@@ -270,7 +276,7 @@ class DocumentApi:
                 "invalid-header",
                 "Idempotency-Key is not allowed here; set idempotency_key in each operation",
             )
-        quorums = self.quorums(query)
+        quorums = self.parse_quorums(query)
         effective_timeout_ms = timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback(
             partial(exchange.read_body, BULK_BYTES_MAX, cost=estimate_bulk_memory_bytes)
@@ -278,16 +284,16 @@ class DocumentApi:
         operations = self._body_reader.bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
-        deadline_s, origin = (
+        deadline_s, get_log_fields = (
             self._now_s() + effective_timeout_ms / 1000,
             partial(log_fields, headers, None),
         )
         bulk = BulkRequest(
-            caller, session, quorums, deadline_s, headers, origin, exchange.reserve_memory
+            caller, session, quorums, deadline_s, headers, get_log_fields, exchange.reserve_memory
         )
         reply = self.replies.bulk(await self._bulk_runner.run(operations, bulk), session)
-        reply.native = self.replies.bodies.is_native and not bulk.used_python_path
+        reply.used_native_core = self.replies.bodies.is_native and not bulk.used_python_path
         return reply
 
     def _parse_query(self, query: str) -> Quorums:
-        return self._service.documents.quorums(**parse_consistency(query) if query else {})
+        return self._service.documents.resolve_quorums(**parse_consistency(query) if query else {})

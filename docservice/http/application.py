@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from docservice.http.api import CallerOrError, DocumentApi
-from docservice.http.credentials import Proxies, bearer_token
+from docservice.http.credentials import TrustedProxies, bearer_token
 from docservice.http.headers import HEADER_NAMES, TRACEPARENT
 from docservice.http.localreads import LocalReads
 from docservice.http.replies import (
@@ -22,7 +22,7 @@ from docservice.http.replies import (
     OTHER_METHOD,
     TAKE,
     TAKE_BY_KEY,
-    UNMATCHED,
+    UNMATCHED_ROUTE,
     Reply,
     ReplyWriter,
     route_of,
@@ -63,24 +63,26 @@ class DocumentApplication:
         metrics: HttpMetrics,
     ) -> None:
         self._service = service
-        self._anonymous_caller: CallerOrError = service.anonymous
+        self._anonymous_caller: CallerOrError = service.anonymous_caller
         self._replies = replies
-        self._proxies = Proxies(http.trusted_proxies)
+        self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
         self._respond_to_create = self._api.creates.respond
         self._tracer, self._traces = tracer, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
         self._local_reads = None
-        if native.core is not None and service.own is not None:
-            self._local_reads = LocalReads(service, service.own, self._api, self._traces, metrics)
+        if native.core is not None and service.local_replica is not None:
+            self._local_reads = LocalReads(
+                service, service.local_replica, self._api, self._traces, metrics
+            )
 
     def respond(self, exchange: Exchange, end: bytes) -> Outcome[Reply]:
         """Route, authenticate and serve a request, using a fast path where possible."""
         request = exchange.request
         path, _, query = request.target.partition("?")
         route = route_of(path)
-        if route is UNMATCHED and not path.startswith("/"):
+        if route is UNMATCHED_ROUTE and not path.startswith("/"):
             path = _path_of_absolute_form(path)
             route = route_of(path)
         method, caller = request.method, self._anonymous_caller
@@ -118,14 +120,14 @@ class DocumentApplication:
     def reject(self, error: RequestRefused, headers: Headers, target: str) -> Reply:
         """Build the error response to a request that the server has rejected."""
         reply = self._replies.error(error, headers)
-        reply.route = route_of(target.partition("?")[0]) if target else UNMATCHED
+        reply.route = route_of(target.partition("?")[0]) if target else UNMATCHED_ROUTE
         return reply
 
     def observe(self, request: Request | None, response: Reply, started_s: float) -> None:
         """Add a response to the metrics, and record a trace span if it was slow or a 5xx error."""
         seconds, status = self._now_s() - started_s, response.status
         method = request.method if request and request.method in METHODS else OTHER_METHOD
-        self._metrics.observe(method, response.route, status, seconds, response.native)
+        self._metrics.observe(method, response.route, status, seconds, response.used_native_core)
         if (seconds >= self._traces.slow_s or status >= 500) and request:
             self._traces.record_untraced(request, response, started_s, seconds)
 

@@ -240,7 +240,7 @@ def document_json(document_id: bytes, create: Create) -> bytes:
     return encode_json(Document(status="ACTIVE", **fields))
 
 
-def created_json(document_id: bytes, create: Create) -> bytes:
+def created_document_json(document_id: bytes, create: Create) -> bytes:
     """Encode a new document's metadata as the JSON body of a response to a create."""
     return encode_json(CreatedDocument(status="ACTIVE", **metadata_fields(document_id, create)))
 
@@ -257,7 +257,7 @@ class BodyWriter:
         core = native.core
         self.is_native = core is not None
         self._encode_text_document: _DocumentEncoder = core.document_json if core else document_json
-        self.create_result: _DocumentEncoder = (
+        self.encode_bulk_create_result: _DocumentEncoder = (
             core.create_result_json if core else create_result_json
         )
 
@@ -324,7 +324,7 @@ class BodyReader:
         self._bulk_decoder = msgspec.json.Decoder(_BulkEnvelope)
         self._operation_decoder: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
         self._count_json_strings: Callable[[bytes], int] = (
-            strings_in if native.core is None else native.core.strings_in
+            count_json_strings if native.core is None else native.core.strings_in
         )
 
     def create(self, body: bytes) -> CreateRequest:
@@ -457,11 +457,11 @@ def _expected_string_count(operation: Operation | CreateRequest, raw: bytes | ms
     if isinstance(operation, CreateRequest) and operation.attributes:
         # The struct does not distinguish a null attribute from an omitted one.
         attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes
-        count += strings_in(encode_json(msgspec.json.decode(attributes)))
+        count += count_json_strings(encode_json(msgspec.json.decode(attributes)))
     return count
 
 
-def strings_in(body: bytes) -> int:
+def count_json_strings(body: bytes) -> int:
     """Count the strings in valid JSON, including object keys, by counting quotation marks."""
     marks = body.count(b'"')
     if b"\\" in body:

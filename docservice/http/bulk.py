@@ -24,7 +24,7 @@ from msgspec import UNSET
 
 from docservice.consistency import Quorums
 from docservice.documents import DocumentService, Found
-from docservice.events import Origin
+from docservice.events import GetLogFields
 from docservice.http.bodies import (
     OPERATIONS_MAX,
     BulkResult,
@@ -69,7 +69,7 @@ _SCOPE_BY_OPERATION: Final = {
 
 _Result = BulkResult | bytes | Exception
 #: A placeholder for a result that is not known yet.
-_PENDING: Final = b"pending"
+_PENDING_RESULT: Final = b"pending"
 
 
 class BulkRequest(msgspec.Struct):
@@ -80,7 +80,7 @@ class BulkRequest(msgspec.Struct):
     quorums: Quorums
     deadline_s: float
     headers: Headers
-    origin: Origin
+    get_log_fields: GetLogFields
     #: Reserves memory. If that fails for a document, its result is an error.
     reserve_memory: Callable[[int], bool]
     has_errors: bool = False
@@ -168,7 +168,7 @@ class BulkRunner:
             request.quorums,
             request.deadline_s,
             request.session,
-            origin=request.origin,
+            get_log_fields=request.get_log_fields,
             erase=first.erase is True,
         )
         return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
@@ -207,7 +207,9 @@ class BulkRunner:
                     document_id = _id_of(operation, documents)
                     _check_response_size(request)
                     found = documents.read_local(document_id, options, session)
-                    results.append(_PENDING if found is None else encode_found(document_id, found))
+                    results.append(
+                        _PENDING_RESULT if found is None else encode_found(document_id, found)
+                    )
                 except Exception as error:  # noqa: BLE001 (see rule 2)
                     results.append(error)
                     continue
@@ -216,7 +218,7 @@ class BulkRunner:
                     yield read(document_id)
 
         remote_results = iter(await run_concurrently(remote_reads()))
-        return [next(remote_results) if result is _PENDING else result for result in results]
+        return [next(remote_results) if result is _PENDING_RESULT else result for result in results]
 
     async def _create(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
         wanted, invalid = [], []
@@ -225,10 +227,14 @@ class BulkRunner:
                 wanted.append(new_document(operation, operation.idempotency_key or None))
             except RequestRefused as error:
                 invalid.append((at, error))
-        encode = self._replies.bodies.create_result
+        encode = self._replies.bodies.encode_bulk_create_result
         results: list[_Result] = []
         for created in await request.caller.documents.create_all(
-            wanted, request.quorums.write, request.deadline_s, request.session, request.origin
+            wanted,
+            request.quorums.write,
+            request.deadline_s,
+            request.session,
+            request.get_log_fields,
         ):
             if isinstance(created, StoreError):
                 results.append(created)
@@ -303,5 +309,5 @@ def require_document_id(text: str) -> DocumentId:
     """Parse an id from a client. Raises RequestRefused."""
     document_id = parse_document_id(text)
     if document_id is None:
-        raise rejection("invalid-id", f"The id is {quoted(text)}")
+        raise rejection("invalid-id", f"{quoted(text)} is not a valid document id")
     return document_id

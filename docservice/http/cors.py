@@ -39,7 +39,7 @@ class Cors:
     def __init__(self, origins: tuple[str, ...]) -> None:
         self._origins = frozenset(origins)
 
-    def lines(self, headers: Headers) -> str:
+    def header_lines(self, headers: Headers) -> str:
         """Return the header lines that allow the requesting page to read the response."""
         if _ANY_ORIGIN in self._origins:
             return f"Access-Control-Allow-Origin: *\r\n{_EXPOSE_HEADERS_LINE}"

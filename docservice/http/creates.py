@@ -76,7 +76,9 @@ class CreateApi:
         headers, body = request.headers, request.body
         try:
             session = (
-                parse_session(headers, self._service.sessions) if SESSION in headers else Session()
+                parse_session(headers, self._service.session_tokens)
+                if SESSION in headers
+                else Session()
             )
             require_json_body(headers)
             if ACCEPT in headers:
@@ -96,7 +98,7 @@ class CreateApi:
             )
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             reply = replies.error(error, headers, session)
-            done(replies.complete(reply, DOCUMENTS, request, caller.account))
+            done(replies.finalize(reply, DOCUMENTS, request, caller.account))
             return
         if type(body) is bytes and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
             call.on_body(body)
@@ -151,7 +153,7 @@ class _CreateCall(msgspec.Struct):
                 reply = replies.created(result, self.session, self.request_id, representation)
                 if self.key_in_header is not None:
                     tenant = self.caller.documents.tenant
-                    reply.head += self.api.routing_hints.line(result.document_id, tenant)
+                    reply.head += self.api.routing_hints.header_line(result.document_id, tenant)
             except Exception as error:  # noqa: BLE001 (every exception becomes a response)
                 reply = replies.error(error, headers, self.session)
         elif isinstance(result, ClientGone):
@@ -159,7 +161,7 @@ class _CreateCall(msgspec.Struct):
             return
         else:
             reply = replies.error(result, headers, self.session)
-        self.done(replies.complete(reply, DOCUMENTS, request, self.caller.account))
+        self.done(replies.finalize(reply, DOCUMENTS, request, self.caller.account))
 
     def log_fields(self) -> dict[str, str | None]:
         """Return the fields that identify this request in the log."""

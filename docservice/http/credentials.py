@@ -36,7 +36,7 @@ def challenge(error: Exception) -> str:
     return ""
 
 
-class Proxies:
+class TrustedProxies:
     """The networks of the load balancers whose X-Forwarded-For is trusted."""
 
     def __init__(self, networks: Iterable[str]) -> None:

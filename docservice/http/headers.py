@@ -27,8 +27,8 @@ from urllib.parse import unquote_to_bytes
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
 from docservice.http.problems import quoted, rejection
-from docservice.http.server.messages import REPEATED, Headers, RequestRefused
-from docservice.session import TOKENS_MAX, InvalidToken, Session, Tokens
+from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
+from docservice.session import TOKENS_MAX, InvalidToken, Session, SessionTokenCodec
 from kvnode.tracing import CURRENT, TRACE_ID_BYTES
 
 ACCEPT: Final = "accept"
@@ -103,12 +103,12 @@ _CONSISTENCY_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
 
 def first_value(value: str) -> str:
     """Return the first value of a header that the client may have sent more than once."""
-    return value.partition(REPEATED)[0]
+    return value.partition(REPEATED_HEADER_SEPARATOR)[0]
 
 
 def joined_values(headers: Headers, name: str) -> str:
     """Return all values of a list-valued field, joined by commas. Empty if there is none."""
-    return headers.get(name, "").replace(REPEATED, ",")
+    return headers.get(name, "").replace(REPEATED_HEADER_SEPARATOR, ",")
 
 
 def idempotency_key(headers: Headers) -> str | None:
@@ -159,7 +159,7 @@ def ttl_s(headers: Headers, default_s: int) -> int | None:
     return int(value) or None
 
 
-def parse_session(headers: Headers, tokens: Tokens) -> Session:
+def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:
     """Decode the Stele-Session field, which must be present. Raises RequestRefused."""
     value = joined_values(headers, SESSION)
     try:
@@ -175,17 +175,19 @@ def require_json_body(headers: Headers) -> None:
     """Reject a request whose body is not declared as uncompressed JSON in UTF-8."""
     if CONTENT_ENCODING in headers:
         coding = first_value(headers[CONTENT_ENCODING])
-        raise rejection("unsupported-media-type", f"Content-Encoding is {quoted(coding)}")
+        raise rejection(
+            "unsupported-media-type", f"Content-Encoding {quoted(coding)} is not supported"
+        )
     value = headers.get(CONTENT_TYPE, "")
     if value != _JSON and not _JSON_CONTENT_TYPE_PATTERN.fullmatch(value):
-        raise rejection("unsupported-media-type", f"Content-Type is {quoted(value)}")
+        raise rejection("unsupported-media-type", f"Content-Type {quoted(value)} is not supported")
 
 
 def _single_value(headers: Headers, name: str) -> str:
     """Return the value of a field that must not be repeated. Raises RequestRefused."""
     value = headers[name]
-    if REPEATED in value:
-        count = value.count(REPEATED) + 1
+    if REPEATED_HEADER_SEPARATOR in value:
+        count = value.count(REPEATED_HEADER_SEPARATOR) + 1
         raise RequestRefused(
             "invalid-header", f"{name.title()} appears {count} times; send it once"
         )
@@ -201,7 +203,7 @@ def require_json_accepted(headers: Headers) -> None:
         _accepts_json if len(value) <= _ACCEPT_CACHED_LENGTH_MAX else _accepts_json.__wrapped__
     )
     if not accepts(value):
-        raise rejection("not-acceptable", f"Accept is {quoted(first_value(value))}")
+        raise rejection("not-acceptable", f"The request has Accept: {quoted(first_value(value))}")
 
 
 @lru_cache(_ACCEPT_CACHE_SIZE)
@@ -210,7 +212,7 @@ def _accepts_json(value: str) -> bool:
     if first_value(value).strip() in {"", "*/*", _JSON}:
         return True
     best, accepted = -1, False
-    for item in value.replace(REPEATED, ",").split(","):
+    for item in value.replace(REPEATED_HEADER_SEPARATOR, ",").split(","):
         media_range, *parameters = (part.strip() for part in item.split(";"))
         specific = _JSON_RANGE_SPECIFICITY.get(media_range.lower(), -1)
         if specific > best:
@@ -247,7 +249,7 @@ class TraceParent(NamedTuple):
 def trace_parent(headers: Headers) -> TraceParent | None:
     """Parse the traceparent. Returns None if it is missing, invalid or repeated."""
     value = headers.get(TRACEPARENT, "")
-    found = _TRACEPARENT.fullmatch(value) if REPEATED not in value else None
+    found = _TRACEPARENT.fullmatch(value) if REPEATED_HEADER_SEPARATOR not in value else None
     if not found:
         return None
     return TraceParent(

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from docservice.http.api import DocumentApi, MissedLocalRead
+from docservice.http.api import DocumentApi, FastPathMiss
 from docservice.http.conditions import CONDITIONAL_HEADERS
 from docservice.http.headers import SESSION, TIMEOUT_MS, pop_key, require_json_accepted, timeout_ms
 from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, acks_header
@@ -32,7 +32,7 @@ from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.errors import StoreError
-from kvnode.store import OwnDisk, ReadOptions
+from kvnode.store import LocalReplica, ReadOptions
 from kvnode.work import start
 
 #: The read quorum of rule 3: this node and one peer.
@@ -45,14 +45,14 @@ class LocalReads:
     def __init__(
         self,
         service: Service,
-        own: OwnDisk,
+        local_replica: LocalReplica,
         api: DocumentApi,
         traces: RequestTraces,
         metrics: HttpMetrics,
     ) -> None:
         documents, clock = service.documents, traces.tracer.clock
-        self._local_replica, self._api = own, api
-        self._default_read_options = api.quorums("").read
+        self._local_replica, self._api = local_replica, api
+        self._default_read_options = api.parse_quorums("").read
         self._timeout_ms_max = api.timeout_ms_max
         self._cors = api.replies.cors
         self._traces, self._metrics = traces, metrics
@@ -61,11 +61,11 @@ class LocalReads:
             None if service.counts is None else service.counts.local_quorum_histograms["read"]
         )
         self._native_responder = native.core.ReadResponder(
-            service.sessions.key,
-            documents.region,
+            service.session_tokens.key,
+            documents.region_tag,
             documents.purge_delay_min_ms,
             documents.partitions,
-            *api.replies.local_read_parts(),
+            *api.replies.native_read_response_parts(),
             acks_header(1, 1, documents.copies),
             acks_header(_QUORUM_WITH_ONE_PEER, _QUORUM_WITH_ONE_PEER, documents.copies),
         )
@@ -97,7 +97,7 @@ class LocalReads:
                 if route is DOCUMENTS:
                     key, parameters = pop_key(query)
                     name = caller.documents.id_of_key(key)
-                options = self._api.quorums(parameters).read
+                options = self._api.parse_quorums(parameters).read
             if headers:
                 session = headers.get(SESSION)
                 if not CONDITIONAL_HEADERS.isdisjoint(headers) or (session and "," in session):
@@ -107,16 +107,16 @@ class LocalReads:
                     effective_timeout_ms = timeout_ms(headers, effective_timeout_ms)
         except (RequestRefused, StoreError):
             return None
-        own = self._local_replica
-        database = own.database()
+        local_replica = self._local_replica
+        database = local_replica.database()
         if database is None or options.each_region:
             return None
-        mask, now_ms = caller.documents.mask, self._clock.wall_ms()
+        mask, now_ms = caller.documents.id_mask, self._clock.wall_ms()
         if options.quorum == 1:
             if self._cors is not None:
-                end = self._cors.lines(headers).encode() + end
+                end = self._cors.header_lines(headers).encode() + end
             found = self._native_responder.respond(database, mask, now_ms, name, session, end)
-            if found is not None and own.can_read_locally(found[0]):
+            if found is not None and local_replica.can_read_locally(found[0]):
                 _, response, body_bytes = found
                 if caller.account is not None:
                     caller.account.charge(body_bytes)
@@ -128,11 +128,11 @@ class LocalReads:
                 return response  # type: ignore[no-any-return]
         elif options.quorum == _QUORUM_WITH_ONE_PEER:
             found = self._native_responder.prepare(database, mask, now_ms, name, session)
-            if found is not None and own.can_read_locally(found[0]):
+            if found is not None and local_replica.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
                 return partial(self._confirm_with_peer, read, found, options, started_s, deadline_s)
-        attempt = MissedLocalRead(options, started_s + effective_timeout_ms / 1000)
+        attempt = FastPathMiss(options, started_s + effective_timeout_ms / 1000)
         return self._api.respond(exchange, route, path, query, caller, attempt)
 
     def _confirm_with_peer(
@@ -154,14 +154,16 @@ class LocalReads:
 
         def on_confirmed(retry: ReadOptions | None) -> None:
             if retry is not None:
-                start(self._api.respond(*read, MissedLocalRead(retry, deadline_s)), done)
+                start(self._api.respond(*read, FastPathMiss(retry, deadline_s)), done)
                 return
             if self._read_histograms is not None:
                 self._read_histograms[_QUORUM_WITH_ONE_PEER].add(self._now_s() - started_s)
             reply = Reply(200, head, body, True)
-            done(self._api.replies.complete(reply, route, exchange.request, caller.account))
+            done(self._api.replies.finalize(reply, route, exchange.request, caller.account))
 
-        self._local_replica.confirm(partition, stored_id, header, options, deadline_s, on_confirmed)
+        self._local_replica.confirm_with_peer(
+            partition, stored_id, header, options, deadline_s, on_confirmed
+        )
 
     def flush_metrics(self) -> None:
         """Add the buffered durations of single-replica reads to the metrics."""

@@ -120,7 +120,7 @@ class ObjectApi:
             reply = self._replies.not_modified(found, session, by_key=True)
         else:
             reply = self._replies.content(found, session)
-        reply.native = local is not None
+        reply.used_native_core = local is not None
         return reply
 
     async def _put(
@@ -136,10 +136,13 @@ class ObjectApi:
             NewDocument(content, ttl_seconds, key, attributes, exclusive),
             replies.new_create_request_id(),
         )
-        deadline_s, origin = self._now_s() + timeout_s, partial(log_fields, headers, request_id)
+        deadline_s, get_log_fields = (
+            self._now_s() + timeout_s,
+            partial(log_fields, headers, request_id),
+        )
         try:
             result: Created | Unchanged = await await_callback(
-                partial(put, documents, new, quorums, deadline_s, session, origin)
+                partial(put, documents, new, quorums, deadline_s, session, get_log_fields)
             )
         except KeyReused:
             if exclusive:
@@ -174,9 +177,9 @@ class ObjectApi:
             # The content of a deleted document is still recoverable, so it can be erased.
             if not erase:
                 raise
-        origin = partial(log_fields, headers, request_id)
+        get_log_fields = partial(log_fields, headers, request_id)
         stored = await documents.delete(
-            document_id, quorums, deadline_s, session, condition, origin, erase=erase
+            document_id, quorums, deadline_s, session, condition, get_log_fields, erase=erase
         )
         return self._replies.deleted(stored, session, request_id)
 

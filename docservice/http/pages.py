@@ -34,7 +34,7 @@ _SECURE_ONLY_MARKER = re.compile(r"<!-- /?secure -->\n")
 _INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
-class Pages:
+class DocsPages:
     """Serves /docs, /openapi.json, and the page at /problems/CODE that explains each error."""
 
     def __init__(self, replies: ReplyWriter, *, secure: bool, content_bytes_max: int) -> None:

@@ -93,7 +93,7 @@ async def download_keys(url: str) -> bytes:
         async for chunk in response.content.iter_any():
             body += chunk
             if len(body) > KEYS_BYTES_MAX:
-                raise UnusableKeys(f"The response is longer than {KEYS_BYTES_MAX:,} bytes.")
+                raise UnusableKeys(f"The key set is larger than {KEYS_BYTES_MAX:,} bytes.")
         return bytes(body)
 
 

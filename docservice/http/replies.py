@@ -16,14 +16,14 @@ from typing import Final
 
 from docservice.client.errors import TYPE_PREFIX
 from docservice.documents import Created, Found
-from docservice.http.bodies import BodyWriter, created_json, encode_json
+from docservice.http.bodies import BodyWriter, created_document_json, encode_json
 from docservice.http.cors import Cors
 from docservice.http.credentials import challenge
 from docservice.http.headers import trace_id
 from docservice.http.problems import MEDIA_TYPE, Problem, problem_of
 from docservice.http.server.messages import Headers, Request, RequestRefused, Response
-from docservice.quotas import Account, QuotaExceeded
-from docservice.session import Session, Tokens
+from docservice.quotas import QuotaAccount, QuotaExceeded
+from docservice.session import Session, SessionTokenCodec
 from kvnode import native
 from kvnode.attributes import decode_attributes
 from kvnode.log import Log
@@ -44,7 +44,7 @@ DOCS: Final = "/docs"
 OPENAPI: Final = "/openapi.json"
 PROBLEM: Final = "/problems/{code}"
 #: Nothing is served at the path, or the request could not be parsed.
-UNMATCHED: Final = "unmatched"
+UNMATCHED_ROUTE: Final = "unmatched"
 #: Stands for all other methods, because clients can send any word as a method.
 OTHER_METHOD: Final = "_OTHER"
 METHODS: Final = ("GET", "HEAD", "POST", "DELETE", "PUT", "PATCH", "OPTIONS", "TRACE", OTHER_METHOD)
@@ -83,7 +83,7 @@ class Reply(Response, gc=False):
     """A response, with the additional fields that metrics and traces need."""
 
     #: Whether the native core has read or built the documents in it.
-    native: bool = False
+    used_native_core: bool = False
     #: The pattern of the path, for the metrics.
     route: str = ""
     #: For an error response, the problem's code and trace id.
@@ -104,12 +104,12 @@ class ReplyWriter:
         self,
         *,
         region: str,
-        tokens: Tokens,
+        tokens: SessionTokenCodec,
         entropy: Entropy,
         log: Log,
         cors: Cors | None = None,
     ) -> None:
-        #: ``error`` adds CORS headers to errors, and ``complete`` to all other responses.
+        #: ``error`` adds CORS headers to errors, and ``finalize`` to all other responses.
         self.cors = cors
         self._tokens = tokens
         self._entropy = entropy
@@ -170,9 +170,9 @@ class ReplyWriter:
         lines = (
             f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED_HEADER}{self._session_header(session)}'
         )
-        return self.ok(created_json(document_id, create), "application/json", lines)
+        return self.ok(created_document_json(document_id, create), "application/json", lines)
 
-    def local_read_parts(self) -> tuple[str, ...]:
+    def native_read_response_parts(self) -> tuple[str, ...]:
         """Return the constant strings from which the native core builds responses to reads.
 
         They are: a new prefix for request ids; the status line and headers that precede the request
@@ -200,11 +200,16 @@ class ReplyWriter:
         replicas = acks_header(stored.acked, stored.required, stored.copies, stored.hints)
         if self._native_create_response is not None and not (created.replayed or representation):
             parts = self._native_create_response(
-                request_id, created.document_id, create, replicas, session.noted, session.received
+                request_id,
+                created.document_id,
+                create,
+                replicas,
+                session.added_rows,
+                session.received_rows,
             )
             if parts is not None:
                 return Reply(201, parts[0], parts[1], True)
-        encode = self.bodies.document if representation else created_json
+        encode = self.bodies.document if representation else created_document_json
         body = encode(created.document_id, create)
         head = (
             f"{self._head_prefixes[201]}{request_id}\r\n"
@@ -245,7 +250,7 @@ class ReplyWriter:
     def no_content(self, headers: str) -> Reply:
         """Build a 204 response. ``headers`` are additional header lines, each ending in CRLF."""
         return Reply(
-            204, f"{self._status_and_common_headers(204)}{headers}".encode(), route=UNMATCHED
+            204, f"{self._status_and_common_headers(204)}{headers}".encode(), route=UNMATCHED_ROUTE
         )
 
     def redirect(self, location: str) -> Reply:
@@ -279,7 +284,7 @@ class ReplyWriter:
         if session is not None:
             extra += self._session_header(session)
         if self.cors is not None:
-            extra += self.cors.lines(headers)
+            extra += self.cors.header_lines(headers)
         head = (
             f"{self._head_prefixes[problem.status]}{problem.instance.removeprefix(_URN_PREFIX)}\r\n"
             f"{_PROBLEM_HEADERS}{self._retry_after(problem, retry_after_s)}{extra}"
@@ -289,13 +294,13 @@ class ReplyWriter:
             problem.status, head.encode(), body, code=problem.code, trace_id=problem.trace_id
         )
 
-    def complete(
-        self, reply: Reply, route: str, request: Request, account: Account | None
+    def finalize(
+        self, reply: Reply, route: str, request: Request, account: QuotaAccount | None
     ) -> Reply:
         """Finish a response: set its route for the metrics, add CORS headers, charge the quota."""
         reply.route = route
         if self.cors is not None and not reply.code:
-            reply.head += self.cors.lines(request.headers).encode()
+            reply.head += self.cors.header_lines(request.headers).encode()
         if account is not None and request.method != "HEAD":
             account.charge(len(reply.body))
         return reply
@@ -338,7 +343,7 @@ def route_of(path: str) -> str:
         return OBJECT
     if path in _PAGE_ROUTES:
         return path
-    return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED
+    return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED_ROUTE
 
 
 def _read_acks_header(fetched: Fetched) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from kvnode.store import OwnDisk
+from kvnode.store import LocalReplica
 from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import ClusterSettings
 
@@ -26,29 +26,35 @@ class RoutingHints:
     """Formats the Stele-Routing header, which lists the partitions that this node serves.
 
     Args:
-        own: This process's replica. A document service without one sends no header.
+        local_replica: This process's replica. A document service without one sends no header.
     """
 
     def __init__(
-        self, own: OwnDisk | None, settings: ClusterSettings, now_s: Callable[[], float]
+        self,
+        local_replica: LocalReplica | None,
+        settings: ClusterSettings,
+        now_s: Callable[[], float],
     ) -> None:
         self._partitions = settings.replication.partitions
-        self._local_replica = own if self._partitions <= PARTITIONS_MAX else None
+        self._local_replica = local_replica if self._partitions <= PARTITIONS_MAX else None
         self._salt = settings.cluster_id
         self._now_s = now_s
         self._partition_bitmap, self._cached_until_s = "", -inf
 
-    def line(self, document_id: bytes, tenant: str) -> bytes:
+    def header_line(self, document_id: bytes, tenant: str) -> bytes:
         """Return the Stele-Routing header line, or b"" if this node stores the document itself."""
-        own, partitions = self._local_replica, self._partitions
-        if own is None or own.can_read_locally(partition_of(document_id, partitions)):
+        local_replica, partitions = self._local_replica, self._partitions
+        if local_replica is None or local_replica.can_read_locally(
+            partition_of(document_id, partitions)
+        ):
             return b""
         if self._now_s() >= self._cached_until_s:
             self._cached_until_s = self._now_s() + _BITMAP_CACHE_TTL_S
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
             repeat = max(1, _BITS_PER_HEX_DIGIT // partitions)
             bits = "".join(
-                "01"[own.can_read_locally(number)] * repeat for number in range(partitions)
+                "01"[local_replica.can_read_locally(number)] * repeat
+                for number in range(partitions)
             )
             # A node that serves nothing is starting or being rebuilt, which may end at any moment.
             digits = len(bits) // _BITS_PER_HEX_DIGIT

@@ -40,7 +40,11 @@ async def serve_documents(
     """
     cors = Cors(http.cors_origins) if http.cors_origins else None
     replies = ReplyWriter(
-        region=service.region, tokens=service.sessions, entropy=tracer.entropy, log=log, cors=cors
+        region=service.region,
+        tokens=service.session_tokens,
+        entropy=tracer.entropy,
+        log=log,
+        cors=cors,
     )
     app = DocumentApplication(service, replies, http, tracer, metrics)
     listener = Listener(app, http, capacity, tracer.clock, log)

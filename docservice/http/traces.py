@@ -20,13 +20,13 @@ from typing import Final
 from docservice.http.headers import TRACEPARENT, trace_parent
 from docservice.http.replies import METHODS, OTHER_METHOD, Reply
 from docservice.http.server.messages import Headers, Request
-from kvnode.tracing import DOCUMENT, OpenSpan, Tracer, Value, use_span
+from kvnode.tracing import DOCUMENT_ID_ATTRIBUTE, AttributeValue, OpenSpan, Tracer, use_span
 
 _TRACEPARENT_VERSION: Final = "00"
 #: The traceparent flags of a response: sampled, plus "random id" if this server began the trace.
 _CLIENT_TRACE_FLAGS, _SERVER_TRACE_FLAGS = "01", "03"
 #: Common endings of a traceparent that is not sampled. Such a header need not be parsed.
-_UNSAMPLED_SUFFIXES: Final = ("-00", "-02")
+_UNSAMPLED_TRACEPARENT_SUFFIXES: Final = ("-00", "-02")
 #: A document's path, as it appears in a request's target or in the response to a create.
 _DOCUMENT_PATH_PATTERN: Final = re.compile(
     r"/documents/([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\b", re.IGNORECASE
@@ -57,12 +57,12 @@ class RequestTraces:
             started_s=started_s,
         )
         _annotate_span(span, request, reply)
-        span.note(sampled=False)
+        span.set_attributes(sampled=False)
         span.end(reply.code, seconds=seconds)
 
     def begin(self, headers: Headers) -> OpenSpan | None:
         """Start the root span of a request, or return None if it is not to be traced."""
-        if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED_SUFFIXES):
+        if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED_TRACEPARENT_SUFFIXES):
             return None
         parent = trace_parent(headers)
         # An invalid traceparent counts as none.
@@ -88,7 +88,7 @@ class RequestTraces:
             span.end("client-gone")
             return None
         _annotate_span(span, request, reply)
-        span.note(request_id=reply.request_id())
+        span.set_attributes(request_id=reply.request_id())
         span.end(reply.code if reply.status >= 500 else "")
         reply.is_traced = True
         context = f"{_TRACEPARENT_VERSION}-{span.trace_id.hex()}-{span.span_id.hex()}-{flags}"
@@ -100,7 +100,7 @@ def _annotate_span(span: OpenSpan, request: Request, reply: Reply) -> None:
     """Name the span and set its attributes, following OpenTelemetry's conventions if possible."""
     method = request.method if request.method in METHODS else OTHER_METHOD
     span.name = f"{method} {reply.route}"
-    attributes: dict[str, Value] = {
+    attributes: dict[str, AttributeValue] = {
         "http.request.method": method,
         "http.route": reply.route,
         "http.response.status_code": reply.status,
@@ -108,5 +108,5 @@ def _annotate_span(span: OpenSpan, request: Request, reply: Reply) -> None:
     if reply.code:
         attributes["code"] = reply.code
     if found := _DOCUMENT_PATH_PATTERN.search(reply.head.decode() + request.target):
-        attributes[DOCUMENT] = found[1].lower()
-    span.note(**attributes)
+        attributes[DOCUMENT_ID_ATTRIBUTE] = found[1].lower()
+    span.set_attributes(**attributes)

@@ -73,7 +73,7 @@ class ClientCommands:
     def auth(self, client: Client, arguments: list[bytes]) -> bytes:
         if len(arguments) > 3:
             raise invalid_command_error("syntax error")
-        if len(arguments) == 2 and self._service.anonymous is not None:
+        if len(arguments) == 2 and self._service.anonymous_caller is not None:
             raise invalid_command_error(
                 "AUTH <password> called without any password configured for the default user. "
                 "This cluster is not secure and needs no token."

@@ -38,7 +38,7 @@ from docservice.redis.replies import CommandError, low_memory_error
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import Admission, ClientListener
 from kvnode.capacity.sockets import ClientSocket
-from kvnode.work import Work, start
+from kvnode.work import SuspendedCoroutine, start
 
 BACKLOG_BYTES: Final = 64 * 1024
 STALLED_BACKLOG_BYTES: Final = 8 * 1024 * 1024
@@ -59,7 +59,7 @@ class _ReplySlot(msgspec.Struct, eq=False):
 
     reserved_bytes: int
     reply: bytes | None = None
-    work: Work[bytes] | None = None
+    work: SuspendedCoroutine[bytes] | None = None
 
 
 class Connection(ClientSocket):

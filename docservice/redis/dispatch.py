@@ -16,7 +16,7 @@ import msgspec
 
 from docservice.authentication import TokenMissing
 from docservice.documents import DocumentService
-from docservice.quotas import Account
+from docservice.quotas import QuotaAccount
 from docservice.redis import replies
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
 from docservice.redis.keyspace import KeyCommands, Outcome
@@ -80,7 +80,7 @@ class Dispatcher:
     ) -> None:
         self._service, self._log, self._now_s = service, log, clock.monotonic_s
         self.metrics = metrics
-        self.needs_token = service.anonymous is None
+        self.needs_token = service.anonymous_caller is None
         self.content_bytes_max = settings.documents.content_bytes_max
         keys = KeyCommands(settings, clock)
         #: How many commands of one connection may be in flight.
@@ -109,7 +109,7 @@ class Dispatcher:
         try:
             _validate_command(client, command, arguments)
             if isinstance(command, KeyCommand):
-                caller = self._service.anonymous or self._authorize_and_charge_quota(
+                caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
                     client, command, arguments
                 )
                 account = caller.account
@@ -150,7 +150,7 @@ class Dispatcher:
         self,
         command: Command,
         running: Coroutine[Any, Any, bytes],
-        account: Account | None,
+        account: QuotaAccount | None,
         started_s: float,
     ) -> bytes:
         try:

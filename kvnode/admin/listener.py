@@ -52,7 +52,7 @@ from kvnode.admin.operators import (
 )
 from kvnode.admin.traces import TraceEndpoints, require_document_id
 from kvnode.errors import Malformed, Refused
-from kvnode.native import WITHOUT_CORE
+from kvnode.native import NO_CORE_WARNING
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE, SecureServer
 from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
@@ -329,7 +329,9 @@ class AdminListener:
         return web.json_response(body, status=503)
 
     async def _version(self, _: web.Request) -> web.Response:
-        return _versioned_response({"compiled": not WITHOUT_CORE, "without_core": WITHOUT_CORE})
+        return _versioned_response(
+            {"compiled": not NO_CORE_WARNING, "without_core": NO_CORE_WARNING}
+        )
 
     async def _metrics(self, _: web.Request) -> web.Response:
         body = generate_latest(self._config.registry)

@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 from kvnode.admin import health
 from kvnode.admin.traces import PEER_TIMEOUT_S
 from kvnode.codec import DELETED, EXPIRING, Family
-from kvnode.native import WITHOUT_CORE
+from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_fields
 from kvnode.replica.handlers import Inspection, RecordMetadata, from_wire, inspect
@@ -45,8 +45,8 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     refused = health.failed_handshakes(node)
     return nodes.NodeStatus(
         version=version("stele"),
-        uses_native_core=not WITHOUT_CORE,
-        native_core_problem=WITHOUT_CORE,
+        uses_native_core=not NO_CORE_WARNING,
+        native_core_problem=NO_CORE_WARNING,
         node=node.own.id,
         region=node.region,
         zone=node.own.zone,

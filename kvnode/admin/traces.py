@@ -21,7 +21,13 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
-from kvnode.tracing import TRACES_MAX, Span, Tracer, spans_for_request, spans_from_wire
+from kvnode.tracing import (
+    TRACE_IDS_PER_REQUEST_MAX,
+    Span,
+    Tracer,
+    spans_for_request,
+    spans_from_wire,
+)
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
 #: The timeout for peers when a node queries them on an operator's behalf.
@@ -82,7 +88,9 @@ class TraceEndpoints(msgspec.Struct):
         it was for.
         """
         matching, unresponsive = await self._collect_spans(self.peers(), [[], document_id])
-        trace_ids = list(dict.fromkeys(span.trace_id for span in matching))[:TRACES_MAX]
+        trace_ids = list(dict.fromkeys(span.trace_id for span in matching))[
+            :TRACE_IDS_PER_REQUEST_MAX
+        ]
         responding = [peer for peer in self.peers() if peer not in unresponsive]
         spans, newly_unresponsive = await self._collect_spans(responding, [trace_ids, b""])
         by_trace: dict[bytes, list[Span]] = {}

@@ -85,9 +85,9 @@ class TokenCache:
             invalid = _InvalidToken(
                 error.reason, str(error), error.name, now_s + INVALID_TOKEN_TTL_S
             )
-            self._invalid_tokens.keep(token, invalid, len(token) + _ENTRY_OVERHEAD_BYTES)
+            self._invalid_tokens.put(token, invalid, len(token) + _ENTRY_OVERHEAD_BYTES)
             raise
-        self._valid_tokens.keep(token, grant, len(token) + _ENTRY_OVERHEAD_BYTES)
+        self._valid_tokens.put(token, grant, len(token) + _ENTRY_OVERHEAD_BYTES)
         return grant
 
     def clear(self) -> None:

@@ -85,7 +85,7 @@ class Batcher:
         """Queue an item for the next batch, and call ``done`` with its result once it is written.
 
         Args:
-            group: Identifies the owners of an item that has an id (``WritePlan.group``).
+            group: Identifies the owners of an item that has an id (``WritePlan.batch_key``).
         """
         now_s = self._now_s()
         kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)

@@ -30,10 +30,10 @@ _FETCH: Final = Op.FETCH
 _SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
 
 
-class Confirmation:
+class PeerConfirmation:
     """Asks the nearest peer whether it has the same record. The request is sent at once.
 
-    ``kvnode.store.OwnDisk.confirm`` describes the arguments.
+    ``kvnode.store.LocalReplica.confirm_with_peer`` describes the arguments.
     """
 
     __slots__ = (
@@ -82,7 +82,7 @@ class Confirmation:
         context.peers.request(node, _FETCH, deadline_s, [document_id, header], 0, self._on_outcome)
         #: When to hedge (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = self._sent_at_s + context.latencies.hedge_delay_s(node)
-        self._hedge_timer_handle = context.hedge_sweep.add(self)
+        self._hedge_timer_handle = context.hedge_timers.add(self)
 
     def expire(self) -> None:
         """Stop waiting for the peer, and tell the caller to fall back to an ordinary read.
@@ -91,7 +91,7 @@ class Confirmation:
         """
         self._context_variables.run(self._done, replace(self._options, sent_confirmation=self))
 
-    def forward(self, reader: OnOutcome) -> None:
+    def forward_response(self, reader: OnOutcome) -> None:
         """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
         if self.outcome is None:
             self._on_peer_response = reader
@@ -102,7 +102,7 @@ class Confirmation:
         context, self.outcome = self._context, outcome
         if isinstance(outcome, list) or outcome.code == "timeout":
             context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_at_s)
-        if context.hedge_sweep.pop(self._hedge_timer_handle) is None:
+        if context.hedge_timers.pop(self._hedge_timer_handle) is None:
             # The caller has stopped waiting for a confirmation. Dropping the reader avoids a
             # reference cycle through the traceback of a failed read.
             reader, self._on_peer_response = self._on_peer_response, None

@@ -19,7 +19,7 @@ from kvnode.rpc.merges import MergeBatcher, MergeDiscrepancies, Sender
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.rpc.transport import Transport
-from kvnode.store import Counts
+from kvnode.store import CoordinatorCounts
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.topology.rings import Rings
@@ -59,12 +59,12 @@ class RequestContext:
         self.clock_guard = replica.clock_guard
         self.copies = copies
         #: Expires writes and elections at their deadlines.
-        self.sweep = DeadlineSweep(self.loop, clock, _DEADLINE_TICK_S)
+        self.write_timers = DeadlineSweep(self.loop, clock, _DEADLINE_TICK_S)
         #: Wakes reads when it is time to query one more replica.
-        self.hedge_sweep = DeadlineSweep(self.loop, clock, _HEDGE_TICK_S)
+        self.hedge_timers = DeadlineSweep(self.loop, clock, _HEDGE_TICK_S)
         self.merges = MergeBatcher(self.loop, transport)
         self.peers = transport
-        self.counts = Counts()
+        self.counts = CoordinatorCounts()
         #: Until this time, elections assume that some replica can't vote
         #: (``kvnode.coordinator.idempotency``).
         self.voter_unavailable_until_s = -inf
@@ -90,22 +90,22 @@ class RequestContext:
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None
 
-        def durable(discrepancies: Mapping[int, bytes | StoreError]) -> None:
-            response = _as_peer_response(discrepancies) if discrepancies else {}
+        def on_durable(discrepancies: Mapping[int, bytes | StoreError]) -> None:
+            response = _to_peer_response_format(discrepancies) if discrepancies else {}
             if part is not None:
                 codes = (held.code for held in response.values() if isinstance(held, Lost))
                 part.end(next(codes, ""))
             sender.on_sent(target, response)
 
         try:
-            found = self.replica.merge_all(pairs, durable, checked=True)
+            found = self.replica.merge_all(pairs, on_durable, checked=True)
         except Overloaded as error:
             found = dict.fromkeys(range(len(pairs)), error)
-            self.loop.call_soon(durable, found)
-        return _as_peer_response(found) if found else {}
+            self.loop.call_soon(on_durable, found)
+        return _to_peer_response_format(found) if found else {}
 
 
-def _as_peer_response(discrepancies: Mapping[int, bytes | StoreError]) -> MergeDiscrepancies:
+def _to_peer_response_format(discrepancies: Mapping[int, bytes | StoreError]) -> MergeDiscrepancies:
     return {
         position: held if isinstance(held, bytes) else Lost(held.code, str(held), sent=False)
         for position, held in discrepancies.items()

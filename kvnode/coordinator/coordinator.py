@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from kvnode.codec import verify, version_of
 from kvnode.coordinator.batching import Batcher
-from kvnode.coordinator.confirmation import Confirmation
+from kvnode.coordinator.confirmation import PeerConfirmation
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.fast_election import allows_fast_election
 from kvnode.coordinator.keyed import KeyedCreates
@@ -66,7 +66,7 @@ class Coordinator:
         self.context = context
         self.clock, self.copies, self.counts = context.clock, context.copies, context.counts
         self.other_regions = other_regions
-        #: See ``kvnode.store.OwnDisk``.
+        #: See ``kvnode.store.LocalReplica``.
         self.database = context.replica.database
         self.each_region = EachRegion(context)
         self._entropy = entropy
@@ -115,7 +115,7 @@ class Coordinator:
         can_share = not options.each_region and CURRENT.get() is None
         if document_id is not None:
             plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
-            group = plan.group
+            group = plan.batch_key
             if options.keyed and self._keyed_creates.needs_election(options):
                 can_share = can_share and allows_fast_election(plan)
         if can_share:
@@ -177,18 +177,20 @@ class Coordinator:
         seen, guard = options.seen, self.context.clock_guard
         if guard.is_wrong:
             return require_clock_independent(
-                await self.read_here(document_id, options, deadline_s), options, guard
+                await self.read_in_this_region(document_id, options, deadline_s), options, guard
             )
         if options.each_region:
-            fetched = await self.each_region.read(document_id, options, self.read_here, deadline_s)
+            fetched = await self.each_region.read(
+                document_id, options, self.read_in_this_region, deadline_s
+            )
             if seen is None or seen.is_satisfied_by(fetched.record):
                 return fetched
         other_regions = self.other_regions
         if seen is not None and other_regions is not None and other_regions.regions:
             return await other_regions.read_for_session(
-                document_id, options, self.read_here, deadline_s
+                document_id, options, self.read_in_this_region, deadline_s
             )
-        fetched = await self.read_here(document_id, options, deadline_s)
+        fetched = await self.read_in_this_region(document_id, options, deadline_s)
         if fetched.record is None and other_regions is not None:
             regions = other_regions.regions_that_may_have_created(document_id)
             if regions:
@@ -196,7 +198,7 @@ class Coordinator:
                 return found or fetched
         return fetched
 
-    def confirm(
+    def confirm_with_peer(
         self,
         partition: PartitionId,
         document_id: bytes,
@@ -207,11 +209,11 @@ class Coordinator:
     ) -> None:
         """Check with one peer that it has the same record as this node, for a read at R=2.
 
-        ``done`` is called with the result (``kvnode.store.OwnDisk``).
+        ``done`` is called with the result (``kvnode.store.LocalReplica``).
         """
-        Confirmation(self.context, partition, document_id, header, options, deadline_s, done)
+        PeerConfirmation(self.context, partition, document_id, header, options, deadline_s, done)
 
-    async def read_here(
+    async def read_in_this_region(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> Fetched:
         """Read a document from the owners in this region only."""
@@ -226,11 +228,11 @@ class Coordinator:
         )
         if is_authoritative:
             read.add_local_response(targets[0], *(held or (None, None)))
-        if isinstance(options.sent_confirmation, Confirmation):
+        if isinstance(options.sent_confirmation, PeerConfirmation):
             read.resume(options.sent_confirmation)
         else:
             read.start()
-        fetched = await read.answer
+        fetched = await read.result
         if required > 1 and context.placement.ring.extra_acks(partition):
             await self._write_back_to_quorum(document_id, fetched.record, required, deadline_s)
         return fetched
@@ -257,7 +259,7 @@ class Coordinator:
             options = WriteOptions(required, sloppy=False)
             records = [(document_id, record)]
             single_result_or_raise(
-                await self.writes.start(records, options, deadline_s, shipped=True)
+                await self.writes.start(records, options, deadline_s, from_replica=True)
             )
 
     # Writing ------------------------------------------------------------------------------------
@@ -332,7 +334,7 @@ class Coordinator:
             records,
             self._strict_majority,
             deadline_s,
-            shipped=True,
+            from_replica=True,
             count_quarantined=count_quarantined,
         )
 

@@ -24,7 +24,7 @@ from typing import Final
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
-from kvnode.errors import Contested, Overloaded
+from kvnode.errors import Overloaded, VoteNotGranted
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import Op
@@ -43,7 +43,7 @@ def allows_fast_election(plan: WritePlan) -> bool:
     """
     return (
         plan.is_healthy
-        and plan.local is not None
+        and plan.local_target is not None
         and 1 < len(plan.targets) <= _FAST_ELECTION_REPLICAS_MAX
     )
 
@@ -72,7 +72,7 @@ class FastElection:
         self._may_continue = may_continue
         #: When to give up. A full election can succeed without this node's disk, which may be slow.
         self.deadline_s = context.straggler_deadline_s(deadline_s)
-        self._timeout_handle = context.sweep.add(self)
+        self._timeout_handle = context.write_timers.add(self)
         self._is_finished = False
         self._write: Write | None = None
         #: Whether peers may have stored the records; see rule 4.
@@ -104,7 +104,7 @@ class FastElection:
         if self._is_finished or not self._may_continue():
             self._finish(None)
             return
-        self.was_sent, peers = True, self._plan.peers
+        self.was_sent, peers = True, self._plan.peer_targets
         self._context.merges.send(
             peers,
             self._records.flat,
@@ -133,7 +133,7 @@ class FastElection:
         self, write: Write, target: ReplicaTarget, discrepancies: MergeDiscrepancies
     ) -> None:
         if any(
-            isinstance(held, Lost) and held.code == Contested.code
+            isinstance(held, Lost) and held.code == VoteNotGranted.code
             for held in discrepancies.values()
         ):
             # The bodies have won without this peer's vote, but the peer still needs their records.
@@ -146,7 +146,7 @@ class FastElection:
     def _finish(self, results: "asyncio.Future[Sequence[Result]] | None") -> None:
         if not self._is_finished:
             self._is_finished = True
-            self._context.sweep.pop(self._timeout_handle)
+            self._context.write_timers.pop(self._timeout_handle)
             # The caller may have been cancelled.
             if not self.outcome.done():
                 self.outcome.set_result(results)

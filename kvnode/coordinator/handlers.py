@@ -51,7 +51,7 @@ async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
 async def _read_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> SizedResponse:
-    return await _respond_to_read(coordinator.read_here, fields, deadline_s)
+    return await _respond_to_read(coordinator.read_in_this_region, fields, deadline_s)
 
 
 async def _respond_to_read(
@@ -79,7 +79,7 @@ async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
     document_id, encoded = fields
     record = decode(document_id, encoded)
     if record.tombstone is None or not record.tombstone.erased:
-        raise ValueError("the record in TAKE must be a tombstone with the erased flag set")
+        raise ValueError("a TAKE request must contain a tombstone with the erased flag set")
     return taken_to_wire(document_id, await coordinator.take(document_id, record, deadline_s))
 
 

@@ -46,7 +46,7 @@ from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
 
 #: How long a primary that has failed to vote is expected to keep failing.
-_VOTER_FAILURE_MEMORY_S: Final = 10.0
+_VOTER_ASSUMED_DOWN_S: Final = 10.0
 #: The first polling delay while waiting for the winning body. It doubles with each poll.
 _INITIAL_POLL_DELAY_S: Final = 0.005
 #: The longest total wait for the winning body.
@@ -99,9 +99,7 @@ async def hold_election(
         nonlocal pending_count
         pending_count -= 1
         if isinstance(outcome, Lost):
-            context.voter_unavailable_until_s = (
-                context.clock.monotonic_s() + _VOTER_FAILURE_MEMORY_S
-            )
+            context.voter_unavailable_until_s = context.clock.monotonic_s() + _VOTER_ASSUMED_DOWN_S
         if result.done():
             return
         vote = _parse_vote(outcome, document_id)
@@ -126,7 +124,7 @@ async def hold_election(
     for node in voters:
         _request_vote(context, node, document_id, fingerprint, deadline_s, on_outcome)
     left_s = deadline_s - context.clock.monotonic_s()
-    timer = context.loop.call_later(left_s, fail_as_undecided, "no answer in time")
+    timer = context.loop.call_later(left_s, fail_as_undecided, "no response in time")
     try:
         return await result
     finally:

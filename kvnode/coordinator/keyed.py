@@ -159,7 +159,7 @@ class KeyedCreates:
         self, document_id: bytes, plan: WritePlan, options: WriteOptions
     ) -> bool:
         context, writes = self._context, self._writes
-        for peer in plan.peers:
+        for peer in plan.peer_targets:
             if not context.peers.supports(peer.node, VOTE_MERGE_FEATURE):
                 return False
         return (

@@ -68,21 +68,24 @@ class WritePlan(msgspec.Struct, frozen=True):
     #: (``kvnode.topology.layout``).
     extra_acks: int = 0
     #: New primaries that are still receiving the partition. Their acknowledgements don't count.
-    filling: tuple[NodeId, ...] = ()
+    nodes_being_filled: tuple[NodeId, ...] = ()
     #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
     is_healthy: bool = False
     #: In a healthy plan, this node if it is a target, and the other targets.
-    local: ReplicaTarget | None = None
-    peers: tuple[ReplicaTarget, ...] = ()
+    local_target: ReplicaTarget | None = None
+    peer_targets: tuple[ReplicaTarget, ...] = ()
     #: Plans with the same value here have the same targets, so their documents can share a write.
-    group: Hashable = None
+    batch_key: Hashable = None
 
     @property
     def quorum_target_count(self) -> int:
         """The number of targets whose acknowledgements count toward the write quorum."""
-        if not self.filling:
+        if not self.nodes_being_filled:
             return len(self.targets)
-        return sum((target.hint_for or target.node) not in self.filling for target in self.targets)
+        return sum(
+            (target.hint_for or target.node) not in self.nodes_being_filled
+            for target in self.targets
+        )
 
 
 class Placement:
@@ -220,9 +223,9 @@ class Placement:
             if sloppy
             else (),
             extra_acks=self.ring.extra_acks(partition),
-            filling=self.ring.filling_replicas(partition),
+            nodes_being_filled=self.ring.filling_replicas(partition),
             is_healthy=is_healthy,
-            local=targets[0] if is_local else None,
-            peers=(targets[1:] if is_local else targets) if is_healthy else (),
-            group=frozenset(primaries) if is_shared else partition,
+            local_target=targets[0] if is_local else None,
+            peer_targets=(targets[1:] if is_local else targets) if is_healthy else (),
+            batch_key=frozenset(primaries) if is_shared else partition,
         )

@@ -42,9 +42,9 @@ class WriteTally:
     def __init__(self, required: int, pending_count: int = 0) -> None:
         self.required = required
         self.acked = 0
-        self.hints = 0
+        self.hint_count = 0
         #: How many nodes may have stored the write without acknowledging it.
-        self.unknown = 0
+        self.maybe_stored_count = 0
         self.pending_count = pending_count
         self.acked_by: list[NodeId] = []
 
@@ -58,7 +58,7 @@ class WriteTally:
         if node not in self.acked_by:
             self.acked_by.append(node)
             self.acked += 1
-            self.hints += hint
+            self.hint_count += hint
 
     def fail(self, *, maybe_stored: bool) -> None:
         """Count a node that failed, or whose acknowledgement does not count toward the quorum.
@@ -66,7 +66,7 @@ class WriteTally:
         ``maybe_stored`` is true if the node may still have stored the write.
         """
         self.pending_count -= 1
-        self.unknown += maybe_stored
+        self.maybe_stored_count += maybe_stored
 
     @property
     def verdict(self) -> Verdict:
@@ -89,19 +89,19 @@ class ReadTally:
         self.required = required
         self.absent_responses_required = max(required, copies // 2 + 1)
         self.pending_count = queryable_count
-        self.found = 0
-        self.absent = 0
+        self.found_count = 0
+        self.absent_count = 0
         self.straggler_wait_expired = False
 
     def add_found(self) -> None:
         """Count a replica or a fallback node that has a record."""
         self.pending_count -= 1
-        self.found += 1
+        self.found_count += 1
 
     def add_absent(self) -> None:
         """Count a replica that serves the partition and has no record of the document."""
         self.pending_count -= 1
-        self.absent += 1
+        self.absent_count += 1
 
     def fail(self) -> None:
         """Count a node that did not respond, or that can't tell whether the document exists."""
@@ -113,11 +113,11 @@ class ReadTally:
 
         If it is REACHED and no node had a record, the document is absent.
         """
-        answered = self.found + self.absent
-        if self.found:
+        answered = self.found_count + self.absent_count
+        if self.found_count:
             reached = answered >= self.required
         else:
-            enough = self.absent >= self.absent_responses_required
+            enough = self.absent_count >= self.absent_responses_required
             reached = enough and (self.straggler_wait_expired or not self.pending_count)
         if reached:
             return Verdict.REACHED

@@ -26,7 +26,7 @@ from math import inf
 from typing import Final
 
 from kvnode.codec import decode, encode, header_of
-from kvnode.coordinator.confirmation import Confirmation
+from kvnode.coordinator.confirmation import PeerConfirmation
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import ReadTally, Verdict
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
@@ -45,7 +45,7 @@ _BACKGROUND_REPAIR_TIMEOUT_S: Final = 1.0
 
 
 class Read:
-    """One read in flight. The caller starts it, and awaits ``answer``."""
+    """One read in flight. The caller starts it, and awaits ``result``."""
 
     def __init__(
         self,
@@ -86,13 +86,13 @@ class Read:
         #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = 0.0
         self._hedge_timer_handle = 0
-        self.answer: asyncio.Future[Fetched] = context.loop.create_future()
+        self.result: asyncio.Future[Fetched] = context.loop.create_future()
 
     def start(self) -> None:
         """Query the first replicas."""
         self._advance()
 
-    def resume(self, confirmation: Confirmation) -> None:
+    def resume(self, confirmation: PeerConfirmation) -> None:
         """Start the read, reusing the request to a peer that the R=2 fast path has already sent."""
         is_slow = confirmation.outcome is None
         # The local record or the plan may have changed since. A request that is still outstanding
@@ -103,7 +103,7 @@ class Read:
             and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
         ):
             self._queried_count, self._requests_in_flight = 2, 1
-            confirmation.forward(partial(self._on_outcome, confirmation.target, 0.0))
+            confirmation.forward_response(partial(self._on_outcome, confirmation.target, 0.0))
         else:
             self._advance()
         if is_slow and self._queried_count < len(self._targets):
@@ -114,10 +114,10 @@ class Read:
     def expire(self) -> None:
         """Handle the timer: hedge, or stop waiting for slow replicas or for repairs."""
         self._hedge_timer_handle = 0
-        if self.answer.done():
+        if self.result.done():
             return
         if self._record_being_repaired is not None and self.deadline_s >= self._deadline_s:
-            self._fail_repair()
+            self._fail_with_repair_timeout()
             return
         if self._queried_count < len(self._targets):
             self._context.counts.hedged_reads += 1
@@ -130,15 +130,15 @@ class Read:
 
     def _advance(self) -> None:
         """Take the next step after a response: query more replicas, repair, or finish."""
-        if self._record_being_repaired is not None and not self.answer.done():
+        if self._record_being_repaired is not None and not self.result.done():
             self._repair(self._record_being_repaired, self._deadline_s, awaited=1)
             self._finish_if_repaired(self._record_being_repaired)
-        if self._record_being_repaired is not None or self.answer.done():
+        if self._record_being_repaired is not None or self.result.done():
             self._repair_after_last_response()
             return
         verdict = self._verdict()
         if verdict is Verdict.PENDING:
-            wanted = self._target_request_count()
+            wanted = self._desired_requests_in_flight()
             while self._requests_in_flight < wanted and self._queried_count < len(self._targets):
                 self._query_next()
             self._start_timer()
@@ -178,17 +178,17 @@ class Read:
     @property
     def _has_only_misses(self) -> bool:
         """Whether an owner has reported the document absent, and no replica has returned it."""
-        return self._tally.absent > 0 and not self._tally.found
+        return self._tally.absent_count > 0 and not self._tally.found_count
 
     def _stop_timer(self) -> None:
         if self._hedge_timer_handle:
-            self._context.hedge_sweep.pop(self._hedge_timer_handle)
+            self._context.hedge_timers.pop(self._hedge_timer_handle)
             self._hedge_timer_handle = 0
 
     def _succeed(self, record: Record | None) -> None:
         tally = self._tally
-        responses = tally.found + tally.absent
-        self.answer.set_result(Fetched(record, responses, tally.required, self._context.copies))
+        responses = tally.found_count + tally.absent_count
+        self.result.set_result(Fetched(record, responses, tally.required, self._context.copies))
 
     # Read repair --------------------------------------------------------------------------------
 
@@ -227,7 +227,7 @@ class Read:
         """Handle a replica's response to a read repair (``kvnode.rpc.merges.Sender``)."""
         self._repairs_in_flight -= 1
         self._up_to_date_replica_count += not isinstance(discrepancies.get(0), Lost)
-        if self._record_being_repaired is not None and not self.answer.done():
+        if self._record_being_repaired is not None and not self.result.done():
             self._finish_if_repaired(self._record_being_repaired)
 
     def _finish_if_repaired(self, merged: Record) -> None:
@@ -243,33 +243,33 @@ class Read:
         if not (self._repairs_in_flight or self._requests_in_flight):
             if self._queried_count >= len(self._targets):
                 self._stop_timer()
-                self._fail_repair()
+                self._fail_with_repair_timeout()
                 return
             self._query_next()
         self._start_timer()
 
-    def _fail_repair(self) -> None:
+    def _fail_with_repair_timeout(self) -> None:
         required = self._tally.required
         detail = (
             f"{self._up_to_date_replica_count} of {required} replicas have stored the newest record"
         )
-        self.answer.set_exception(
+        self.result.set_exception(
             ReadTimeout(detail, acked=self._up_to_date_replica_count, required=required)
         )
 
     # Querying replicas --------------------------------------------------------------------------
 
-    def _target_request_count(self) -> int:
+    def _desired_requests_in_flight(self) -> int:
         """Return how many requests to replicas should be in flight.
 
         Normally that is the number of responses that R still needs. It is all replicas if the
         responses so far lack the document, or are older than the client's session.
         """
         tally = self._tally
-        responses = tally.found + tally.absent
-        if responses and (not tally.found or self._is_behind_session()):
+        responses = tally.found_count + tally.absent_count
+        if responses and (not tally.found_count or self._is_behind_session()):
             return len(self._targets)
-        return tally.required - tally.found - tally.absent
+        return tally.required - tally.found_count - tally.absent_count
 
     def _query_next(self) -> None:
         target = self._targets[self._queried_count]
@@ -366,21 +366,23 @@ class Read:
             until_s = context.straggler_deadline_s(self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
-            self._hedge_timer_handle = context.hedge_sweep.add(self)
+            self._hedge_timer_handle = context.hedge_timers.add(self)
 
     def _fail(self) -> None:
         tally = self._tally
-        responses = tally.found + tally.absent
-        required = tally.required if tally.found else tally.absent_responses_required
+        responses = tally.found_count + tally.absent_count
+        required = tally.required if tally.found_count else tally.absent_responses_required
         if self._is_behind_session():
             required = self._context.copies
             detail = f"{responses} of {required} replicas responded, and all lag behind the session"
-        elif tally.found:
+        elif tally.found_count:
             detail = f"{responses} of {required} required replicas responded"
         else:
-            detail = f"{tally.absent} replicas lack the document; 'not found' needs {required}"
+            detail = (
+                f"{tally.absent_count} replicas lack the document; 'not found' needs {required}"
+            )
         kind = ReadTimeout if self._timed_out else Unavailable
-        self.answer.set_exception(kind(detail, acked=responses, required=required))
+        self.result.set_exception(kind(detail, acked=responses, required=required))
 
     def _repair_after_last_response(self) -> None:
         """Repair the stale replicas in the background, once no more responses are expected."""

@@ -84,11 +84,11 @@ class _RegionResult(msgspec.Struct, frozen=True):
     copies: int = 0
     record: Record | None = None
     #: The error if the region reached no quorum, and None otherwise.
-    lost: Lost | None = None
+    failure: Lost | None = None
 
     def __str__(self) -> str:
         counts = f"{self.region} {self.acked} of {self.required}"
-        return counts if self.lost is None else f"{counts} ({self.lost.detail})"
+        return counts if self.failure is None else f"{counts} ({self.failure.detail})"
 
 
 async def _send_to_region(
@@ -109,7 +109,7 @@ async def _send_to_region(
     if isinstance(outcome, Lost):
         acked, required = (*outcome.extra, 0, 0)[:2]
         required = required or _quorum_size(context.rings, region, document_id)
-        return _RegionResult(region, acked, required, lost=outcome)
+        return _RegionResult(region, acked, required, failure=outcome)
     # A write's response starts with the same fields as a read's.
     found = fetched_from_wire(document_id, outcome[:4])
     return _RegionResult(region, found.answered, found.required, found.copies, found.record)
@@ -176,12 +176,16 @@ class OtherRegions:
         return found
 
     async def read_for_session(
-        self, document_id: bytes, options: ReadOptions, read_here: ReadDocument, deadline_s: float
+        self,
+        document_id: bytes,
+        options: ReadOptions,
+        read_in_this_region: ReadDocument,
+        deadline_s: float,
     ) -> Fetched:
         """Read a document for a session, and query other regions if this one is behind (rule 7).
 
         Args:
-            read_here: Reads from the replicas of this region only.
+            read_in_this_region: Reads from the replicas of this region only.
 
         Raises:
             Unavailable, ReadTimeout: A region did not respond, and all the others are behind the
@@ -193,7 +197,9 @@ class OtherRegions:
         lost: Unavailable | None = None
         now_s = self.context.clock.monotonic_s
         try:
-            merged = await read_here(document_id, options, attempt_deadline_s(now_s(), deadline_s))
+            merged = await read_in_this_region(
+                document_id, options, attempt_deadline_s(now_s(), deadline_s)
+            )
         except Unavailable as error:
             lost = error
         else:
@@ -247,8 +253,8 @@ class OtherRegions:
         lost: Unavailable | None = None
         for earliest in asyncio.as_completed(tasks):
             result = await earliest
-            if result.lost is not None:
-                lost = lost or _region_error(result.region, result.lost)
+            if result.failure is not None:
+                lost = lost or _region_error(result.region, result.failure)
             elif result.record is not None:
                 fetched = Fetched(result.record, result.acked, result.required, result.copies)
                 found = _merge(found, fetched)
@@ -287,7 +293,7 @@ class EachRegion:
     async def write(
         self,
         document_id: bytes,
-        write_here: Callable[[], Awaitable[Sequence[Result]]],
+        write_in_this_region: Callable[[], Awaitable[Sequence[Result]]],
         deadline_s: float,
     ) -> Stored:
         """Write to this region, and then to all other regions in parallel (rules 8 and 9).
@@ -305,7 +311,7 @@ class EachRegion:
             regions = " and ".join(unreachable)
             required = sum(_quorum_size(self._rings, region, document_id) for region in unreachable)
             raise Unavailable(f"no node of region {regions} can be reached", required=required)
-        here = single_result_or_raise(await write_here())
+        here = single_result_or_raise(await write_in_this_region())
         encoded = encode(document_id, here.record)
         fields, size_bytes = [document_id, encoded], len(encoded)
         own = _RegionResult(self._region, here.acked, here.required, here.copies, here.record)
@@ -314,7 +320,7 @@ class EachRegion:
         )
         results = [own, *others]
         found = _combine_region_results(results)
-        if any(result.lost for result in others):
+        if any(result.failure for result in others):
             counts = {"acked": found.answered, "required": found.required}
             raise WriteTimeout(
                 f"too few replicas stored the write in some region: {_format_results(results)}",
@@ -327,13 +333,13 @@ class EachRegion:
         self,
         document_id: bytes,
         options: ReadOptions,
-        read_here: ReadDocument,
+        read_in_this_region: ReadDocument,
         deadline_s: float,
     ) -> Fetched:
         """Read from a quorum in each region, and merge the results (rule 10).
 
         Args:
-            read_here: Reads from the replicas of this region only.
+            read_in_this_region: Reads from the replicas of this region only.
 
         Raises:
             Unavailable, ReadTimeout: A region reached no quorum.
@@ -345,13 +351,13 @@ class EachRegion:
         )
         results = [
             await self._await_own_region_result(
-                document_id, read_here(document_id, strict, deadline_s)
+                document_id, read_in_this_region(document_id, strict, deadline_s)
             ),
             *await others,
         ]
         found = _combine_region_results(results)
         is_deleted = found.record is not None and found.record.tombstone is not None
-        lost = [result.lost.code for result in results if result.lost is not None]
+        lost = [result.failure.code for result in results if result.failure is not None]
         if lost and not is_deleted:
             kind = ReadTimeout if any(code in _TIMEOUT_CODES for code in lost) else Unavailable
             counts = {"acked": found.answered, "required": found.required}
@@ -390,7 +396,7 @@ class EachRegion:
         except Unavailable as error:
             required = error.required or _quorum_size(self._rings, self._region, document_id)
             lost = Lost(error.code, error.detail, sent=False)
-            return _RegionResult(self._region, error.acked, required, lost=lost)
+            return _RegionResult(self._region, error.acked, required, failure=lost)
         return _RegionResult(self._region, here.answered, here.required, here.copies, here.record)
 
     async def _send_to_other_regions(

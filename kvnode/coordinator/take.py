@@ -61,7 +61,7 @@ class WriteInRegion(Protocol):
         options: WriteOptions,
         deadline_s: float,
         *,
-        shipped: bool = False,
+        from_replica: bool = False,
     ) -> "asyncio.Future[Sequence[Result]]": ...
 
 
@@ -262,7 +262,7 @@ class _TakeAttempt:
         """Copy a replica's tombstone to a majority, and wait briefly for the write (rule 4)."""
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
-        await self._write(records, self._majority_write_options(), until_s, shipped=True)
+        await self._write(records, self._majority_write_options(), until_s, from_replica=True)
 
     def _majority_write_options(self) -> WriteOptions:
         return WriteOptions(self._context.copies // 2 + 1, sloppy=False)

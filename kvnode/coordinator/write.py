@@ -59,8 +59,8 @@ class Write:
 
     Args:
         records: Documents with their ids. All have the same owners.
-        shipped: Whether the records come from a replica in any region, not from a client. They then
-            need no outbox entry (rule 6).
+        from_replica: Whether the records come from a replica in any region, not from a client.
+            They then need no outbox entry (rule 6).
         count_quarantined: Whether a copy that a replica has quarantined counts toward the quorum.
     """
 
@@ -70,30 +70,34 @@ class Write:
         records: EncodedRecords,
         plan: WritePlan,
         options: WriteOptions,
-        until_s: float,
+        request_deadline_s: float,
         *,
-        shipped: bool = False,
+        from_replica: bool = False,
         count_quarantined: bool = False,
     ) -> None:
         self.context = context
         self.records = records
         self.plan = plan
         self.options = options
-        self.until_s = until_s
-        self.shipped = shipped
+        self.request_deadline_s = request_deadline_s
+        self.from_replica = from_replica
         self.count_quarantined = count_quarantined
         #: Whether the timestamps are known to be safe even if the clock is suspect; see rule 8.
-        self._timestamps_checked = shipped
+        self._timestamps_checked = from_replica
         self.span = CURRENT.get()
         #: Whether the response waits for more than W; see rule 7.
-        self.waits_for_all_replicas = not shipped and any(map(has_tombstone, records.flat[1::2]))
+        self.waits_for_all_replicas = not from_replica and any(
+            map(has_tombstone, records.flat[1::2])
+        )
         #: When ``expire`` is called (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = (
-            context.straggler_deadline_s(until_s) if self.waits_for_all_replicas else until_s
+            context.straggler_deadline_s(request_deadline_s)
+            if self.waits_for_all_replicas
+            else request_deadline_s
         )
-        self._timeout_handle = context.sweep.add(self)
+        self._timeout_handle = context.write_timers.add(self)
         #: Whether the outbox has the documents on disk, or need not have them; see rule 6.
-        self.is_outbox_durable = shipped or not context.replica.outbox.regions
+        self.is_outbox_durable = from_replica or not context.replica.outbox.regions
         #: Whether the outbox has them, on disk or not.
         self.is_in_outbox = False
         #: The shared tally of the documents that are not tracked individually.
@@ -115,7 +119,7 @@ class Write:
         context, plan, quorum = self.context, self.plan, self.options.quorum
         if context.clock_guard.is_wrong_or_jumped_back and not self._make_timestamps_safe():
             return
-        if plan.local is None:
+        if plan.local_target is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
             context.clock_guard.wall_ms()
         if plan.is_healthy and quorum <= len(plan.targets):
@@ -134,14 +138,16 @@ class Write:
         context, plan, flat, span = self.context, self.plan, self.records.flat, self.span
         needed = len(plan.targets) if self.waits_for_all_replicas else self.options.quorum
         absent: Container[int] = ()
-        if plan.local is None:
+        if plan.local_target is None:
             absent = range(len(self.records))
         else:
             needed -= 1
-            if discrepancies := context.merge_locally(flat, plan.local, self, span):
+            if discrepancies := context.merge_locally(flat, plan.local_target, self, span):
                 absent = {at for at, held in discrepancies.items() if isinstance(held, Lost)}
         if not already_sent:
-            context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)
+            context.merges.send(
+                plan.peer_targets, flat, self.request_deadline_s, self, awaited=needed, span=span
+            )
         return absent
 
     def _make_timestamps_safe(self) -> bool:
@@ -158,7 +164,7 @@ class Write:
                 self.records, context.clock_guard, maybe_purged_before_ms
             )
         except Unavailable as error:
-            context.sweep.pop(self._timeout_handle)
+            context.write_timers.pop(self._timeout_handle)
             self._complete([error] * len(self.records))
             return False
         return True
@@ -176,7 +182,7 @@ class Write:
                 outbox.append(document_id, flat[2 * position + 1] if position in absent else None)
                 if span is not None:
                     # Cross-region replication continues the trace.
-                    span.tracer.outbox_span_contexts.keep(
+                    span.tracer.outbox_span_contexts.put(
                         outbox.last_sequence, span.context, len(span.context)
                     )
         self.is_in_outbox = True
@@ -190,8 +196,8 @@ class Write:
         """Handle the timer: stop waiting for slow replicas, or fail the write at its deadline."""
         if self.waits_for_all_replicas:
             self.waits_for_all_replicas = False
-            self.deadline_s = self.until_s
-            self._timeout_handle = self.context.sweep.add(self)
+            self.deadline_s = self.request_deadline_s
+            self._timeout_handle = self.context.write_timers.add(self)
             self._complete_all_if_ready()
             return
         if not self._is_quorum_reached:
@@ -241,7 +247,7 @@ class Write:
         if not (has_all and self.is_outbox_durable):
             return
         if not (individual and any(write.tally.pending_count for write in individual.values())):
-            self.context.sweep.pop(self._timeout_handle)
+            self.context.write_timers.pop(self._timeout_handle)
             # Break the reference cycles. While a node is down every write has some, and the garbage
             # collector would stall requests for a tenth of a second to find them.
             self._document_writes = {}
@@ -324,7 +330,7 @@ class DocumentWrite:
         if target.node != context.node:
             awaited = 0 if deferrable else 1
             context.merges.send(
-                [target], flat, write.until_s, self, awaited=awaited, span=write.span
+                [target], flat, write.request_deadline_s, self, awaited=awaited, span=write.span
             )
         elif target.hint_for is not None:
             self._store_hint_locally(target.hint_for)
@@ -343,7 +349,7 @@ class DocumentWrite:
                 self._last_response_record = held
             except (CorruptRecord, UnsupportedFormat) as error:
                 held = Lost(error.code, str(error), sent=True)
-        if not self._write.shipped and self._was_quarantined_or_ignored(held):
+        if not self._write.from_replica and self._was_quarantined_or_ignored(held):
             self.tally.fail(maybe_stored=True)
         elif isinstance(held, Lost):
             self._hint_for_failed_target(target, held)
@@ -363,7 +369,7 @@ class DocumentWrite:
         A new replica does not count while it is still receiving its partition. A hint for that
         replica does not count either (rule 5).
         """
-        if (target.hint_for or target.node) in self._plan.filling:
+        if (target.hint_for or target.node) in self._plan.nodes_being_filled:
             self.tally.fail(maybe_stored=True)
         else:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
@@ -433,7 +439,9 @@ class DocumentWrite:
             if verdict is Verdict.REACHED and write.is_outbox_durable and not is_awaited:
                 self._context.merges.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies
-                self._complete(Stored(self._merged_record, acked, required, copies, tally.hints))
+                self._complete(
+                    Stored(self._merged_record, acked, required, copies, tally.hint_count)
+                )
             elif verdict is Verdict.LOST:
                 self._fail("too few replicas could store it")
         if tally.pending_count == 0:
@@ -445,7 +453,9 @@ class DocumentWrite:
         is_elsewhere = (
             self._write.is_in_outbox or self._has_non_quorum_hint or self._pending_non_quorum_hints
         )
-        left_something = is_elsewhere or tally.acked or tally.unknown or tally.pending_count
+        left_something = (
+            is_elsewhere or tally.acked or tally.maybe_stored_count or tally.pending_count
+        )
         kind = WriteTimeout if left_something else Unavailable
         self._complete(kind(detail, acked=tally.acked, required=tally.required))
 

@@ -16,7 +16,7 @@ from kvnode.topology.ids import partition_of
 from kvnode.work import run_concurrently
 
 #: How many writes may be in flight at once. Further writes are rejected.
-WRITES_MAX: Final = 20_000
+WRITES_IN_FLIGHT_MAX: Final = 20_000
 
 #: Stores records that have the same owners, and returns the result of each.
 WriteGroup = Callable[[EncodedRecords, WriteOptions, float], Awaitable[Sequence[Result]]]
@@ -30,7 +30,7 @@ class Writes:
         self._each_region = each_region
         self._partitions = context.placement.ring.partitions
         #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
-        self.is_member = True
+        self.may_coordinate = True
 
     def plan_for_document(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
         """Return the nodes to which a write of this document would be sent now."""
@@ -43,7 +43,7 @@ class Writes:
         options: WriteOptions,
         deadline_s: float,
         *,
-        shipped: bool = False,
+        from_replica: bool = False,
         count_quarantined: bool = False,
     ) -> "asyncio.Future[Sequence[Result]]":
         """Start to store records that have the same owners, in this region only."""
@@ -58,7 +58,7 @@ class Writes:
             plan,
             options,
             deadline_s,
-            shipped=shipped,
+            from_replica=from_replica,
             count_quarantined=count_quarantined,
         )
         write.start()
@@ -74,7 +74,7 @@ class Writes:
         groups: dict[Hashable, list[int]] = {}
         for position, document_id in enumerate(records.ids):
             plan = self.plan_for_document(document_id, sloppy=options.sloppy)
-            groups.setdefault(plan.group, []).append(position)
+            groups.setdefault(plan.batch_key, []).append(position)
         if len(groups) == 1:
             return write(records, options, deadline_s)
         return _write_groups(write, records, list(groups.values()), options, deadline_s)
@@ -87,8 +87,8 @@ class Writes:
         if not options.each_region:
             return single_result_or_raise(await self.start(records, options, deadline_s))
         strict = WriteOptions(options.quorum, sloppy=False)
-        write_here = partial(self.start, records, strict, deadline_s)
-        return await self._each_region.write(document_id, write_here, deadline_s)
+        write_in_this_region = partial(self.start, records, strict, deadline_s)
+        return await self._each_region.write(document_id, write_in_this_region, deadline_s)
 
     def failed_results(self, count: int, error: StoreError) -> "asyncio.Future[Sequence[Result]]":
         """Return an already completed future that holds ``error`` for each of ``count`` records."""
@@ -98,12 +98,14 @@ class Writes:
 
     def admission_error(self, plan: WritePlan, required: int) -> StoreError | None:
         """Return why this node can't start a write now, or None if it can."""
-        if len(self._context.sweep) >= WRITES_MAX:
-            return Overloaded(f"{WRITES_MAX} writes are in flight on this node: retry in a moment")
+        if len(self._context.write_timers) >= WRITES_IN_FLIGHT_MAX:
+            return Overloaded(
+                f"{WRITES_IN_FLIGHT_MAX} writes are in flight on this node: retry in a moment"
+            )
         states = self._context.replica.region_states
         if states.state_counters and states.is_own_region_gone:
             detail = f"an operator has declared region {states.own_region} gone"
-        elif not self.is_member:
+        elif not self.may_coordinate:
             detail = "this node is joining or leaving its region: use another node"
             return NotMember(detail, required=required)
         elif plan.quorum_target_count < required:

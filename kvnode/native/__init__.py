@@ -29,7 +29,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: Must equal kInterface in core.cc. An older core may be left over after the source is updated.
-_INTERFACE: Final = 12
+_CORE_INTERFACE_VERSION: Final = 12
 
 
 def _load() -> tuple[Any, str]:
@@ -42,19 +42,19 @@ def _load() -> tuple[Any, str]:
         return None, f"was not built{cause}"
     except ImportError as error:  # For example, it was built for a newer glibc.
         return None, f"cannot be loaded ({error})"
-    if getattr(module, "INTERFACE", 0) != _INTERFACE:
+    if getattr(module, "INTERFACE", 0) != _CORE_INTERFACE_VERSION:
         return None, "was built from other source code"
     return module, ""
 
 
-core, _problem = _load()
+core, _unavailable_reason = _load()
 
 #: The LevelDB binding: the core, or else plyvel, or else plyvel-next, a fork with wheels for newer
 #: Python versions. All three open the same databases.
 leveldb: Any = core or import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
 
 #: Why the core is not running, and the remedy; empty if it is running.
-WITHOUT_CORE: Final = _problem and (
-    f"Stele runs in plain Python, which is slower: the native core {_problem}. To build it, run "
-    "`make fast` in the checkout or install Stele again; see docs/install.md"
+NO_CORE_WARNING: Final = _unavailable_reason and (
+    f"Stele runs in plain Python, which is slower: the native core {_unavailable_reason}. "
+    "To build it, run `make fast` in the checkout or install Stele again; see docs/install.md"
 )

@@ -1,5 +1,5 @@
 // Reads a live document from this node's own database. The caller then checks
-// `OwnDisk.can_read_locally` in kvnode/store.py to decide whether the result may be used.
+// `LocalReplica.can_read_locally` in kvnode/store.py to decide whether the result may be used.
 
 #ifndef STELE_NATIVE_READS_H_
 #define STELE_NATIVE_READS_H_

@@ -104,7 +104,7 @@ bool IsSameDocument(string_view row, string_view other) {
          row.substr(kCreatedAt) == other.substr(kCreatedAt);
 }
 
-// Whether `row` wins over another row of the same document, as in `join` in docservice/session.py.
+// Whether `row` wins over another row of the same document, as in Python's `merge_entries`.
 bool IsNewer(string_view row, string_view than) {
   if (const int seen = row.compare(kSeenAt, 4, than, kSeenAt, 4)) return seen > 0;
   if (const int until = row.compare(kUntilAt, 8, than, kUntilAt, 8)) return until < 0;

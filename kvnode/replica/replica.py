@@ -42,7 +42,6 @@ from kvnode.codec import (
     verify,
 )
 from kvnode.errors import (
-    Contested,
     CorruptRecord,
     DiskLow,
     Fenced,
@@ -51,6 +50,7 @@ from kvnode.errors import (
     StaleCopy,
     StoreError,
     UnsupportedFormat,
+    VoteNotGranted,
 )
 from kvnode.ports import Clock
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
@@ -740,7 +740,7 @@ class Replica:
         if not contested:
             self.merge_all(pairs, done, checked=True)
             return
-        error = Contested(
+        error = VoteNotGranted(
             "this replica did not vote for the record: it already has a record or another vote "
             "for the idempotency key, or cannot vote now"
         )

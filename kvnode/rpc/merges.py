@@ -89,7 +89,7 @@ class _Batch:
         """Start a child of ``span`` that lasts until the target responds."""
         child = span.child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
-            child.note(hint_for=target.hint_for)
+            child.set_attributes(hint_for=target.hint_for)
         self.spans.append(child)
 
     def can_hold(self, size_bytes: int, count: int) -> bool:

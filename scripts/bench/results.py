@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.native import WITHOUT_CORE, leveldb
+from kvnode.native import NO_CORE_WARNING, leveldb
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = [
@@ -170,7 +170,7 @@ def machine(directory: Path) -> Iterator[str]:
         f"{platform.python_version()}, {', '.join(map(' '.join, libraries.items()))}; "
         f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}."
     )
-    if WITHOUT_CORE:
+    if NO_CORE_WARNING:
         yield "The nodes ran without the native core."
     if kind in _IN_MEMORY:
         yield f"The nodes wrote to {kind}, where fsync costs nothing: use a disk."

@@ -683,7 +683,7 @@ def node_that_owns(half, tenant, misses, partitions=8):
         path, _, query = request.target.partition("?")
         key = request.headers.get("idempotency-key", "").strip('"') or unquote(query[4:])
         document_id = uuid8_of_key(CLUSTER_ID, tenant, key) if key else UUID(path[-36:]).bytes
-        line = hints.line(document_id, tenant)
+        line = hints.header_line(document_id, tenant)
         misses.extend([request] if line else [])
         document = {"id": str(UUID(bytes=document_id)), "content": "", "checksum": ""}
         document |= {"created_at": "2026-01-01T00:00:00Z", "delete_at": None}

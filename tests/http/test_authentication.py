@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from docservice import quotas
 from docservice.http.bodies import CreatedDocument
-from docservice.http.credentials import Proxies
+from docservice.http.credentials import TrustedProxies
 from docservice.process import access_metrics
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.capacity import tokenchecks
@@ -296,7 +296,7 @@ async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
             ]:
                 exchange = Mock(**{"address.return_value": came_from})
                 exchange.request.headers = {"x-forwarded-for": "\n".join(said)} if said else {}
-                found = Proxies(proxies).client_address(exchange)
+                found = TrustedProxies(proxies).client_address(exchange)
                 assert found == (client if proxies else came_from)
             await served.call("GET", TARGET, **{"X-Forwarded-For": "192.0.2.7"})
             assert served.logged[-1]["client"] == ("192.0.2.7" if proxies else "127.0.0.1")

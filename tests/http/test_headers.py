@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from docservice.http import conditions
 from docservice.http import headers as parse
-from docservice.http.server.messages import REPEATED, RequestRefused
+from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, RequestRefused
 from kvnode.record import NEVER_MS, Create, Record, merge
 from kvnode.store import Fetched, ReadOptions
 from kvnode.topology.ids import parse_document_id
@@ -29,7 +29,9 @@ def having(*pairs):
     """Headers as the parser delivers them."""
     names = dict.fromkeys(name.lower() for name, _ in pairs)
     return {
-        name: REPEATED.join(value for given, value in pairs if given.lower() == name)
+        name: REPEATED_HEADER_SEPARATOR.join(
+            value for given, value in pairs if given.lower() == name
+        )
         for name in names
     }
 

@@ -113,7 +113,7 @@ async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees
         served.store.read = read
         asyncio.get_running_loop().call_soon(done, calls[0][0])
 
-    served.own.confirm = confirm
+    served.own.confirm_with_peer = confirm
     assert (await served.call("GET", f"{path}?r=2", Stele_Timeout_Ms="900")).status == 410
     assert calls == [calls[0]] * 2
 
@@ -231,4 +231,4 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
     assert (results.pop(2).code, sessions.pop(2).rows) == ("content-too-large", b"")
     assert [created.create.content for created in results] == [b"a", b"b", b"c"]
     for created, session in zip(results, sessions, strict=True):
-        assert [other for other in results if session.known(other.document_id)] == [created]
+        assert [other for other in results if session.entry_for(other.document_id)] == [created]

@@ -4,14 +4,14 @@ import msgspec
 import pytest
 
 from docservice.http.bodies import BulkResponse, CreatedDocument
-from docservice.session import ENTRIES_MAX, Session, Tokens
+from docservice.session import ENTRIES_MAX, Session, SessionTokenCodec
 from kvnode.errors import Unavailable
 from kvnode.topology.ids import parse_document_id
 from tests.support.http import NOW_MS, RETENTION_S, SECRET, one_loop
 
 pytestmark = one_loop
 
-TOKENS = Tokens(SECRET)
+TOKENS = SessionTokenCodec(SECRET)
 ABSENT = "00000000-0000-4000-8000-000000000000"
 #: For so long no node can have purged a document, however far clocks differ.
 LAST_MS = int(RETENTION_S * 1000) + 5_000
@@ -29,7 +29,7 @@ def session_of(answer):
 def known_of(answer, document_id):
     raw = parse_document_id(document_id)
     assert raw is not None
-    return session_of(answer).known(raw)
+    return session_of(answer).entry_for(raw)
 
 
 async def test_every_document_response_carries_an_updated_session_token(served):
@@ -151,7 +151,7 @@ async def test_rejects_forged_truncated_or_foreign_session_token(served):
     document_id, created = await create(served)
     token, asked = created.headers["stele-session"], served.store.arrived
     changed = token[:30] + ("A" if token[30] != "A" else "B") + token[31:]
-    foreign = Tokens(b"another cluster's secret........").write(Session())
+    foreign = SessionTokenCodec(b"another cluster's secret........").write(Session())
     for wrong in (token[:-4], token[4:], changed, f"{token},", "", "not a token", foreign):
         for method, target, body in (
             ("DELETE", f"/documents/{document_id}", None),

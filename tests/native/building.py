@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.native import WITHOUT_CORE, core
+from kvnode.native import NO_CORE_WARNING, core
 from scripts.corebuild.options import Options
 from scripts.corebuild.sources import find_compiler
 from scripts.corebuild.toolchain import LANGUAGE_FLAGS
@@ -19,7 +19,7 @@ _CHECKS = [
     *("-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
 ]
 #: Where the core could not be built, neither can its tests.
-needs_core = pytest.mark.skipif(core is None, reason=WITHOUT_CORE)
+needs_core = pytest.mark.skipif(core is None, reason=NO_CORE_WARNING)
 
 
 @cache

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.creation import NewDocument, new_documents
-from docservice.http.bodies import strings_in
+from docservice.http.bodies import count_json_strings
 from kvnode.native import core
 from kvnode.record import Create
 from kvnode.topology.ids import uuid8_of_key
@@ -36,7 +36,7 @@ def strings(value):
 def test_core_and_python_count_the_same_number_of_strings_in_a_json_body(value, ascii_only):
     """An object that has the same key twice has more of them than its value."""
     body = json.dumps(value, ensure_ascii=ascii_only).encode()
-    assert core.strings_in(body) == strings_in(body) == strings(value)
+    assert core.strings_in(body) == count_json_strings(body) == strings(value)
 
 
 @given(

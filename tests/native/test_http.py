@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from docservice.http.headers import HEADER_NAMES
-from docservice.http.server.flow import Flow
+from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import (
     HEADER_LINE_BYTES_MAX,
@@ -53,7 +53,7 @@ ODD_FIELDS = [
 def parsed(grammar, chunks):
     """The requests that a connection would serve, and the code of the error after them."""
     requests, code = deque(), None
-    parser = Parser(grammar, Flow(None), requests, 1000)
+    parser = Parser(grammar, FlowControl(None), requests, 1000)
     try:
         for chunk in chunks:
             parser.feed(chunk)

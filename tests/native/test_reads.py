@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.http import bodies
-from docservice.session import InvalidToken, Session, Tokens, deleted_entry, live_entry
+from docservice.session import InvalidToken, Session, SessionTokenCodec, deleted_entry, live_entry
 from kvnode.codec import encode
 from kvnode.native import core
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
@@ -23,9 +23,9 @@ from tests.support.torn import write
 pytestmark = needs_core
 
 REGION, KEPT_MS, PARTITIONS = b"no", 3_600_000, 256
-NATIVE_TOKENS = Tokens(b"secret")
+NATIVE_TOKENS = SessionTokenCodec(b"secret")
 with without_core():
-    TOKENS = Tokens(b"secret")
+    TOKENS = SessionTokenCodec(b"secret")
 #: The end of the year 9999, when Python's dates end.
 LAST_MS = 253_402_300_799_999
 TIMES = st.integers(0, 3) | st.integers(0, LAST_MS)
@@ -43,7 +43,7 @@ def database():
 
 def read_live(database, document_id, now_ms=5, mask=0, session=None):
     session = session or Session()
-    wanted = document_id, session.noted, session.received
+    wanted = document_id, session.added_rows, session.received_rows
     terms = Create, REGION, KEPT_MS, PARTITIONS
     return core.read_live(*terms, database, mask.to_bytes(16, "big"), now_ms, wanted)
 
@@ -87,20 +87,20 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     session = Session()
     for other_id, is_deleted in others:
         if other_id != document_id:
-            session.note(other_id, deleted if is_deleted else other)
+            session.add_entry(other_id, deleted if is_deleted else other)
     if earlier:
-        session.note(document_id, {"same": same, "other": other, "deleted": deleted}[earlier])
+        session.add_entry(document_id, {"same": same, "other": other, "deleted": deleted}[earlier])
     if in_token:
         session = Session(session.rows)
     found = read_live(database, document_id, now_ms, mask, session)
     noted = core.note_shown(
-        REGION, KEPT_MS, document_id, create, session.noted, session.received, now_ms
+        REGION, KEPT_MS, document_id, create, session.added_rows, session.received_rows, now_ms
     )
     if earlier in ("other", "deleted"):
         assert (found, noted) == (None, None)
         return
-    session.note(document_id, entry_of(create, now_ms))
-    assert noted == session.noted
+    session.add_entry(document_id, entry_of(create, now_ms))
+    assert noted == session.added_rows
     assert NATIVE_TOKENS.write(session) == TOKENS.write(session)
     is_expired = ttl_ms is not None and ttl_ms <= read_after_ms
     assert found == (None if is_expired else (partition_of(stored_id, PARTITIONS), create, noted))
@@ -118,10 +118,10 @@ def test_a_document_expires_at_its_exact_millisecond(database, now_ms, is_live):
 def test_core_and_python_accept_the_same_session_tokens(ids, random):
     session = Session()
     for document_id in ids:
-        session.note(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
+        session.add_entry(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
     token, native = TOKENS.write(session), NATIVE_TOKENS._native_codec
     assert native.read(token) == session.rows
-    assert native.read(Tokens(b"another secret").write(session)) is None
+    assert native.read(SessionTokenCodec(b"another secret").write(session)) is None
     for text in ("", token[:-4], changed([token.encode()], random).decode("latin-1")):
         try:
             expected = TOKENS._decode_token(text).rows

@@ -135,7 +135,7 @@ def test_missing_native_core_is_reported_with_its_reason(file, content, reason, 
     # An editable installation would find the checkout's core.
     program = (
         "import sys; sys.meta_path[:] = [f for f in sys.meta_path if 'edit' not in str(f)]\n"
-        "import kvnode.native as native; assert native.core is None; print(native.WITHOUT_CORE)"
+        "import kvnode.native as native; assert native.core is None; print(native.NO_CORE_WARNING)"
     )
     assert reason in subprocess.check_output(
         [sys.executable, "-c", program], cwd=tmp_path, text=True

@@ -46,7 +46,7 @@ def test_an_installation_is_readable_by_the_service_user_under_any_umask(tmp_pat
     python = f"cp3{sys.version_info[1]}"
     tag = f"{python}-{python}-linux_{platform.machine()}"
     with ZipFile(tmp_path / f"stele-0-{tag}.whl", "w") as wheel:
-        wheel.writestr("kvnode/native/__init__.py", "WITHOUT_CORE = 'GLIBC_2.36 not found'")
+        wheel.writestr("kvnode/native/__init__.py", "NO_CORE_WARNING = 'GLIBC_2.36 not found'")
         wheel.writestr(
             "stele-0.dist-info/METADATA", "Metadata-Version: 2.1\nName: stele\nVersion: 0"
         )

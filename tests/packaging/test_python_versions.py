@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.native import WITHOUT_CORE
+from kvnode.native import NO_CORE_WARNING
 from scripts.package import copy_tree, pythons, run
 from tests.packaging.test_installed import QUICK, InstalledCluster
 from tests.support.pages import example_of_readme
@@ -58,7 +58,7 @@ def test_fresh_clone_serves_documents_on_each_supported_python_version(version, 
         for cluster.bin in (other, own, other):
             if cluster.bin == other:
                 printed = run([*make, f"VAR={tmp_path / 'var'}"], clone)
-                if not WITHOUT_CORE:
+                if not NO_CORE_WARNING:
                     assert "3 of 3 nodes run the native core" in printed
                     # The core of that Python also loads in this one.
                     run([sys.executable, "-c", "import kvnode.native.core"], clone)

@@ -10,7 +10,7 @@ from functools import partial
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
 from docservice.documents import DEFAULT_TENANT, Created
-from docservice.session import Session, Tokens
+from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import uuid8_of_key
@@ -25,7 +25,7 @@ MAJORITY = 2
 #: drift.
 PATIENCE_S = 0.5
 
-_TOKENS = Tokens(SECRET)
+_TOKENS = SessionTokenCodec(SECRET)
 
 
 class SimSession:

@@ -248,7 +248,7 @@ class NodeMachine(Machine):
             clock=self.clock,
             entropy=node.tracer.entropy,
             log=self._new_log(),
-            own=node.coordinator,
+            local_replica=node.coordinator,
         )
         return await serve_documents(
             service,

@@ -33,7 +33,7 @@ def outcomes(monkeypatch):
             return await ordinary_read(self, document_id, options, deadline_s)
         partition = partition_of(document_id, self.context.placement.ring.partitions)
         arguments = partition, document_id, header_of(held[1]), options, deadline_s
-        retry = await await_callback(lambda done: self.confirm(*arguments, done))
+        retry = await await_callback(lambda done: self.confirm_with_peer(*arguments, done))
         counts["confirmed" if retry is None else "resumed"] += 1
         if retry is None:
             return Fetched(held[0], 2, 2, self.copies)

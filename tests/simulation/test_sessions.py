@@ -241,11 +241,11 @@ async def test_cross_region_session_read_tries_all_replicas_in_the_remote_region
 def test_session_read_queries_only_the_region_in_the_token(seed):
     """With three regions this matters, for links between regions are slow and cost by the byte."""
     asked = Counter()
-    read_here = Coordinator.read_here
+    read_in_this_region = Coordinator.read_in_this_region
 
     async def counted(self, *arguments, **named):
         asked[self.context.node[0]] += 1
-        return await read_here(self, *arguments, **named)
+        return await read_in_this_region(self, *arguments, **named)
 
     async def scenario(cluster):
         for number, via in enumerate(B):
@@ -255,7 +255,7 @@ def test_session_read_queries_only_the_region_in_the_token(seed):
         assert asked == {"b": len(B), "c": len(B)}, "who was asked"
 
     with pytest.MonkeyPatch.context() as counting:
-        counting.setattr(Coordinator, "read_here", counted)
+        counting.setattr(Coordinator, "read_in_this_region", counted)
         simulate(scenario, seed, LATE_THREE)
 
 

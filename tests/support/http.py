@@ -263,7 +263,7 @@ class Served:
     traces: Any
     capacity: Capacity
     service: Service
-    own: "OwnDisk | None"
+    own: "LocalReplica | None"
     #: Calls to the store, as metrics have them.
     calls: CoordinatorMetrics
 
@@ -326,7 +326,7 @@ def request(method, target, body=None, **headers):
     return "\r\n".join([*lines, "", ""]).encode("latin-1") + (body or b"")
 
 
-class OwnDisk:
+class LocalReplica:
     """What the store has, in a database of the native core. So that answers reads as on a node."""
 
     def __init__(self, store, partitions, directory):
@@ -354,7 +354,7 @@ class OwnDisk:
         assert 0 <= partition < self.partitions
         return self.answers
 
-    def confirm(self, partition, document_id, header, options, deadline_s, done):
+    def confirm_with_peer(self, partition, document_id, header, options, deadline_s, done):
         assert (options.quorum, options.each_region) == (2, False)
         assert partition == partition_of(document_id, self.partitions)
         assert header == header_of(encode(document_id, self._store.records[document_id]))
@@ -400,7 +400,7 @@ async def serving(
         authenticator = Authenticator(verifier, book, clock=clock, log=log)
     directory = memory_directory()
     partitions = settings.replication.partitions
-    own = OwnDisk(store, partitions, directory.name) if native.core is not None else None
+    own = LocalReplica(store, partitions, directory.name) if native.core is not None else None
     service = Service(
         store,
         settings,
@@ -410,7 +410,7 @@ async def serving(
         entropy=entropy,
         log=log,
         authenticator=authenticator,
-        own=own,
+        local_replica=own,
         counts=calls,
     )
     listener = await serve_documents(

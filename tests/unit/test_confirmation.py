@@ -19,7 +19,7 @@ OPTIONS = ReadOptions(2, sloppy=False)
 async def confirm(region, deadline_s):
     """Return None if the local record, LIVE, is confirmed, and otherwise the options for a read."""
     arguments = 0, region.id, header_of(encode(region.id, LIVE)), OPTIONS, deadline_s
-    return await await_callback(lambda done: region.coordinator.confirm(*arguments, done))
+    return await await_callback(lambda done: region.coordinator.confirm_with_peer(*arguments, done))
 
 
 async def observe(held, fates, *, confirms_first):

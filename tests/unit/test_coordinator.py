@@ -39,7 +39,7 @@ from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.store import (
-    Counts,
+    CoordinatorCounts,
     Fetched,
     ReadOptions,
     Stored,
@@ -133,8 +133,8 @@ class Region:
     async def settled(self):
         """Wait until nothing more comes of any request."""
         await asyncio.sleep(3 * DEADLINE_S)
-        assert not self.context.sweep, "nothing is watched for ever"
-        assert not self.context.hedge_sweep
+        assert not self.context.write_timers, "nothing is watched for ever"
+        assert not self.context.hedge_timers
         assert self.here not in self.context.latencies.estimate_s, "it asks itself"
 
     def owners(self, *fates):
@@ -162,7 +162,7 @@ class Region:
     async def read(self, quorum, **more):
         options = ReadOptions(quorum, **more)
         answer = await self._timed(self.coordinator.read(self.id, options, self._deadline_s))
-        assert not self.context.hedge_sweep, "nobody else is asked after the answer"
+        assert not self.context.hedge_timers, "nobody else is asked after the answer"
         return answer
 
     async def create(self, quorum, record=LIVE, **more):
@@ -447,7 +447,9 @@ async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, 
 async def test_session_read_never_returns_less_than_the_client_has_seen(region, random):
     """If one owner has it, that one is found; less is shown only when all owners have answered."""
     assert LIVE.create is not None
-    seen = SeenCreate(LIVE.create.created_at_ms, LIVE.create.checksum[: SeenCreate.HEAD_BYTES])
+    seen = SeenCreate(
+        LIVE.create.created_at_ms, LIVE.create.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
+    )
     await region.hold(*random.choices([None, LIVE, DELETED, LATER], k=3))
     able = region.owners(Fate.ANSWERS, Fate.READS)
     has_it = able & region.having(LIVE)
@@ -663,7 +665,7 @@ async def test_rebuilding_replica_does_not_count_towards_the_quorum():
     for gone, in_time in ((A5, True), (A2, False)):
         region.begin(**{gone: Fate.GONE})
         plan = region.placement.write_plan(PartitionId(0), sloppy=False)
-        filled = msgspec.structs.replace(plan, filling=(A3,))
+        filled = msgspec.structs.replace(plan, nodes_being_filled=(A3,))
         region.placement._write_plans[0, False] = filled
         _, failed, took_s = await region.create(2, sloppy=False)
         assert (failed is None, took_s < SOON_S) == (in_time, True)
@@ -719,11 +721,11 @@ async def test_only_replicas_needed_for_the_quorum_are_asked_to_commit_at_once(h
         assert region.wire.urgent.keys() == others
         assert [*region.wire.urgent.values()].count(True) == waits_for
     await asyncio.sleep(0.01)
-    assert not region.context.sweep, "all have answered"
+    assert not region.context.write_timers, "all have answered"
     region.wire.sent.clear()
     await region.read(quorum, sloppy=True)
     assert [op for _, op in region.wire.sent] == [Op.FETCH] * needed
-    assert region.context.counts == Counts()
+    assert region.context.counts == CoordinatorCounts()
     for down in (A2, A3):
         region.begin(**{down: Fate.DOWN})
         await region.create(1, sloppy=False)
@@ -794,12 +796,12 @@ async def test_read_is_hedged_when_a_replica_is_slow():
     assert hedge_delay_s <= took_s < 2 * hedge_delay_s
     await region.settled()
     assert region.wire.sent == [(A1, Op.FETCH), (A2, Op.FETCH)]
-    assert region.context.counts == Counts(hedged_reads=1)
+    assert region.context.counts == CoordinatorCounts(hedged_reads=1)
     assert region.context.latencies.hedge_delay_s(A1) > hedge_delay_s
 
     region.begin(a1=Fate.HANGS, a2=Fate.HANGS, a3=Fate.HANGS)
     await region.read(1, sloppy=True)
-    assert region.context.counts == Counts(hedged_reads=3), "nor is that one"
+    assert region.context.counts == CoordinatorCounts(hedged_reads=3), "nor is that one"
 
     region.begin(a2=Fate.HANGS, a3=Fate.DOWN)
     await region.hold(LIVE, LIVE, None)
@@ -808,7 +810,7 @@ async def test_read_is_hedged_when_a_replica_is_slow():
     await asyncio.sleep(0.1)
     found, _, _ = await region.read(2, sloppy=True)
     assert found.record == LIVE
-    assert region.context.counts == Counts(hedged_reads=4), "one more is enough"
+    assert region.context.counts == CoordinatorCounts(hedged_reads=4), "one more is enough"
 
     region.begin(a1=Fate.HANGS, a2=Fate.GONE, a3=Fate.GONE)
     region.context.latencies.estimate_s |= {A1: 4.0, A2: 5.0, A3: 5.0}
@@ -824,7 +826,7 @@ async def test_a_stale_replica_is_repaired_once():
     await region.read(2, sloppy=True)
     await region.settled()
     assert region.wire.sent == [(A1, Op.FETCH), (A2, Op.FETCH), (A2, Op.MERGE)]
-    assert region.context.counts == Counts(stale_reads=1, read_repairs=1)
+    assert region.context.counts == CoordinatorCounts(stale_reads=1, read_repairs=1)
     for quorum in (1, 2):
         region = Region(A4)
         await region.hold(None, LIVE, LIVE)
@@ -871,7 +873,7 @@ async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the
     found, _, _ = await region.read(1, sloppy=True)
     assert found.record == LIVE
     await region.settled()
-    assert region.context.counts == Counts(stale_reads=1, read_repairs=1)
+    assert region.context.counts == CoordinatorCounts(stale_reads=1, read_repairs=1)
     assert region.having(LIVE) == {A2, A3}
 
     region.begin(a3=Fate.GONE)
@@ -944,7 +946,7 @@ async def test_create_is_rejected_if_only_other_replicas_know_that_its_key_is_ta
 @virtually
 async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypatch):
     """It says why, and another one may take them."""
-    monkeypatch.setattr(writes, "WRITES_MAX", 2)
+    monkeypatch.setattr(writes, "WRITES_IN_FLIGHT_MAX", 2)
     region = Region(A1)
 
     async def error_of_create():
@@ -960,9 +962,9 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
     here.disk_low = True
     assert await error_of_create() is DiskLow
     here.disk_low = False
-    region.coordinator.writes.is_member = False
+    region.coordinator.writes.may_coordinate = False
     assert await error_of_create() is NotMember
-    region.coordinator.writes.is_member = True
+    region.coordinator.writes.may_coordinate = True
     here.region_states.merge({here.region_states.own_region: 1})
     assert await error_of_create() is Unavailable
     here.region_states.merge({here.region_states.own_region: 2})

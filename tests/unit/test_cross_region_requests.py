@@ -85,7 +85,7 @@ class World:
             answer = [encode(ID, merge(says, NEW) if says else NEW), *COUNTS, 0]
         self.clock._loop.call_later(after_s, heard, answer)
 
-    async def read_here(self, _, options, __):
+    async def read_in_this_region(self, _, options, __):
         return self._here(lambda: Fetched(self.says["a"], ACKED, options.quorum, COPIES))
 
     def _here(self, answer):
@@ -162,7 +162,7 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
     before = world.others.read_count, world.others.found_count
     options = ReadOptions(2, sloppy=False, seen=SEEN)
     found, failed = await result_of(
-        world.others.read_for_session(ID, options, world.read_here, world.deadline_s)
+        world.others.read_for_session(ID, options, world.read_in_this_region, world.deadline_s)
     )
     has_it = [isinstance(says, Record) and SEEN.is_satisfied_by(says) for says in case]
     asked = [*dict.fromkeys(region for region, _, _ in world.asked)]
@@ -216,7 +216,9 @@ async def test_write_at_level_each_quorum_combines_the_results_of_all_regions(wo
 async def test_read_at_level_each_quorum_merges_the_records_of_all_regions(world, case):
     """Rule 10: a deletion in any of them is enough, and otherwise all have to answer."""
     options = ReadOptions(2, sloppy=True, each_region=True)
-    found, failed = await result_of(world.each.read(ID, options, world.read_here, world.deadline_s))
+    found, failed = await result_of(
+        world.each.read(ID, options, world.read_in_this_region, world.deadline_s)
+    )
     assert all(fields == [ID, 2, False, None] for _, _, fields in world.asked)
     known = [says for says in case if isinstance(says, Record)]
     acked, required = counted(case)

@@ -108,7 +108,7 @@ class StubCoordinator:
         assert not count_quarantined
         return [Stored(RECORD, 2, 2, 3, 0)]
 
-    read_here = read
+    read_in_this_region = read
 
     def _fail(self, options):
         assert isinstance(options.quorum, int)

@@ -19,7 +19,7 @@ from docservice.documents import (
     DocumentDeleted,
     DocumentService,
 )
-from docservice.session import Session, Tokens
+from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 from kvnode.record import FINGERPRINT_BYTES, Create, Record
 from kvnode.topology.ids import DocumentId, partition_of, uuid8_of_key
@@ -182,7 +182,7 @@ def test_batched_creates_share_one_partition(wanted, partition):
     ids = [created.document_id for created in results]
     for (content, ttl_s), created in zip(wanted, results, strict=True):
         assert created.create == world.create(content, ttl_s=ttl_s).create
-        assert session.known(created.document_id)
+        assert session.entry_for(created.document_id)
     assert len(set(ids)) == len(ids)
     assert {(UUID(bytes=one).version, int.from_bytes(one[:6], "big")) for one in ids} == {
         (7, NOW_MS)
@@ -212,7 +212,7 @@ def test_conditional_delete_reads_from_at_least_a_majority(quorum, asked):
     assert read.call_args.args[1].quorum == asked
 
 
-TOKENS = Tokens(SECRET)
+TOKENS = SessionTokenCodec(SECRET)
 NAMES = ("", "shop", "bank")
 pairs = st.permutations(NAMES).map(lambda names: names[:2])
 

@@ -20,7 +20,7 @@ from crc32c import crc32c
 
 from docservice.http.headers import parse_consistency
 from docservice.http.server.messages import RequestRefused
-from docservice.session import InvalidToken, Session, Tokens, deleted_entry, live_entry
+from docservice.session import InvalidToken, Session, SessionTokenCodec, deleted_entry, live_entry
 from kvnode.codec import decode, encode
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock, CorruptRecord, UnsupportedFormat
@@ -45,7 +45,7 @@ ID = bytes(range(16))
 CREATE = Create(b"some text", 1_767_225_600_000, 1_767_225_700_000, b"c" * 32, b"f" * 16)
 RECORDS = [Record(CREATE), Record(CREATE, Tombstone(2, 3)), Record(tombstone=Tombstone(2, 3))]
 CLUSTER_ID = "0123456789abcdef" * 2
-TOKENS = Tokens(b"s" * 32)
+TOKENS = SessionTokenCodec(b"s" * 32)
 RINGS = rings_with({"a": [("a1", "a2")], "b": [("b1",)]})
 CLUSTER_FILE = f"""
 cluster_id = "{CLUSTER_ID}"
@@ -116,8 +116,8 @@ def sessions():
     tokens = [token_of(session)]
     for number in range(3):
         known = live_entry(CREATE, region=b"aa", now_ms=9, retention_ms=5, clock_skew_ms=5)
-        session.note(bytes([number]) * 16, known)
-        session.note(ID, deleted_entry(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5))
+        session.add_entry(bytes([number]) * 16, known)
+        session.add_entry(ID, deleted_entry(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5))
         tokens.append(token_of(session))
     return [*tokens, b",".join(tokens)]
 
@@ -125,7 +125,7 @@ def sessions():
 def read_rows(rows):
     session = TOKENS.read(TOKENS.write(Session(rows)))
     session.merge(session)
-    return session.known(ID), TOKENS.write(session)
+    return session.entry_for(ID), TOKENS.write(session)
 
 
 def log_of(payloads):

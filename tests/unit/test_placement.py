@@ -88,8 +88,8 @@ def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, part
     # Its own copy costs no hop.
     assert region.self_node not in nodes[1:]
     assert plan.is_healthy == all(map(region.is_up, primaries))
-    assert (plan.local is not None) == (plan.is_healthy and region.self_node in primaries)
-    assert tuple(filter(None, (plan.local, *plan.peers))) == (
+    assert (plan.local_target is not None) == (plan.is_healthy and region.self_node in primaries)
+    assert tuple(filter(None, (plan.local_target, *plan.peer_targets))) == (
         plan.targets if plan.is_healthy else ()
     )
 
@@ -99,8 +99,13 @@ def test_write_plans_in_the_same_batching_group_have_the_same_targets(region, sl
     seen = {}
     for partition in range(PARTITIONS):
         plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)
-        shared = set(plan.targets), set(plan.down_without_fallback), plan.extra_acks, plan.filling
-        assert seen.setdefault(plan.group, shared) == shared
+        shared = (
+            set(plan.targets),
+            set(plan.down_without_fallback),
+            plan.extra_acks,
+            plan.nodes_being_filled,
+        )
+        assert seen.setdefault(plan.batch_key, shared) == shared
 
 
 @given(regions, partitions, st.booleans())
@@ -174,7 +179,7 @@ def test_read_plan_prefers_the_local_zone_then_low_latency():
 def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
     a1, a2, a3, a4 = [NodeId(f"a{number}") for number in range(1, 5)]
     targets = (ReplicaTarget(a1), ReplicaTarget(a2), ReplicaTarget(a4, hint_for=a3))
-    for filling, quorum_target_count in (
+    for nodes_being_filled, quorum_target_count in (
         ((), 3),
         ((a2,), 2),
         ((a3,), 2),
@@ -182,7 +187,8 @@ def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
         ((a1, a3), 1),
     ):
         assert (
-            WritePlan(targets, (), (), filling=filling).quorum_target_count == quorum_target_count
+            WritePlan(targets, (), (), nodes_being_filled=nodes_being_filled).quorum_target_count
+            == quorum_target_count
         )
 
 

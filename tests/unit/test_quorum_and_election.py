@@ -15,7 +15,7 @@ from kvnode.coordinator.regions import EachRegion
 from kvnode.errors import Overloaded, Unavailable
 from kvnode.record import Create, Record
 from kvnode.rpc.connection import Lost
-from kvnode.store import Counts
+from kvnode.store import CoordinatorCounts
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import MoveRoles, Ring
@@ -84,10 +84,10 @@ def test_write_ack_counting_matches_a_reference_implementation(required, replies
             roles.setdefault(node, reply)
         assert tally.verdict is write_verdict(required, len(replies), replies[:count])
     assert tally.pending_count == 0
-    assert tally.unknown == [reply for _, reply in replies].count("lost")
+    assert tally.maybe_stored_count == [reply for _, reply in replies].count("lost")
     # A coordinator that holds a replica and a hint is one disk, not two.
     assert tally.acked_by == list(roles)
-    assert (tally.acked, tally.hints) == (len(roles), list(roles.values()).count("hint"))
+    assert (tally.acked, tally.hint_count) == (len(roles), list(roles.values()).count("hint"))
 
 
 @given(st.integers(1, 3), st.integers(1, 5), read_replies, st.integers(0, 7))
@@ -162,7 +162,7 @@ class Voters:
         self.loop = asyncio.get_running_loop()
         self.node = NodeId("a1")
         self.clock = SystemClock()
-        self.counts = Counts()
+        self.counts = CoordinatorCounts()
         self.replica = SimpleNamespace(vote=self._vote)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
         self.voter_unavailable_until_s = -1.0
@@ -244,7 +244,7 @@ async def test_split_vote_with_an_unresponsive_third_replica_is_undecided():
     answer, voters = await election(deadline_s=0.0)
     voters.waiting[0]([BODIES[0], None])
     voters.waiting[1]([BODIES[1], None])
-    with pytest.raises(Unavailable, match="no answer in time") as caught:
+    with pytest.raises(Unavailable, match="no response in time") as caught:
         await answer
     assert (caught.value.acked, caught.value.required) == (2, 2)
     assert caught.value.outcome == "not_applied"

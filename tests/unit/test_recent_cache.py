@@ -24,7 +24,7 @@ def test_cache_returns_the_latest_value_or_nothing_and_is_bounded(steps):
     sizes = {}
     for number, (action, key, size) in enumerate(steps):
         if action == "keep":
-            recent.keep(key, number, size)
+            recent.put(key, number, size)
             model[key], sizes[number] = number, size
             assert recent.get(key) == number
         assert recent.get(key) in (None, model.get(key))
@@ -37,8 +37,8 @@ def test_cache_returns_the_latest_value_or_nothing_and_is_bounded(steps):
 def test_frequently_used_entry_is_not_evicted():
     """A document that everybody reads is not pushed out by others that are read once."""
     recent = RecentCache(BYTES_MAX)
-    recent.keep(b"popular", "x", 1)
+    recent.put(b"popular", "x", 1)
     for number in range(100):
-        recent.keep(b"%d" % number, "y", 1)
+        recent.put(b"%d" % number, "y", 1)
         assert recent.get(b"popular") == "x"
     assert recent.get(b"0") is None

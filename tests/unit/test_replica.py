@@ -594,7 +594,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     context = SimpleNamespace(
         loop=loop,
         node=NodeId("a1"),
-        sweep=DeadlineSweep(loop, clock, 1.0),
+        write_timers=DeadlineSweep(loop, clock, 1.0),
         copies=2,
         merges=SimpleNamespace(flush=lambda: None),
         replica=replica,

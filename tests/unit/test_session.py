@@ -19,15 +19,15 @@ from docservice.session import (
     InvalidToken,
     Session,
     SessionEntry,
-    Tokens,
+    SessionTokenCodec,
     deleted_entry,
-    join,
     live_entry,
+    merge_entries,
 )
 from kvnode.record import NEVER_MS, Create, Record, Tombstone, merge, region_tag
 
 SECRET = bytes(range(32))
-TOKENS = Tokens(SECRET)
+TOKENS = SessionTokenCodec(SECRET)
 REGION = region_tag("north")
 RETENTION_MS = 100
 SKEW_MS = 30
@@ -71,7 +71,7 @@ sessions = st.lists(st.tuples(ids, knowns), max_size=5)
 def session_of(notes):
     session = Session()
     for document_id, known in notes:
-        session.note(document_id, known)
+        session.add_entry(document_id, known)
     return session
 
 
@@ -101,7 +101,7 @@ def test_merged_session_state_is_never_newer_than_the_merged_record(seen):
     for order in permutations(seen):
         known = knowledge(order[0])
         for record in order:
-            known = join(known, knowledge(record))
+            known = merge_entries(known, knowledge(record))
         assert known.deleted == (merged.tombstone is not None)
         assert not known.is_newer_than(merged)
 
@@ -126,7 +126,9 @@ def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, 
 def test_merged_session_entry_rejects_a_record_that_either_input_rejects(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
-    assert join(*known).is_newer_than(held) == any(each.is_newer_than(held) for each in known)
+    assert merge_entries(*known).is_newer_than(held) == any(
+        each.is_newer_than(held) for each in known
+    )
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
@@ -137,14 +139,14 @@ def test_merged_delete_entry_rejects_a_create_that_either_input_rejects(deleted,
         for at_ms, seen_s in deleted
     ]
     create = created(b"one", created_ms)
-    assert join(*known).must_hide(create) == any(each.must_hide(create) for each in known)
+    assert merge_entries(*known).must_hide(create) == any(each.must_hide(create) for each in known)
 
 
 @given(knowns, knowns)
 def test_session_merge_is_commutative_and_idempotent(a, b):
     """Two devices of one client may hand over their tokens in any order."""
-    assert join(a, a) == a
-    assert join(a, b) == join(b, a)
+    assert merge_entries(a, a) == a
+    assert merge_entries(a, b) == merge_entries(b, a)
 
 
 @given(times, st.permutations([0, 1000, 2000]))
@@ -155,8 +157,8 @@ def test_session_orders_simultaneous_creates_the_same_way_as_replicas(created_ms
     for shown_in_turn in permutations([one, other, one]):
         client = Session()
         for record, now_ms in zip(shown_in_turn, seen_ms, strict=True):
-            client.note(bytes(16), knowledge(record, now_ms))
-        known = client.known(bytes(16))
+            client.add_entry(bytes(16), knowledge(record, now_ms))
+        known = client.entry_for(bytes(16))
         assert [known.is_newer_than(each) for each in (one, other)] == [one != kept, other != kept]
 
 
@@ -167,7 +169,11 @@ def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
     other = created(b"new", created_ms)
     seen = shown(other, now_ms=500)
     assert deletion.must_hide(other) == is_old
-    assert join(deletion, seen) == join(seen, deletion) == (deletion if is_old else seen)
+    assert (
+        merge_entries(deletion, seen)
+        == merge_entries(seen, deletion)
+        == (deletion if is_old else seen)
+    )
 
 
 @given(creates, st.integers(-SKEW_MS, SKEW_MS), st.integers(0, 10), st.booleans())
@@ -185,14 +191,14 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
         shown(one, now_ms=0, retention_ms=retention_ms)
         for one in (create, created(b"other", now_ms))
     ]
-    assert join(*lives).created_at_ms == min(create.created_at_ms, now_ms)
-    assert join(deletion, lives[0]).deleted
+    assert merge_entries(*lives).created_at_ms == min(create.created_at_ms, now_ms)
+    assert merge_entries(deletion, lives[0]).deleted
 
 
 @given(creates, st.integers(-1, 2**43), st.integers(0, 10))
 def test_session_entry_round_trips_through_its_encoding(create, now_ms, retention_ms):
     known = shown(create, now_ms=now_ms, retention_ms=retention_ms)
-    assert Session(session_of([(bytes(16), known)]).rows).known(bytes(16)) == known
+    assert Session(session_of([(bytes(16), known)]).rows).entry_for(bytes(16)) == known
 
 
 @given(creates)
@@ -208,9 +214,9 @@ def test_session_merges_all_observations_of_a_document(notes):
     expected = {}
     for document_id, known in notes:
         before = expected.get(document_id)
-        expected[document_id] = known if before is None else join(before, known)
+        expected[document_id] = known if before is None else merge_entries(before, known)
     for document_id in (bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([2] * 16)):
-        assert session.known(document_id) == expected.get(document_id)
+        assert session.entry_for(document_id) == expected.get(document_id)
 
 
 @given(st.lists(st.integers(0, 60), max_size=100))
@@ -218,7 +224,7 @@ def test_session_keeps_the_most_recent_entries(numbers):
     session = session_of([(bytes([number] * 16), KNOWN) for number in numbers])
     latest = list(dict.fromkeys(reversed(numbers)))[:ENTRIES_MAX]
     for number in range(61):
-        assert (session.known(bytes([number] * 16)) is not None) == (number in latest)
+        assert (session.entry_for(bytes([number] * 16)) is not None) == (number in latest)
     assert len(session.rows) == len(latest) * _ENTRY_ROW.size, "each of them once"
     assert len(TOKENS.write(session)) <= 1816
 
@@ -229,29 +235,29 @@ def test_reading_two_tokens_merges_their_sessions(one, other):
     both = TOKENS.read(f"{TOKENS.write(session_of(one))}, {TOKENS.write(session_of(other))}")
     apart = session_of(one), session_of(other)
     for document_id, _ in one + other:
-        known = [session.known(document_id) for session in apart]
+        known = [session.entry_for(document_id) for session in apart]
         there = [each for each in known if each is not None]
-        joined = there[0] if len(there) == 1 else join(there[0], there[1])
-        assert both.known(document_id) == joined
+        joined = there[0] if len(there) == 1 else merge_entries(there[0], there[1])
+        assert both.entry_for(document_id) == joined
 
 
 def test_merging_sessions_keeps_the_newest_entries():
     old = session_of([(bytes([n] * 16), at(1)) for n in range(ENTRIES_MAX)])
     new = session_of([(bytes([n + 100] * 16), at(2)) for n in range(5)])
     both = TOKENS.read(f"{TOKENS.write(old)},{TOKENS.write(new)}")
-    assert all(both.known(bytes([n] * 16)) for n in range(ENTRIES_MAX)), "while it is served"
+    assert all(both.entry_for(bytes([n] * 16)) for n in range(ENTRIES_MAX)), "while it is served"
     after = TOKENS.read(TOKENS.write(both))
     assert len(after.rows) == len(old.rows)
-    assert all(after.known(bytes([n + 100] * 16)) for n in range(5))
+    assert all(after.entry_for(bytes([n + 100] * 16)) for n in range(5))
 
 
 def test_entries_from_the_request_token_are_not_evicted_during_the_request():
     """Regression: a thousand creates before a read in one request made the session forget it."""
     brought = TOKENS.read(TOKENS.write(session_of([(bytes(16), KNOWN)])))
     for number in range(1, 100):
-        brought.note(bytes([number] * 16), KNOWN)
-    assert brought.known(bytes(16)) == KNOWN
-    assert TOKENS.read(TOKENS.write(brought)).known(bytes(16)) is None
+        brought.add_entry(bytes([number] * 16), KNOWN)
+    assert brought.entry_for(bytes(16)) == KNOWN
+    assert TOKENS.read(TOKENS.write(brought)).entry_for(bytes(16)) is None
 
 
 @given(sessions)
@@ -297,7 +303,7 @@ def test_rejects_arbitrary_text_as_a_token(text):
 
 def test_rejects_tokens_of_another_cluster_or_version():
     with pytest.raises(InvalidToken):
-        TOKENS.read(Tokens(bytes(32)).write(Session()))
+        TOKENS.read(SessionTokenCodec(bytes(32)).write(Session()))
     body = MAGIC[:1] + b"\x02"
     later = b2a_base64(body + TOKENS._hmac_tag(body), newline=False).decode()
     with pytest.raises(InvalidToken):

@@ -144,7 +144,7 @@ class Regions:
         assert (name, kind) == ("rpc.ship", "client")
         return SimpleNamespace(
             context=parent[::-1],
-            note=lambda **noted: self.noted.append(noted),
+            set_attributes=lambda **noted: self.noted.append(noted),
             end=lambda code: self.ended.append((parent, code)),
         )
 

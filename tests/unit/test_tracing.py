@@ -129,7 +129,7 @@ def test_span_times_are_unaffected_by_wall_clock_steps():
     assert first.attributes == (("peer", "a2"),)
     assert first.started_us - second.started_us == 400
     assert (first.duration_us, second.duration_us) == (2000, 2400)
-    assert tracer.begin("next", "server").epoch_us < whole.epoch_us
+    assert tracer.begin("next", "server").wall_clock_offset_us < whole.wall_clock_offset_us
 
 
 _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)

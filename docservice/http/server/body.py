@@ -3,7 +3,7 @@
 from contextvars import Context, copy_context
 from typing import Final
 
-from docservice.http.server.flow import Flow
+from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import OnBody, RequestRefused
 
 #: Reading from the socket pauses when this many bytes are buffered before ``read`` is called.
@@ -24,7 +24,9 @@ class Body:
         "length",
     )
 
-    def __init__(self, flow: Flow, length: int | None, *, awaits_continue: bool = False) -> None:
+    def __init__(
+        self, flow: FlowControl, length: int | None, *, awaits_continue: bool = False
+    ) -> None:
         self.length = length
         self.awaits_continue = awaits_continue
         self.is_complete = False

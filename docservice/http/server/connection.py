@@ -32,8 +32,8 @@ from enum import Enum, auto
 from typing import Final
 
 from docservice.http.server.body import Body
-from docservice.http.server.flow import Flow
-from docservice.http.server.listener import EVICTED_DETAIL, Listener
+from docservice.http.server.flow import FlowControl
+from docservice.http.server.listener import IDLE_EVICTION_MESSAGE, Listener
 from docservice.http.server.messages import (
     ClientGone,
     OnBody,
@@ -42,10 +42,10 @@ from docservice.http.server.messages import (
     RequestRefused,
     Response,
 )
-from docservice.http.server.parser import HEADER_BYTES_MAX, Parsed, Parser
+from docservice.http.server.parser import HEADER_BYTES_MAX, ParsedHead, Parser
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, Admission
-from kvnode.work import Work, start
+from kvnode.work import SuspendedCoroutine, start
 
 PIPELINED_MAX: Final = 32
 #: How long input is discarded after the server has closed its side.
@@ -76,7 +76,7 @@ class Phase(Enum):
 _IDLE, _HEADER, _SERVING, _WRITING, _LINGERING = Phase
 
 
-class Connection(Flow):
+class Connection(FlowControl):
     """One HTTP connection from a client. It implements the ``Exchange`` interface."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
@@ -102,7 +102,7 @@ class Connection(Flow):
         self._request_memory = MemoryReservation(listener.capacity)
         self._request_started_s = 0.0
         #: The application's coroutine for the current request, while it is suspended.
-        self._handler_work: Work[Response | None] | None = None
+        self._handler_work: SuspendedCoroutine[Response | None] | None = None
         #: The request being served.
         self.request: Request
 
@@ -156,7 +156,7 @@ class Connection(Flow):
             return
         self._enqueue(data, parsed)
 
-    def _enqueue(self, data: bytes, first: Parsed | None) -> None:
+    def _enqueue(self, data: bytes, first: ParsedHead | None) -> None:
         parser, queue = self._parser, self._queue
         waiting, arriving, rejection = len(queue), self._arriving_body, None
         try:
@@ -234,7 +234,7 @@ class Connection(Flow):
     def evict(self) -> None:
         """Close this idle connection after sending status 408."""
         self._is_closing = True
-        self._rejection = RequestRefused("request-timeout", EVICTED_DETAIL)
+        self._rejection = RequestRefused("request-timeout", IDLE_EVICTION_MESSAGE)
         self._serve_next()
 
     def drain(self) -> None:

@@ -9,7 +9,7 @@ import asyncio
 from kvnode.capacity.sockets import ClientSocket
 
 
-class Flow(ClientSocket):
+class FlowControl(ClientSocket):
     """Pauses and resumes reading from a client's socket. ``Connection`` derives from this class."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -16,7 +16,7 @@ from kvnode.log import Log
 from kvnode.ports import Clock
 from kvnode.topology.settings import HttpSettings
 
-EVICTED_DETAIL: Final = (
+IDLE_EVICTION_MESSAGE: Final = (
     "The server closed this idle connection because it has too many or is shutting down. "
     "Nothing was done; send the request again on a new connection."
 )

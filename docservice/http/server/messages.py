@@ -8,7 +8,7 @@ import msgspec
 #: The header fields that the application reads, by lower-case name. Other fields are dropped.
 Headers = dict[str, str]
 #: Separates the values of a field that was sent more than once. No value can contain it.
-REPEATED: Final = "\n"
+REPEATED_HEADER_SEPARATOR: Final = "\n"
 
 
 class RequestRefused(Exception):

@@ -36,8 +36,13 @@ from httptools import (
 )
 
 from docservice.http.server.body import Body
-from docservice.http.server.flow import Flow
-from docservice.http.server.messages import REPEATED, Headers, Request, RequestRefused
+from docservice.http.server.flow import FlowControl
+from docservice.http.server.messages import (
+    REPEATED_HEADER_SEPARATOR,
+    Headers,
+    Request,
+    RequestRefused,
+)
 from kvnode import native
 
 TARGET_BYTES_MAX: Final = 2 * 1024
@@ -69,7 +74,7 @@ _METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)
 
 #: A request that the native core has parsed, the number of input bytes after it, and the number of
 #: body bytes that have not arrived yet.
-Parsed = tuple[Request, int, int]
+ParsedHead = tuple[Request, int, int]
 
 
 class ParserConfig:
@@ -82,7 +87,7 @@ class ParserConfig:
     def __init__(self, header_names: tuple[str, ...]) -> None:
         self.header_names = frozenset(header_names)
         #: Parses input from an offset. None means that httptools must parse the request.
-        self.parse_head: Callable[[bytes, int], Parsed | None] = lambda _data, _at: None
+        self.parse_head: Callable[[bytes, int], ParsedHead | None] = lambda _data, _at: None
         if native.core is not None:
             limits = TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
             parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_FIELDS, *limits)
@@ -96,7 +101,7 @@ class Parser:
     """
 
     def __init__(
-        self, config: ParserConfig, flow: Flow, requests: deque[Request], queue_max: int
+        self, config: ParserConfig, flow: FlowControl, requests: deque[Request], queue_max: int
     ) -> None:
         self._header_names, self.parse_head = config.header_names, config.parse_head
         self._flow = flow
@@ -126,7 +131,7 @@ class Parser:
     def close(self) -> None:
         self._llhttp = None
 
-    def feed(self, data: bytes, first: Parsed | None = None) -> None:
+    def feed(self, data: bytes, first: ParsedHead | None = None) -> None:
         """Parse input. If it raises RequestRefused, all earlier requests have been queued.
 
         Args:
@@ -235,7 +240,9 @@ class Parser:
             self._parser_fields.setdefault(lower, text)
         if is_wanted:
             earlier = self.headers.get(lower)
-            self.headers[lower] = text if earlier is None else earlier + REPEATED + text
+            self.headers[lower] = (
+                text if earlier is None else earlier + REPEATED_HEADER_SEPARATOR + text
+            )
 
     def on_headers_complete(self) -> None:
         """Validate the head, and queue its request."""

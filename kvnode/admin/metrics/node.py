@@ -17,7 +17,7 @@ from prometheus_client.core import Metric
 
 from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import counter, gauge, summary
-from kvnode.native import WITHOUT_CORE
+from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import ResponseStats
@@ -35,7 +35,7 @@ def node_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_build_info",
         "Always 1. The labels give the release, and whether the native core is in use.",
-        {(version("stele"), str(not WITHOUT_CORE).lower()): 1},
+        {(version("stele"), str(not NO_CORE_WARNING).lower()): 1},
         by=("version", "compiled"),
     )
     yield from _request_metrics(node)

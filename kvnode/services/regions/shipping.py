@@ -203,7 +203,7 @@ class Shipping(OutboxReader):
             for context in batch.contexts[:CONTEXTS_MAX]
         ]
         for span in spans:
-            span.note(peer=target, region=self._target_region, records=len(batch.records))
+            span.set_attributes(peer=target, region=self._target_region, records=len(batch.records))
         contexts = b"".join(span.context for span in spans)
         op, fields = wrap_in_traced_request(contexts, Op.SHIP, [codec, packed])
         response = self._requester.send(target, op, fields, len(packed))

@@ -128,7 +128,7 @@ def purged_without_the_other_region(self, original, partition, answers, aware):
 @instead(Write, "__init__", r"assert \d{3,} == ", first_failing(_THREE))
 def shipped_writes_forwarded(self, original, *args, **named):
     """Writes received from another region are added to the outbox again."""
-    original(self, *args, **{**named, "shipped": False})
+    original(self, *args, **{**named, "from_replica": False})
 
 
 @instead(

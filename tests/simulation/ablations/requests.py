@@ -164,7 +164,7 @@ def node_counted_twice(self, node, *, hint):
     """A replica and a hint on one disk count as two acknowledgements."""
     self.pending_count -= 1
     self.acked += 1
-    self.hints += hint
+    self.hint_count += hint
 
 
 @instead(WriteTally, "acknowledge", "I18: ", played(random_history, 3))

@@ -16,7 +16,7 @@ from tests.simulation.ablations import ablation, first_failing, instead, played,
 from tests.simulation.histories import random_sessions
 
 
-@instead(Session, "known", "I13: |I14: ", played(random_sessions, 0))
+@instead(Session, "entry_for", "I13: |I14: ", played(random_sessions, 0))
 def token_ignored(self, document_id):
     """A read ignores the session token."""
 
@@ -26,13 +26,13 @@ async def token_of_another_region_ignored(
     self, original, document_id, options, deadline_s, session
 ):
     """A read ignores what its client has seen in another region."""
-    known = session.known(document_id)
-    if known is not None and known.region != self.region:
+    known = session.entry_for(document_id)
+    if known is not None and known.region != self.region_tag:
         session = Session()
     return await original(self, document_id, options, deadline_s, session)
 
 
-@instead(Session, "note", "I13: |I14: ", played(random_sessions, 0))
+@instead(Session, "add_entry", "I13: |I14: ", played(random_sessions, 0))
 def deletions_not_kept_in_the_token(self, original, document_id, known):
     """The session token records reads and creates, but not deletes."""
     if not known.deleted:

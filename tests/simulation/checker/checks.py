@@ -418,7 +418,9 @@ def _older(before, op, evidence):
             return None if excused else "absent"
         if isinstance(op.answer, Found):
             create = op.answer.create
-            seen_create = SeenCreate(shown.created_at_ms, shown.checksum[: SeenCreate.HEAD_BYTES])
+            seen_create = SeenCreate(
+                shown.created_at_ms, shown.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
+            )
             newer = seen_create.is_satisfied_by(Record(create)) or created_after(
                 create, purged_s, evidence.bounds
             )

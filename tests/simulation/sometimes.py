@@ -159,7 +159,7 @@ def met_with_words(cluster):
         watch.is_misled(op.via, op.invoked_s) for op in answered
     )
     met["refused as its region is gone"] = sum(
-        f"region {watch.bounds.region_of[op.via]} is gone" in str(op.answer)
+        f"declared region {watch.bounds.region_of[op.via]} gone" in str(op.answer)
         for op in cluster.history
     )
     met["region rebuilt while clients wrote"] = 0

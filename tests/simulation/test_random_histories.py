@@ -74,7 +74,7 @@ def test_replicas_converge_under_random_layout_changes(seed):
 def test_random_layout_changes_reach_the_rare_code_paths():
     """The histories must meet the rare paths of a change of owners, and of clients with tokens."""
     met = Counter()
-    for seed in (9, 33):
+    for seed in (9, 10, 33):
         cluster = random_layouts(seed, Plan(FAULTS))
         met.update(met_in_changes(cluster))
         met.update(met_with_tokens(cluster))

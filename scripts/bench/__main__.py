@@ -34,8 +34,8 @@ from scripts.command import run
 from scripts.stage.balancers import missing
 from scripts.stage.cluster import ClusterError
 
-#: Rounds, and requests per burst. Small differences take many rounds to see. Throughput and the
-#: full cost of an operation include compactions and replication, which take long bursts.
+#: Pairs of (rounds, requests per burst). Detecting a small difference needs many rounds. Measuring
+#: throughput or an operation's full cost needs long bursts, to include compactions and replication.
 _REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
@@ -51,9 +51,9 @@ _TABLES: Final = {
     "peers": list(peers.ROWS_BY_NAME),
     "scaling": ["scaling"],
 }
-#: These are measured if no row is named.
+#: The tables that are measured if the command line names no row.
 _DEFAULT_TABLES: Final = ("default", "requests", "operations")
-#: Takes an empty directory, and the number of documents to load (None: its own default).
+#: A benchmark. It takes an empty directory, and the number of documents (None for its default).
 _Measure = Callable[[Path, int | None], Coroutine[Any, Any, Table | list[Table]]]
 _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "regions": measure_regions,
@@ -189,7 +189,7 @@ def _row_names(wanted: Sequence[str], *, on_page: bool) -> list[str]:
 
 
 def _installed(kinds: Sequence[Kind]) -> list[Kind]:
-    """Leave out the kinds whose load balancer is not installed, and report them."""
+    """Return the request kinds that can run, and report those whose load balancer is missing."""
     reasons = {kind: missing(kind.balancer) if kind.balancer else "" for kind in kinds}
     for kind, reason in reasons.items():
         if reason:
@@ -212,7 +212,7 @@ async def _measure_traffic(
 def _run_all(
     work: Sequence[_Measure], directory: Path, documents: int | None, *, on_page: bool
 ) -> None:
-    """Measure and print each table. A missing marker in the docs does not stop the others."""
+    """Measure and print each table. Continue even if a table cannot be written into the docs."""
     page_errors = []
     for measure in work:
         with TemporaryDirectory(prefix="clusters-", dir=directory) as scratch:

@@ -23,7 +23,7 @@ from scripts.stage.cluster import LocalCluster
 from scripts.stage.processes import process_table
 
 _CONTENT: Final = "word " * 200
-#: Returns the seconds that one operation costs.
+#: A measurement, which returns the cost of one operation in seconds.
 Measure = Callable[[], float]
 
 

@@ -33,7 +33,7 @@ from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, running
 from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 from scripts.stage.processes import process_table
 
-#: Longer than ``ship_interval_s``, for which writes wait before they go to another region.
+#: This exceeds ``ship_interval_s``, the time that a write waits before it goes to other regions.
 _SHIPPING_PAUSE_S: Final = 0.3
 _READY_WITHIN_S: Final = 120.0
 _TOKEN_LIFE_S: Final = 86_400

@@ -105,7 +105,7 @@ async def measure(directory: Path, documents: int) -> Line:
         "start, s": start_s,
         "memory then, MB": memory_bytes / 1e6,
         "later, MB": later_bytes / 1e6,
-        # Reads differ little between rounds, while compactions fall into a few of them.
+        # Creates use the mean, because a median would omit the few rounds with compactions.
         "a read, us": median(reads_s) * 1e6,
         "a create, us": mean(creates_s) * 1e6,
     }

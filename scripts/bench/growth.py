@@ -21,7 +21,7 @@ from scripts.bench.results import Line, Table, machine
 from scripts.bench.servers import Servers, endpoints, fill
 from scripts.stage.cluster import LocalCluster
 
-#: Regions, and nodes in each.
+#: The cluster sizes, as (regions, nodes per region).
 _SIZES: Final = ((1, 3), (2, 3), (3, 4), (3, 10))
 #: The creates per node and second. Each create comes with four reads.
 CREATES_PER_S: Final = 5
@@ -81,7 +81,11 @@ async def _measure_cluster(cluster: LocalCluster) -> Line:
 
 
 async def _busy_us(servers: Servers, load: Load, number: int, material: Material) -> float:
-    """Return the CPU microseconds of all nodes per read (0) or create (1) at saturation."""
+    """Return the CPU microseconds of all nodes per request at saturation.
+
+    Args:
+        number: 0 to measure reads, 1 to measure creates.
+    """
     _, cpu_us = await servers.burst(load, islice(BARE[number].sent(material), _REQUESTS))
     return cpu_us / _REQUESTS
 

@@ -19,7 +19,7 @@ KEY_PREFIX: Final = "document-"
 TOKENS: Final = 2_000
 ORIGIN: Final = "https://app.example.com"
 
-#: What Node 20 adds to ``fetch(url)``.
+#: The headers that Node.js 20 adds to ``fetch(url)``.
 _FETCH: Final = (
     "connection: keep-alive",
     "accept: */*",
@@ -28,7 +28,7 @@ _FETCH: Final = (
     "user-agent: node",
     "accept-encoding: gzip, deflate",
 )
-#: What Chrome adds to a same-origin ``fetch(url)`` on a site that sets cookies.
+#: The headers that Chrome adds to a same-origin ``fetch(url)`` on a site that sets cookies.
 _BROWSER: Final = (
     "Connection: keep-alive",
     'sec-ch-ua-platform: "Linux"',
@@ -126,14 +126,14 @@ class Kind(NamedTuple):
 
     name: str
     title: str
-    #: Generates requests without end.
+    #: Generates an endless stream of requests.
     requests: Callable[[Material, Random], Iterator[Request]]
     #: The name of the kind that this one is compared with.
     baseline: str = ""
     setup: Setup = Setup.ONE_REGION
     #: The load balancer that requests go through; empty if they go directly to the nodes.
     balancer: str = ""
-    #: For each node; 0 for the default. With 1, a node wakes up for every request.
+    #: Connections per node, or 0 for the default. With 1, a node wakes up for every request.
     connections: int = 0
 
     @property

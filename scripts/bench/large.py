@@ -1,7 +1,7 @@
 """Measures how 1 MB documents affect the latency of small reads, and node memory.
 
 The large documents come from a second process, so that sending them does not delay the generator
-that times the small reads. Phases alternate, so that a noisy moment hits all of them alike.
+that times the small reads. Phases alternate, so that background noise affects them all alike.
 """
 
 import asyncio

@@ -4,8 +4,8 @@ Rules
 -----
 1. A closed-loop phase first measures the cluster's capacity, for long enough that LevelDB has to
    flush and compact. The measured load is open-loop at half that rate, unless a rate is given.
-2. One node serves no clients. It is killed repeatedly, misses writes, and is then repaired by
-   hinted handoff, whose size limit is low, and by anti-entropy.
+2. One node serves no clients. It is killed repeatedly, and misses writes. The size limit for hints
+   is low, so both hinted handoff and anti-entropy are needed to repair it.
 3. A bare handler without disk or peers gets a low request rate. Its latency shows how long any
    process on this machine waits for a core.
 4. Documents are deleted continuously and purged soon after, because the tombstone retention is only
@@ -49,7 +49,7 @@ _DOWN_FRACTION: Final = 0.15
 #: The tombstone retention as a fraction of the interval. It must exceed the downtime, or the node
 #: would have to be rebuilt.
 _RETENTION_FRACTION: Final = 0.5
-#: How long the cluster is saturated, as a share of the time that is measured.
+#: The length of the closed-loop phase, as a fraction of the measurement's length.
 _SATURATION_FRACTION: Final = 0.1
 _REST_S: Final = 1.0
 #: The load generator's nice value, where the system allows it.

@@ -57,7 +57,7 @@ class Link(asyncio.Protocol):
         self._on_done: Callable[[bool | None], None] | None = None
 
     def send(self, request: Request, on_done: Callable[[bool | None], None]) -> None:
-        """Send a request. ``on_done`` gets its success, or None if the connection broke."""
+        """Send a request. ``on_done`` gets True on success, False on error, None on disconnect."""
         self._request, self._on_done = request, on_done
         if self._transport.is_closing():
             self.connection_lost(None)
@@ -104,7 +104,7 @@ class Responses:
         self.took_ms: defaultdict[str, array[float]] = defaultdict(lambda: array("f"))
         #: The number of error responses.
         self.refused = 0
-        #: The delay of each generator tick, which is not caused by the servers.
+        #: How late each of the generator's timer ticks was. The servers do not cause this delay.
         self.late_ms = array("f")
 
     @property

@@ -87,7 +87,7 @@ async def measure_operations(
     }
     if secure:
         clusters["secure"] = SecureStele(directory / "secure")
-    # Enough that no burst of a row uses a document twice.
+    # Load enough documents that no burst of a row uses a document twice.
     texts = list(contents(max(documents, requests * (rounds + 2)), Random(1)))
     with ExitStack() as running:
         ours = []

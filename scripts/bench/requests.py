@@ -1,7 +1,7 @@
-"""What is sent, byte for byte, and how its answer is judged.
+"""Builds the benchmark's HTTP requests as bytes, and checks their responses.
 
-All requests are built before anything is measured, and only so much of an answer is read as its
-judgement takes, for a load generator must cost less than what it measures.
+A load generator must cost less than the servers that it measures. All requests are therefore built
+before the measurement, and a response is parsed only far enough to tell success from failure.
 """
 
 import re
@@ -15,18 +15,18 @@ from typing import Final, NamedTuple
 import msgspec
 
 CONTENT_BYTES: Final = 1024
-#: Documents in a bulk request.
+#: The number of documents in a bulk request.
 BULK_DOCUMENTS: Final = 100
 _LINE_BYTES: Final = 64
 _VOCABULARY: Final = 16_384
 #: The letters, beginning with the most frequent ones in English.
 _LETTERS: Final = "etaoinshrdlucmfwypvbgkjqxz"
-#: Stands where each request gets a new idempotency key. No content has capitals.
+#: A placeholder for each request's idempotency key. It is in upper case, which no content is.
 _KEY: Final = b"KEY"
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
-#: Given all bytes since the request was sent: whether the answer is a success, and None while it is
-#: not whole.
+#: A response checker. It takes all bytes received since the request was sent, and returns whether
+#: the request succeeded, or None while the response is incomplete.
 Judge = Callable[[bytes], bool | None]
 
 
@@ -39,24 +39,27 @@ class Request(NamedTuple):
 
 
 def succeeds(received: bytes) -> bool | None:
-    """Judge an answer by its status."""
+    """Return whether a response has a 2xx status, or None if it is incomplete."""
     return None if _body_start(received) is None else received[9:10] == b"2"
 
 
 def is_text(received: bytes) -> bool | None:
-    """Judge a read, whose answer must hold a document."""
+    """Return whether a read succeeded with a full-size document, or None if it is incomplete."""
     good = succeeds(received)
     return good and len(received) > CONTENT_BYTES
 
 
 def all_succeed(received: bytes) -> bool | None:
-    """Judge a bulk answer, which has status 200 whatever became of its operations."""
+    """Return whether all operations of a bulk request succeeded, or None if it is incomplete.
+
+    This checks the body, because a bulk response has status 200 even if operations failed.
+    """
     start = _body_start(received)
     return None if start is None else received.startswith(b'{"errors":false', start)
 
 
 def _body_start(received: bytes) -> int | None:
-    """Where the body of a whole HTTP answer starts; None if some of it is missing."""
+    """Return the offset of an HTTP response's body, or None if the response is incomplete."""
     head_end = received.find(b"\r\n\r\n")
     if head_end < 0:
         return None
@@ -74,7 +77,7 @@ def http(
     key: str = "",
     headers: Sequence[str] = (),
 ) -> bytes:
-    """A request, with a body as JSON; bytes are sent as they are."""
+    """Build an HTTP request. ``body`` is encoded as JSON, unless it is already bytes."""
     lines = [f"{method} {target} HTTP/1.1", "Host: bench", *headers]
     if token:
         lines.append(f"Authorization: Bearer {token}")
@@ -89,7 +92,7 @@ def http(
 
 
 def contents(count: int, random: Random) -> Iterator[str]:
-    """Texts of CONTENT_BYTES that need escaping and compress like prose.
+    """Yield ``count`` texts of CONTENT_BYTES that need JSON escaping and compress like prose.
 
     The lines are short, and word frequencies follow Zipf's law. LevelDB's compressor saves a fifth,
     a little more than with real short texts.
@@ -100,7 +103,7 @@ def contents(count: int, random: Random) -> Iterator[str]:
     ]
     ranks = list(accumulate(1 / rank for rank in range(1, _VOCABULARY + 1)))
     width = _LINE_BYTES - 1
-    # Even the shortest words, with the blanks between them, fill a line.
+    # This many words fill a line even if each has only one letter.
     lines = [
         " ".join(random.choices(words, cum_weights=ranks, k=_LINE_BYTES // 2))[:width] + "\n"
         for _ in range(_VOCABULARY)
@@ -110,11 +113,11 @@ def contents(count: int, random: Random) -> Iterator[str]:
 
 
 class Material(NamedTuple):
-    """What requests to a cluster are made from."""
+    """The document ids, contents and tokens from which requests to a cluster are built."""
 
     ids: Sequence[str]
     contents: Sequence[str]
-    #: For clients of a secure one.
+    #: The bearer token, if the cluster is secure.
     token: str = ""
     #: Further tokens of the same tenant, for rows that simulate many clients.
     tokens: Sequence[str] = ()
@@ -159,17 +162,17 @@ def _some_of(operations: Sequence[object], times: int) -> Iterator[list[object]]
 
 
 class Row(NamedTuple):
-    """One kind of request: a line of the table."""
+    """One kind of request, which becomes a row of the results table."""
 
     name: str
     title: str
-    #: Makes the requests, which are sent again and again.
+    #: Builds the requests, which are then sent repeatedly.
     requests: Callable[[Material], list[Request]]
-    #: Read or created by one request; an operation is one document.
+    #: The number of documents that one request reads or creates. Costs are reported per document.
     documents: int = 1
 
     def sent(self, material: Material) -> Iterator[Request]:
-        """The requests in random order and without end. A key is new each time."""
+        """Yield the requests endlessly in random order. Each keyed request gets a new key."""
         made = self.requests(material)
         Random(1).shuffle(made)
         for number, request in enumerate(cycle(made)):
@@ -180,13 +183,13 @@ class Row(NamedTuple):
                 yield request
 
 
-#: What a bare handler is asked: a row of creates is compared with the second, all others with the
-#: first.
+#: The requests for the baseline server (``bare.py``). Rows of creates are compared with its POST,
+#: and all other rows with its GET.
 BARE: Final = (Row("get", "bare GET", _reads), Row("post", "bare POST", _creates))
 
-#: In the order in which they are measured. Reads come before writes, for a read costs more while
-#: LevelDB has yet to compact what was written, and the delete comes after all reads, for it takes
-#: the same documents.
+#: The rows, in the order in which they are measured. Reads come before writes, because a read costs
+#: more until LevelDB has compacted recent writes. Deletes come after all reads, because they remove
+#: the documents that the reads use.
 ROWS: Final = (
     Row("read-1", "read, R=1", _reads),
     Row("read-again", "read again, R=1", partial(_reads, count=32)),
@@ -206,7 +209,11 @@ DELETE_2: Final = Row("delete-2", "delete, W=2", partial(_deletes, query="?w=2")
 
 
 def mixed(kinds: Sequence[str], material: Material) -> Iterator[Request]:
-    """Requests of several kinds in turn. Deleted is what was created here, and else read."""
+    """Yield requests of the given kinds in rotation, endlessly.
+
+    A delete removes the oldest document that this generator has created. If there is none, a read
+    is sent instead.
+    """
     created = deque[str]()
 
     def note(received: bytes) -> bool | None:

@@ -6,8 +6,8 @@ Rules
    alike, and ratios show differences of a few percent that consecutive runs would lose in noise.
 2. Two lanes are compared by the median of their ratios within a round, which ignores the few bursts
    that contain a compaction. The error is the standard error of that median, read from the sorted
-   ratios: the ratios sqrt(n) places before and after the middle are two standard errors away from
-   it. This assumes nothing about the distribution of the noise.
+   ratios: the ratios sqrt(n) positions before and after the middle are two standard errors away
+   from it. This assumes nothing about the distribution of the noise.
 3. The CPU time that servers use when idle is subtracted.
 4. The first round warms up connections, caches and the kernel's pages, and does not count.
 5. A slow machine gets fewer rounds.
@@ -33,7 +33,7 @@ _BULK_CONNECTIONS: Final = 2
 BULK_WEIGHT: Final = 50
 #: How long the CPU use of idle servers is measured.
 _IDLE_WINDOW_S: Final = 3.0
-#: The longest time that a burst may take on average: four times that of an idle machine.
+#: The limit on a burst's average duration: four times its duration on an idle machine.
 _BURST_S_MAX: Final = 0.6
 _REQUEST_S_MAX: Final = 0.0006
 #: Connections that were idle for longer are replaced, because HAProxy closes them after 16 s.

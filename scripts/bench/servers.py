@@ -35,7 +35,7 @@ class Servers:
 
     def __init__(self, pids: Iterable[int], pause_s: float = 0.05) -> None:
         self.pids = list(pids)
-        #: After a pause of this length, no work that a burst has caused is still pending.
+        #: Servers that have been idle for this long have finished all work that a burst caused.
         self._pause_s = pause_s
         #: The number of cores that the servers use when idle.
         self.idle_cores = 0.0
@@ -134,7 +134,7 @@ def bare_handler(url: str, texts: Sequence[str]) -> Iterator[Side]:
             port = process.stdout.readline()
             if not port:
                 raise ClusterError("the bare handler did not start; see its output above.")
-            # As many connections as nodes get.
+            # The handler gets as many connections as all nodes together.
             endpoints = [Endpoint("127.0.0.1", int(port))] * 3
             get, post = BARE
             yield Side(

@@ -100,7 +100,7 @@ def headline(results: Sequence[Result]) -> str:
 
 
 def _optional_columns(result: Result, average: _Average) -> Line:
-    """Return the optional columns: load balancer CPU, native share, and other versions."""
+    """Return the optional columns: load balancer CPU, native core's share, other versions."""
     here, has_balancer = result.lanes[THIS_TREE], bool(result.kind.balancer)
     line: Line = {}
     if result.native_share is not None:

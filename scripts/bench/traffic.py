@@ -5,8 +5,8 @@ Rules
 1. All clusters hold the same number of documents, so rows of different clusters are comparable.
 2. Reads are measured before creates, because a read costs more while LevelDB has yet to compact
    recent writes.
-3. The native core's share is counted in one more burst after the rounds, because rendering the
-   metrics would disturb the CPU time.
+3. The share of requests that the native core serves is counted in an extra burst after the rounds,
+   because rendering the metrics would distort the CPU time.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ class Result(NamedTuple):
     """The measurements of one kind of request."""
 
     kind: Kind
-    #: By version, this tree first.
+    #: The measurements by version, this tree first.
     lanes: Mapping[str, Lane]
     #: The share of this tree's requests that the native core served; None without that metric.
     native_share: float | None
@@ -65,7 +65,7 @@ class _Target(NamedTuple):
     balancers: Mapping[str, tuple[Servers, Endpoint]]
 
     def work(self, kind: Kind) -> Work:
-        # Each kind has its own seed, or it would read what another has just brought into a cache.
+        # Each kind has its own seed, so that it does not read documents that another just cached.
         requests = kind.requests(self.material, Random(kind.name))
         if not kind.balancer:
             return Work(self.endpoints, requests, connections=kind.connections)
@@ -78,7 +78,7 @@ class _Target(NamedTuple):
         )
 
 
-#: By setup, and then by version.
+#: The running clusters by setup, and then by version.
 _Targets = Mapping[Setup, Mapping[str, _Target]]
 
 

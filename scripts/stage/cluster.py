@@ -66,8 +66,9 @@ class LocalCluster:
     """A local cluster under ``directory``, with ``nodes`` nodes per region: a1, a2 and so on.
 
     Nothing runs before ``up``, and ``close`` kills all processes. With ``edge``, a load balancer is
-    started if Envoy is installed. Nodes then drain for longer than by default, because on a busy
-    machine Envoy is slow to notice. Without ``edge``, they do not drain at all.
+    started if Envoy is installed. Nodes then drain for longer than by default before they stop,
+    because on a busy machine Envoy is slow to notice a draining node. Without ``edge``, they do not
+    drain at all.
     """
 
     def __init__(

@@ -27,7 +27,7 @@ _FILLER: Final = "others"
 
 
 class Kind(Enum):
-    """The kinds of faults, by the names used in plans and on the command line."""
+    """The kinds of faults. The values are the names used in plans and on the command line."""
 
     KILL = "kill"
     RESTART = "restart"

@@ -37,8 +37,8 @@ from docservice.client import (
 )
 
 STOP: Final = "stop"
-#: The program's clients per region, their pause between documents, and their deadline, which is
-#: longer than nodes need to detect a failure.
+#: The number of clients per region, their pause between documents, and their request deadline. The
+#: deadline is longer than nodes need to detect a failure.
 _CONCURRENCY: Final = 4
 _PAUSE_S: Final = 0.02
 _DEADLINE_S: Final = 10.0
@@ -110,7 +110,7 @@ class LoadClients:
         self._connected = AsyncExitStack()
         self._tally = Tally()
         self._retries_reported = 0
-        #: By id, the hash of each content; None once the deletion was acknowledged.
+        #: The hash of each document's content by id; None once its delete was acknowledged.
         self.acknowledged: dict[str, int | None] = {}
         #: The ids of live documents, oldest first.
         self._oldest: deque[str] = deque()
@@ -181,7 +181,7 @@ class LoadClients:
                     if not matches:
                         wrong[type(result).__name__] += 1
         for kind, count in wrong.items():
-            # A timeout and a lost document both count, and must be told apart.
+            # Print the result's type, so that a timeout is not mistaken for a lost document.
             print(f"{count} reads unexpectedly returned {kind}", file=sys.stderr)
         return Verification(len(self.acknowledged), wrong.total())
 
@@ -219,7 +219,12 @@ class LoadClients:
         document_id: str,
         stale: type[SteleError] | None,
     ) -> None:
-        """Read in the next region. ``stale`` is the stale error, or None for a stale document."""
+        """Read a document in the next region, and count stale results.
+
+        Args:
+            stale: The error that a stale read raises. None means that a stale read succeeds, as it
+                does after a delete.
+        """
 
         def is_stale(verify: object) -> bool:
             return (

@@ -89,7 +89,7 @@ class LoadMonitor:
 
     Args:
         loads: The load generators, by name.
-        beside: Returns extra status text. If it is given, a status line is printed every second.
+        status_text: Returns extra status text. If given, a status line is printed every second.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class LoadMonitor:
         self._table = FittingTable(("while", *numbers), numbers=numbers)
         #: The count of failed requests, by step and error message.
         self.failures: Counter[str] = Counter()
-        #: The consistency violations, which no fault excuses.
+        #: The consistency violations. They are errors even during a fault.
         self.violations: list[str] = []
 
     def run_step(self, step: str, action: Callable[[], object]) -> None:

@@ -179,7 +179,7 @@ class LayoutChanges(Component):
     def _check_new_node(self, new_node: NodeSettings) -> None:
         """Check the host, id and ports of a node to be added. Raises Malformed or Refused.
 
-        ``cluster.config.topology`` applies the same checks to the cluster file.
+        ``kvnode.config.validation`` applies the same checks to the cluster file.
         """
         name = new_node.id
         # The layouts may still have the addresses of a cluster that ran on one host.

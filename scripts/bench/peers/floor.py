@@ -1,4 +1,4 @@
-"""Builds and starts ``floor.c``, which shows what three synced copies cost the kernel."""
+"""Builds and starts ``floor.c``, a baseline for the minimum cost of three fsynced replicas."""
 
 import shutil
 import subprocess

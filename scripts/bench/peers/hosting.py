@@ -83,12 +83,12 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
 
 
 class ProcessTrees(Servers):
-    """Servers whose child processes count too, such as PostgreSQL's one for each connection."""
+    """Servers whose CPU time includes their child processes, such as PostgreSQL's backends."""
 
     def cpu_s(self) -> float:
         total_s = super().cpu_s()
         for stat in Path("/proc").glob("[0-9]*/stat"):
-            # A process may exit while it is being read. Its parent has its time then.
+            # A process may exit while it is being read. Its time then counts for its parent.
             with suppress(OSError):
                 pid, fields = int(stat.parent.name), stat.read_bytes().rpartition(b")")[2].split()
                 if pid in self.pids:

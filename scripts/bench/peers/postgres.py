@@ -41,7 +41,7 @@ def missing() -> str:
 
 
 def _bin_directory() -> Path | None:
-    """Return the directory of the server's programs. Debian keeps them off the path."""
+    """Return the directory of the server's programs. Debian does not put them in PATH."""
     packaged = sorted(Path("/usr/lib/postgresql").glob("[0-9][0-9]/bin/postgres"))
     found = shutil.which("postgres") or (packaged[-1] if packaged else None)
     return Path(found).resolve().parent if found else None
@@ -151,7 +151,7 @@ def _messages(received: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def judge(*, rows: int | None) -> Judge:
-    """Return a response checker for messages up to ReadyForQuery, which expects ``rows`` rows."""
+    """Return a response checker that reads up to ReadyForQuery and expects ``rows`` rows."""
     ending = b" %d\0" % rows if rows is not None else b""
 
     def check(received: bytes) -> bool | None:

@@ -32,7 +32,7 @@ class Pace(NamedTuple):
     name: str
     title: str
     requests: int
-    #: Restricts a store's work to this pace.
+    #: Adapts a store's ``Work`` (its connections and request rate) to this load pattern.
     shape: Callable[[Work], Work]
 
 

@@ -73,7 +73,7 @@ async def test_anti_entropy_skips_an_unsupported_record(side):
     records = (DELETED, LIVE) if side == "here" else (LIVE, DELETED)
     two = test_repair_exchange.Two({ID: records, other: (LIVE, None)})
     is_kept = await plant(getattr(two, side), ID)
-    assert (await two.compare()).complete == [0, 1]
+    assert (await two.compare()).repaired_partitions == [0, 1]
     assert is_kept()
     assert two.there.stored(other) == LIVE
 

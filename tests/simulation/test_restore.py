@@ -14,7 +14,7 @@ from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import batches, restore_phases
 from cluster.backup.taking import take_backup
-from docservice.documents import Created
+from docservice.documents import Created, Found
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key
 from kvnode.store import Stored
@@ -63,15 +63,15 @@ def history(seed):
 
 
 def settled(operations):
-    """Documents that must be there for ever, and those that were deleted."""
-    deletes = [op for op in operations if op.kind is Kind.DELETE]
+    """Return the documents that must still exist, and those that were deleted or taken."""
+    deletes = [op for op in operations if op.kind in (Kind.DELETE, Kind.TAKE)]
     touched = {op.document_id for op in deletes}
     alive = {
         op.document_id: None
         for op in operations
         if isinstance(op.answer, Created) and op.ttl_s is None and op.document_id not in touched
     }
-    dead = {op.document_id: None for op in deletes if isinstance(op.answer, Stored)}
+    dead = {op.document_id: None for op in deletes if isinstance(op.answer, Stored | Found)}
     return alive, dead
 
 

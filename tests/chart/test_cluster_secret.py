@@ -62,7 +62,7 @@ def test_rejects_secret_of_another_release_even_if_host_names_match(files):
         Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
-def test_secret_of_another_release_is_valid_as_identity_secret_but_not_as_existing_secret(files):
+def test_secret_of_another_release_may_supply_the_identity_but_cannot_be_adopted(files):
     secrets = Secrets({"docs": files})
     store = Store(secrets, replace(DRILL, identity_secret="docs"))
     assert store.load() is None
@@ -144,7 +144,7 @@ def start(files, tmp_path, monkeypatch):
         ("[tls]\ncertificate = 'absent'\nkey = 'absent'", "does not mount"),
     ],
 )
-def test_node_with_invalid_settings_starts_with_the_last_accepted_settings(start, config, reason):
+def test_node_with_invalid_config_falls_back_to_the_last_valid_config(start, config, reason):
     """Regression: a typo in config crashed every pod that restarted."""
     problem, settings = start(config)
     assert reason in problem

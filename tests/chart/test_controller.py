@@ -141,7 +141,7 @@ def test_any_sequence_of_changes_and_crashes_converges_safely(nodes, events):
 
 
 @pytest.mark.parametrize("rounds", range(8))
-def test_a_rollback_at_any_point_of_a_scale_down_converges(rounds):
+def test_cluster_converges_if_a_scale_down_is_rolled_back_at_any_point(rounds):
     """Regression: a node that had left but still had its file never rejoined."""
     model = Model(5)
     model.apply(3)
@@ -185,7 +185,7 @@ def test_settings_are_accepted_only_after_every_node_runs_with_them():
         step_for(values=values, pods={**pods, 2: replace(pods[2], rejected="a typo")})
 
 
-def test_certificates_are_renewed_monthly_and_on_new_host_names_or_near_expiry():
+def test_certificates_are_renewed_after_a_month_or_when_host_names_change():
     assert step_for(values={"names": ["docs.example"]}).action is Action.RENEW
     month = NOW_S + RENEW_AFTER_S + 1
     assert step_for(now_s=month).action is Action.RENEW
@@ -224,7 +224,7 @@ def test_pre_stop_hook_does_not_block_namespace_deletion():
     assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
-def test_new_node_gets_the_zone_label_of_an_initial_node_in_its_zone():
+def test_new_node_joins_the_same_stele_zone_as_initial_nodes_in_its_kubernetes_zone():
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]

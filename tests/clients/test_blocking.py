@@ -150,7 +150,7 @@ def test_bulk_requests_run_in_parallel_but_callbacks_run_in_the_calling_thread(p
     assert threads == {threading.current_thread()}
 
 
-def test_closing_the_client_aborts_a_take_in_another_thread_and_allows_reopening(proxy):
+def test_close_aborts_a_take_in_flight_and_the_client_can_be_reopened(proxy):
     client = connect(proxy.url)
     proxy.script.append(lambda request: client.close() or faults.stall(request))
     with pytest.raises(stele.TakeOutcomeUnknown, match="client was closed"):
@@ -172,7 +172,7 @@ def test_client_accepts_a_host_name_with_a_path_prefix_and_an_infinite_deadline(
     assert (request.target, request.headers["host"]) == ("/%C3%A9/documents/_bulk", url[7:])
 
 
-def test_a_region_name_cannot_add_a_header(proxy):
+def test_region_name_with_a_line_break_cannot_inject_a_header(proxy):
     with (
         connect({"a\r\nX: y": proxy.url}, region="a\r\nX: y") as client,
         pytest.raises(ValueError, match="line break"),

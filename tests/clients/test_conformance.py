@@ -255,7 +255,7 @@ def test_stalled_attempt_is_retried_after_the_per_attempt_timeout(driver, proxy)
     assert set(proxy.header_values("stele-timeout-ms")) == {"270"}
 
 
-def test_retry_waits_for_the_retry_after_header_and_gets_only_the_remaining_time(client, proxy):
+def test_retry_honours_retry_after_and_sends_the_remaining_deadline(client, proxy):
     proxy.script.append(problem("overloaded", {"Retry-After": "1"}))
     assert client.create("text")["id"]
     first, second = proxy.requests
@@ -543,7 +543,7 @@ def test_text_documents_keep_the_wire_format_of_older_releases(client, proxy):
     }
 
 
-def test_attributes_are_passed_on_unchanged(client, proxy):
+def test_client_passes_unknown_attributes_through_in_both_directions(client, proxy):
     attributes = {"future": [1, {"nested": None}], "media_type": "a/b"}
     assert client.create("text", attributes=attributes).code == "invalid-document"
     assert json.loads(proxy.requests[0].body)["attributes"] == attributes
@@ -577,7 +577,9 @@ def test_bulk_requests_are_split_by_bytes(client, proxy):
     assert sizes == [4, 8, 13]
 
 
-def test_gets_left_over_from_a_full_bulk_response_are_resent_without_using_retries(client, proxy):
+def test_gets_that_overflow_a_bulk_response_are_resent_without_using_the_retry_budget(
+    client, proxy
+):
     """30 rounds are more than the retry budget allows."""
     texts = [f"text {number}" for number in range(30)]
     ids = [item["id"] for item in client.create_many([{"content": text} for text in texts])]
@@ -586,7 +588,7 @@ def test_gets_left_over_from_a_full_bulk_response_are_resent_without_using_retri
     assert len(proxy.requests) == 1 + 30
 
 
-def test_full_bulk_response_without_any_result_counts_as_a_retry(driver, proxy):
+def test_resends_are_limited_if_a_full_bulk_response_contains_no_result(driver, proxy):
     driver.connect(proxy.url, deadline_s=0.2)
     proxy.otherwise = fail_operations("response-full")
     result = driver.get_many([ID])
@@ -694,7 +696,7 @@ def node_that_owns(half, tenant, misses, partitions=8):
 
 
 @pytest.mark.parametrize(("tenant", "partitions"), [("", 2), ("shop", 256)])
-def test_client_learns_partition_routing_after_at_most_one_misrouted_request_per_node(
+def test_client_routes_to_the_right_replica_after_at_most_one_miss_per_node(
     driver, new_proxy, tenant, partitions
 ):
     nodes, misses = [new_proxy(), new_proxy()], []

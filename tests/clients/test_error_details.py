@@ -102,7 +102,9 @@ FIELDS = st.sampled_from(["op", "content", "ttl_seconds", "idempotency_key", "id
 
 
 @given(st.dictionaries(FIELDS, VALUES, max_size=4))
-def test_no_body_causes_an_internal_error_or_an_unprintable_detail(post, fields):
+def test_arbitrary_request_fields_never_cause_an_internal_error_or_unprintable_error_text(
+    post, fields
+):
     bulk = post("/documents/_bulk", json.dumps({"operations": [fields]}))
     problems = [result.get("problem", {}) for result in bulk.get("results", [])]
     for response in (post("/documents", json.dumps(fields)), bulk, *problems):

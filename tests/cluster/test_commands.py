@@ -89,7 +89,7 @@ def test_put_get_owners_and_rm_commands_work_on_one_document(cluster):
     assert table.count("owner  deleted, ") == 3
 
 
-def test_trace_command_shows_events_and_replicas_of_an_untraced_document(cluster):
+def test_trace_command_falls_back_to_events_and_replicas_if_no_trace_was_sampled(cluster):
     """Few requests are traced: `stele trace ID` of a new document had nothing to say.
 
     What it says to paste leaves a trace.

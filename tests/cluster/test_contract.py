@@ -80,7 +80,7 @@ def test_key_identifies_one_document_until_deleted(client, key, level):
         client.create("text \N{SNOWMAN}", ttl_seconds=HOUR_S, key=key, how=how)
 
 
-def test_unused_key_is_blocked_by_an_unconditional_delete_but_not_by_a_conditional_one(client, key):
+def test_deleting_an_unused_key_blocks_its_use_unless_the_delete_is_conditional(client, key):
     with pytest.raises(stele.PreconditionFailed):
         client.delete(key=key, if_match="*")
     with pytest.raises(stele.NotFound):
@@ -90,7 +90,7 @@ def test_unused_key_is_blocked_by_an_unconditional_delete_but_not_by_a_condition
         client.create("text", key=key)
 
 
-def test_a_conditional_delete_needs_the_checksum_and_can_be_repeated(client):
+def test_conditional_delete_requires_the_matching_checksum_and_is_idempotent(client):
     created = client.create("text")
     with pytest.raises(stele.PreconditionFailed):
         client.delete(created.id, if_match="0" * 64)

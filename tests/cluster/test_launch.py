@@ -172,7 +172,7 @@ def test_stele_up_rejects_a_different_topology_for_an_existing_cluster(single):
     assert single.running() == {}
 
 
-def test_nodes_started_from_another_directory_are_not_stopped(single):
+def test_commands_run_from_a_copy_of_the_cluster_directory_do_not_stop_or_start_nodes(single):
     """A directory with the cluster's file, as an operator keeps it, has no process to stop."""
     other = single.directory / "other dir"
     other.mkdir()

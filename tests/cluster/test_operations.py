@@ -59,7 +59,7 @@ def create(cluster, contents):
         assert answer.status == 201, answer
 
 
-def test_node_can_be_restarted_repaired_and_replaced_by_following_doctor_advice(cluster):
+def test_doctor_reports_the_right_findings_as_a_node_is_stopped_repaired_and_replaced(cluster):
     """The doctor names what is to be done, and what it names works."""
     create(cluster, 3)
     wait_until(lambda: count(cluster, "a3") == 3)

@@ -294,7 +294,7 @@ def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
     assert disk.commit.commit_s() == 0.0
 
 
-def test_single_writer_is_committed_without_a_batching_delay():
+def test_lone_write_is_committed_without_a_batching_delay():
     """A pause would be all of its latency. The record of a deletion comes with several keys."""
     disk = Committed()
     for key in (b"a", b"b", b"c"):

@@ -127,7 +127,7 @@ def test_table_listing_parses_keys_that_contain_any_bytes(bench):
     assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
 
 
-def test_engine_lists_the_directories_of_corrupt_database_copies(bench):
+def test_engine_lists_the_directories_where_corrupt_databases_were_kept(bench):
     assert bench.engine.old_database_directories() == []
     aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
     assert bench.engine.old_database_directories() == [str(aside)]

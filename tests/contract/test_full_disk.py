@@ -103,7 +103,7 @@ async def test_freeing_the_ballast_file_lets_writes_continue_on_a_full_disk(disk
 
 
 @pytest.mark.usefixtures("library")
-async def test_engine_in_fail_fast_mode_stops_on_a_full_disk_without_losing_data(disk):
+async def test_engine_that_does_not_wait_for_space_fails_on_a_full_disk_without_losing_data(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast")
@@ -275,7 +275,7 @@ async def test_read_only_engine_resumes_writes_once_there_is_free_space(tmp_path
 
 
 @pytest.mark.usefixtures("library", "crashed")
-async def test_incarnation_is_persisted_if_disk_fills_right_after_opening(tmp_path):
+async def test_incarnation_number_is_persisted_if_the_disk_fills_right_after_startup(tmp_path):
     writer, durable = Writer(tmp_path, tmp_path / "ballast", waits=True), asyncio.Event()
     with file_size_limit(0):
         begin_incarnation(writer.engine, OWN, b"first id", durable.set)

@@ -315,7 +315,7 @@ def _damage_tables(directory):
         table.write_bytes(content)
 
 
-async def test_corruption_found_by_compaction_stops_the_node_and_restart_replaces_the_database(
+async def test_database_is_replaced_at_the_next_start_after_compaction_finds_corruption(
     tmp_path,
 ):
     """LevelDB takes no write any more then; opened again, it would run into it again."""
@@ -368,7 +368,7 @@ for number in range(300):
 """
 
 
-def test_sigbus_is_recorded_and_the_unreadable_table_is_found(tmp_path):
+def test_crash_by_sigbus_is_recorded_and_the_truncated_table_file_is_identified(tmp_path):
     """Else each start would end like the last one, and no log say why."""
     build(tmp_path, [300, 1], 1)
     assert (last_fatal_signal(tmp_path), describe_unreadable_table(tmp_path)) == ("", None)

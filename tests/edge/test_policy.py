@@ -226,7 +226,7 @@ def test_a_create_without_a_key_is_never_sent_twice(balancer, nodes, behaviour, 
     assert behaviour != "hangs" or patient_s - 0.1 < waited_s < patient_s + LENIENCE_S
 
 
-def test_create_is_not_retried_if_its_key_header_is_stripped(balancer, nodes):
+def test_create_is_not_retried_if_the_load_balancer_strips_its_idempotency_key(balancer, nodes):
     """What a client calls its connection's own a balancer has to drop (RFC 9110, 7.6.1)."""
     behave(nodes, "breaks")
     created(balancer, KEY | {"Connection": "Idempotency-Key"})

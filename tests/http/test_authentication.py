@@ -302,7 +302,7 @@ async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
             assert served.logged[-1]["client"] == ("192.0.2.7" if proxies else "127.0.0.1")
 
 
-async def test_requests_with_a_token_get_503_until_revocations_are_synced(secure, book):
+async def test_valid_token_gets_503_until_the_server_has_synced_revocations(secure, book):
     book.is_synced = False
     answer = await secure.call("GET", TARGET, **bearer())
     assert (answer.status, answer.problem.code) == (503, "unavailable")
@@ -364,7 +364,7 @@ async def test_quota_limits_request_and_response_bytes(secure, book):
         now_s += 60
 
 
-async def test_no_token_gets_into_a_trace(book):
+async def test_bearer_tokens_never_appear_in_traces(book):
     async with serving(book=book, trace=TraceSettings(sample_ratio=1.0, per_s_max=100)) as served:
         good = bearer(tenant="shop")
         for value in (good["Authorization"], "Bearer xyzzy"):

@@ -115,7 +115,7 @@ async def test_connection_resumes_reading_after_a_large_body(served):
                 await wire.ask(request(method, target, bulk))
 
 
-async def test_server_responds_and_closes_without_waiting_for_an_unneeded_body(served):
+async def test_server_responds_to_a_get_and_closes_without_waiting_for_its_body(served):
     """The answer is there at once and the connection ends: reading on would help nobody."""
     async with await served.connect() as wire:
         response = await wire.ask(request("GET", TARGET, None, Content_Length="100"))
@@ -260,7 +260,7 @@ async def test_idle_connection_is_closed_without_a_response(served):
         assert await fresh.ends()
 
 
-async def test_a_slow_store_is_not_mistaken_for_a_slow_client(served):
+async def test_connection_does_not_time_out_while_its_request_waits_for_the_store(served):
     """While a request is being served the client owes nothing; the store has its own deadline."""
     served.store.gate = asyncio.Event()
     async with await served.connect() as wire:
@@ -443,7 +443,7 @@ async def test_client_disconnect_before_response_logs_no_error(served):
     await until_no_connection(served)
 
 
-async def test_aborted_create_ignores_its_late_result():
+async def test_create_that_completes_after_shutdown_is_stored_but_not_counted_in_metrics():
     async with serving() as served, await served.connect() as wire:
         served.store.gate = asyncio.Event()
         wire.send(request("POST", "/documents", BODY))

@@ -51,7 +51,7 @@ async def bulk(served, operations):
     ],
     ids=range(9),
 )
-async def test_binary_content_round_trips_and_is_stored_in_the_oldest_format_that_fits(
+async def test_binary_content_round_trips_and_uses_the_oldest_record_version_that_can_hold_it(
     content, attributes, version, is_text
 ):
     async with serving(documents=LARGE) as served:
@@ -156,5 +156,5 @@ async def test_bulk_read_stops_fetching_once_the_response_is_full():
         assert served.store.arrived - before <= len(read) + bulks.IN_FLIGHT_BYTES_MAX // 1_000_000
 
 
-def test_default_size_documents_cannot_exceed_the_bulk_response_limit():
+def test_full_bulk_read_of_default_size_documents_fits_the_response_size_limit():
     assert bulks.OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX

@@ -73,7 +73,7 @@ async def test_only_the_first_take_request_returns_the_document(served, by_key):
     assert served.calls.each_quorum_histograms["take"].outcomes == {"ok": 2}
 
 
-async def test_take_leaves_an_absent_key_usable_and_never_returns_an_expired_document(served):
+async def test_take_of_an_absent_or_expired_document_fails_and_an_absent_key_stays_usable(served):
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "not-found"
     assert (await create(served)).status == 201
     served.clock.now_ms += 60_000

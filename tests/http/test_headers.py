@@ -90,7 +90,7 @@ def test_accepts_any_spelling_of_the_json_content_type(content_type):
 
 
 @given(header_values, header_values)
-def test_arbitrary_header_values_are_parsed_or_rejected(one, other):
+def test_arbitrary_header_values_never_crash_the_parsers(one, other):
     headers = having(
         (hdrs.ACCEPT, one), (hdrs.ACCEPT, other), (hdrs.CONTENT_TYPE, one),
         ("Stele-Timeout-Ms", one), ("Prefer", one), ("Prefer", other), ("traceparent", other),
@@ -161,7 +161,7 @@ PARAMETERS = {
         st.sampled_from([f"{name}={value}" for name in PARAMETERS for value in PARAMETERS[name]])
     ).map("&".join)
 )
-def test_consistency_query_is_parsed_without_loss_or_rejected(query):
+def test_consistency_query_is_rejected_unless_every_parameter_is_understood(query):
     """Whatever is accepted can be written back, parameter for parameter."""
     meaning = attempt(parse.parse_consistency, query)
     if isinstance(meaning, RequestRefused):

@@ -103,7 +103,7 @@ async def test_missing_object_returns_404_and_deleting_it_leaves_its_key_usable(
     assert [record.create for record in served.store.records.values()] == [None, None]
 
 
-async def test_writes_need_a_majority_unless_the_query_says_otherwise(served):
+async def test_put_uses_a_majority_quorum_unless_the_query_overrides_it(served):
     for target, quorum in (("/objects/a?x=1", 2), ("/objects/b?x=1&w=1", 1)):
         await put(served, target, b"x")
         assert served.store.asked.quorum == quorum

@@ -143,7 +143,7 @@ async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clie
 
 
 @pytest.mark.usefixtures("is_encrypted")
-async def test_client_disconnect_releases_its_buffered_memory():
+async def test_client_disconnect_frees_the_memory_buffered_for_its_connection():
     """Half way through a body, with requests ahead, and with an answer that it does not read."""
     async with serving(http=HttpSettings(body_timeout_s=PATIENCE_S)) as served:
         ask = await large_answer(served)
@@ -238,7 +238,9 @@ async def test_expect_header_is_ignored_in_http10_requests(served, expectation):
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
-async def test_default_load_balancer_health_checks_succeed(served, method):
+async def test_server_responds_to_the_default_health_check_requests_of_load_balancers(
+    served, method
+):
     """HAProxy asks for OPTIONS / by HTTP/1.0, without a Host."""
     answer = await served.ask(f"{method} / HTTP/1.0\r\n\r\n".encode(), head=method == "HEAD")
     assert 200 <= answer.status < 400

@@ -185,7 +185,7 @@ async def exchange(served, data, number, *, late_body=False):
 
 @pytest.mark.parametrize("is_secure", [False, True])
 @pytest.mark.parametrize("seed", range(2))
-async def test_responses_depend_only_on_the_request_and_the_documents(seed, is_secure):
+async def test_native_python_and_freshly_started_servers_give_identical_responses(seed, is_secure):
     clients, statuses = Clients(Random(seed), is_secure), set()
     async with AsyncExitStack() as stack:
         native = await start(stack, is_secure, has_core=True)

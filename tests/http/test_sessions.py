@@ -100,7 +100,7 @@ async def test_document_deleted_in_session_gets_410_without_a_replica_read(serve
     assert served.store.arrived == asked + 1
 
 
-async def test_create_is_rejected_for_a_key_deleted_in_the_session(served):
+async def test_create_is_rejected_if_the_session_has_seen_its_key_deleted(served):
     """Whatever the replica that is asked has missed. 410 to a create is 410 to later reads too."""
     document_id, _ = await create(served, Idempotency_Key="k")
     path, before = f"/documents/{document_id}", dict(served.store.records)

@@ -114,7 +114,7 @@ async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
     assert await seen(certificates) == second
 
 
-async def test_custom_certificate_is_served_to_clients_but_not_to_nodes(files):
+async def test_custom_certificate_is_served_to_clients_while_peers_get_the_node_certificate(files):
     """They are replaced one after the other; meanwhile the old pair is used, and that is told."""
     files.publish(credentials("a3"))
     files.change(tls=TlsSettings(certificate="public.crt", key="public.key"))
@@ -160,7 +160,7 @@ def test_node_with_a_host_name_listens_on_ipv4_and_ipv6(files):
         assert files.read().listen_host == listen
 
 
-async def test_a_renewed_certificate_is_kept_in_the_node_file(files):
+async def test_renewed_certificate_is_saved_to_the_node_file(files):
     """Otherwise the next start would go back to the old one."""
     certificates = files.read().certificates
     newer = renewed()

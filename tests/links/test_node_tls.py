@@ -91,7 +91,7 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
     assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 
 
-async def test_dialling_a_node_under_the_wrong_name_does_not_close_its_existing_connection(link):
+async def test_dialling_a_node_under_a_wrong_name_keeps_the_existing_connection_to_it_open(link):
     """It took the call for a newer link to the caller, and closed the good one."""
     dialler, acceptor = await link(contexts("a1"), contexts("a2"))
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))
@@ -116,7 +116,7 @@ async def test_node_without_a_certificate_is_rejected(new_peer):
     writer.transport.abort()
 
 
-async def test_client_may_use_any_certificate_of_the_cluster(link):
+async def test_rpc_client_may_authenticate_with_a_node_service_or_operator_certificate(link):
     """A document service runs with the file of its node, or with one of its own."""
     for number, kind in enumerate(("node", "service", "operator")):
         own = contexts("any", kind)

@@ -58,7 +58,7 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
     assert not a2.transport.connected(NodeId(name))
 
 
-async def test_old_host_cannot_displace_its_replacement_without_a_newer_certificate(new_peer):
+async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_replacement(new_peer):
     """The two took each other's connections."""
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     a2.answer = echo

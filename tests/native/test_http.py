@@ -113,7 +113,7 @@ def test_both_parsers_agree_on_valid_and_mutated_pipelines(seed):
         assert_same(changed(requests, random) + requests[0], random)
 
 
-def test_both_parsers_agree_on_every_byte_at_every_position():
+def test_native_parser_agrees_with_httptools_on_every_single_byte_mutation():
     data = b"PUT /a?b HTTP/1.1\r\nHost: a\r\nAccept: 0123456789\r\nConnection: close,a\r\n"
     data += b"Content-Length: 2\r\n\r\n{}"
     for at in range(len(data)):

@@ -52,7 +52,7 @@ def test_core_does_not_merge_a_delete_into_a_corrupt_record():
     assert not is_merged(deleted(), flipped(created()))
 
 
-def test_core_leaves_deletes_of_absent_deleted_or_expiring_documents_to_python():
+def test_core_falls_back_to_python_to_delete_an_absent_deleted_or_expiring_document():
     for stored in (None, deleted(), created(expires_at_ms=9000)):
         assert not is_merged(deleted(), stored)
 
@@ -63,7 +63,7 @@ def test_core_does_not_merge_an_incoming_corrupt_record():
 
 
 @pytest.mark.parametrize(("record", "stored"), [(created(b""), None), (deleted(), created())])
-def test_core_rejects_unsupported_records_even_without_checksum_verification(record, stored):
+def test_core_does_not_merge_a_malformed_record_even_if_checksums_are_not_verified(record, stored):
     assert is_merged(record, stored, is_sound=True)
     assert is_merged(record + bytes(2048), stored, is_sound=True)
     truncated = [record[:size] for size in range(HEADER_BYTES)]

@@ -153,7 +153,7 @@ def test_core_and_python_reject_the_same_unencodable_documents(content, created_
             encoder(bytes(16), Create(content, created_ms, NEVER_MS, bytes(32)))
 
 
-def test_the_core_accepts_the_same_utf8_as_python_at_every_boundary():
+def test_core_and_python_agree_on_utf8_validity_for_boundary_byte_values():
     def json_of(encoder, content):
         try:
             return encoder(bytes(16), Create(content, 1, NEVER_MS, bytes(32)))

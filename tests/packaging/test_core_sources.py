@@ -73,7 +73,7 @@ def test_an_offline_build_downloads_nothing(machine):
     assert machine.downloads == []
 
 
-def test_a_compiler_that_the_user_chose_is_not_replaced(machine):
+def test_build_does_not_fall_back_to_another_compiler_if_the_user_chose_one(machine):
     machine.working = {"conda-g++"}
     with pytest.raises(BuildError, match="apt: apt is broken; conda: conda is broken"):
         machine.chosen(compiler=("clang++",))

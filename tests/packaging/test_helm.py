@@ -107,7 +107,7 @@ def test_scaling_changes_the_replica_count_but_not_the_pod_template():
     assert before["template"] == after["template"]
 
 
-def test_upgrade_changes_no_immutable_field_or_mounted_config_map():
+def test_upgrade_leaves_jobs_pods_and_the_mounted_config_map_unchanged():
     before, after = rendered(*RELEASED), rendered(*RELEASED, "image.name=b", "config=[log]")
     for kind, name in before.keys() & after.keys():
         if kind in ("Job", "Pod") or name == "docs-scripts":
@@ -124,7 +124,7 @@ def test_immutable_statefulset_fields_are_unchanged_since_the_first_chart_versio
     assert (spec["serviceName"], spec["podManagementPolicy"]) == ("docs-nodes", "Parallel")
 
 
-def test_pods_set_the_deprecated_service_account_field_for_rollbacks():
+def test_pods_also_set_the_deprecated_service_account_field_so_that_rollbacks_work():
     """Regression: the API server set the alias, which then outlived a rollback to chart 0.1.0."""
     specs = [spec for spec in pod_specs(rendered(*RELEASED)) if "serviceAccountName" in spec]
     assert {spec["serviceAccountName"] for spec in specs} == {"docs-node", "docs-members"}
@@ -132,7 +132,7 @@ def test_pods_set_the_deprecated_service_account_field_for_rollbacks():
         assert spec.get("serviceAccount") == spec["serviceAccountName"]
 
 
-def test_upgrade_that_reuses_values_of_the_first_chart_version_gets_the_new_defaults(tmp_path):
+def test_upgrade_with_reuse_values_from_the_first_chart_version_gets_the_new_defaults(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")
     values = yaml.safe_load((CHART / "values.yaml").read_text())

@@ -149,7 +149,7 @@ async def test_store_failure_is_reported_as_an_error_instead_of_ok_or_nil(
     assert len(served.http.faults) == len(lines) * is_unexpected
 
 
-async def test_a_del_that_fails_halfway_does_not_claim_that_nothing_changed(served, wire):
+async def test_del_that_fails_halfway_reports_how_many_keys_it_deleted(served, wire):
     await wire.call("SET", "a", 1)
     store = served.http.store
     take = store.take

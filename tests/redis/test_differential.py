@@ -149,12 +149,14 @@ async def compare(reference, protocol, sequence, is_pipelined):
 @pytest.mark.parametrize("protocol", [b"2", b"3"], ids=["RESP2", "RESP3"])
 @given(sequence=SEQUENCES, is_pipelined=st.booleans())
 @example(sequence=[b"SET a v".split(), b"SET a w EX NX EX 100000".split()], is_pipelined=False)
-def test_replies_equal_those_of_a_real_server(reference, protocol, sequence, is_pipelined):
+def test_replies_match_a_real_redis_server(reference, protocol, sequence, is_pipelined):
     uvloop.run(compare(reference, protocol, sequence, is_pipelined))
 
 
 @pytest.mark.long
 @settings(max_examples=1500)
 @given(protocol=st.sampled_from([b"2", b"3"]), sequence=SEQUENCES, is_pipelined=st.booleans())
-def test_replies_equal_those_of_a_real_server_long_run(reference, protocol, sequence, is_pipelined):
+def test_replies_match_a_real_redis_server_on_many_command_sequences(
+    reference, protocol, sequence, is_pipelined
+):
     uvloop.run(compare(reference, protocol, sequence, is_pipelined))

@@ -111,11 +111,11 @@ def fuzz(seeds):
     assert kinds == {"valid", "too large", "malformed"}
 
 
-def test_mutated_input_parses_the_same_however_it_is_split():
+def test_parsing_is_independent_of_chunking_for_mutated_inputs():
     fuzz(range(3000))
 
 
-def test_the_fast_path_agrees_with_the_parser():
+def test_single_argument_fast_path_agrees_with_the_general_parser():
     random, accepted = Random(1), 0
     for _ in range(5000):
         data = bytearray(command(b"GET", b"".join(random.choices(PIECES, k=2))))
@@ -128,7 +128,7 @@ def test_the_fast_path_agrees_with_the_parser():
 
 
 @pytest.mark.long
-def test_mutated_input_parses_the_same_however_it_is_split_long_run():
+def test_parsing_is_independent_of_chunking_for_many_mutated_inputs():
     fuzz(range(3000, 60_000))
 
 
@@ -138,7 +138,7 @@ def test_any_commands_round_trip_byte_by_byte(commands):
     assert parsed([bytes([byte]) for byte in data], 200) == commands
 
 
-def test_size_limits_are_exact_and_parsing_continues_after_a_violation():
+def test_parser_accepts_commands_up_to_the_size_limit_and_continues_after_a_larger_one():
     fits, over = [b"a" * 20, b"b" * 4], [b"a" * 20, b"b" * 5]
     many = [b""] * ARGUMENTS_MAX
     data = command(*fits) + command(*over) + command(*many) + command(*many, b"") + b"PING\r\n"

@@ -34,5 +34,5 @@ def test_port_collision_error_names_the_setting_and_both_listeners(offset, probl
         planned(enabled=True, port_offset=offset)
 
 
-def test_a_new_node_avoids_the_redis_ports():
+def test_new_node_gets_ports_that_do_not_collide_with_redis_ports():
     assert plan_new_node(planned(enabled=True, port_offset=3), "a4").http_port == 8107

@@ -44,7 +44,7 @@ def test_benchmark_requests_have_the_right_content_length_and_a_token(name):
         ("create-request-id", "X-Request-Id"),
     ],
 )
-def test_headers_meant_to_vary_differ_in_every_request(name, header):
+def test_request_kinds_with_a_varying_header_send_a_different_value_each_time(name, header):
     assert len({headers[header] for _, headers, _ in sent(name)}) == 100
 
 

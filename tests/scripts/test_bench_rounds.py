@@ -47,7 +47,7 @@ def lane(name, *cpu_us):
     return SimpleNamespace(name=name, cpu_us=cpu_us, took_ms=took_ms, seconds=0.1)
 
 
-def test_cpu_spike_in_one_round_changes_mean_cpu_time_but_not_the_ratio_between_versions():
+def test_cpu_spike_in_one_round_does_not_skew_the_ratio_between_versions():
     """They fall into few bursts, of one version in this round and of another in that."""
     bare, here, old = lane("bare", *[50] * 10), lane("", *[100] * 9, 600), lane("old", *[100] * 10)
     for row in (ROWS[0], ROWS[-1]):

@@ -41,7 +41,7 @@ def checks():
         yield "taken", line["nodes"], line["it took"], line["documents"] / of_zone
 
 
-def test_the_capacity_model_agrees_with_what_was_measured():
+def test_capacity_model_matches_the_measurements_within_tolerance():
     """Also in clusters of sizes from which it has no coefficient."""
     for what, nodes, measured, model in checks():
         assert model == pytest.approx(measured, rel=LENIENCE[what]), (what, nodes)

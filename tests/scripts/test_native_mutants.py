@@ -48,7 +48,7 @@ def test_comments_literals_declarations_and_error_propagation_are_not_mutated(st
     assert wrong_versions(statement) == {}
 
 
-def test_seed_and_location_determine_the_mutants():
+def test_mutants_are_deterministic_for_a_seed_and_limited_to_the_given_file_or_line():
     place = f"{NATIVE}/writer.cc"
     mutants = shuffled_mutants(1, [place])
     assert mutants == shuffled_mutants(1, [place]) != shuffled_mutants(2, [place])

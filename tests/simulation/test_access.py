@@ -127,7 +127,7 @@ async def test_a_document_service_stays_ready_when_one_node_stops_responding(clu
 
 
 @simulated(seeds=2)
-async def test_isolated_node_serves_without_syncing_revocations(cluster):
+async def test_isolated_node_starts_serving_even_though_it_cannot_sync_revocations(cluster):
     """After a short wait. It learns the rest when it meets the others."""
     cluster.kill("a3")
     issued_s = revoke(cluster, "a1", "shop")

@@ -127,7 +127,9 @@ async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
 
 
 @simulated(ending())
-async def test_backup_rechecks_documents_after_an_inconclusive_read(cluster, monkeypatch):
+async def test_backup_completes_even_if_replicas_briefly_cannot_confirm_a_purge(
+    cluster, monkeypatch
+):
     """Some owners were away for a moment, and the backup is whole all the same."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
     is_absent, is_lost = BackupReader._is_absent_on_majority, BackupReader._was_document_lost
@@ -183,7 +185,7 @@ def test_backup_includes_revocations_and_quotas():
         simulate(another, 1)
 
 
-def test_backup_keeps_a_document_the_cluster_lost_even_if_no_earlier_run_was_complete(tmp_path):
+def test_backup_keeps_a_document_lost_by_the_cluster_even_after_an_incomplete_run(tmp_path):
     """A cluster with empty disks must not be mistaken for one that has purged the document."""
 
     async def incomplete_backup(cluster):

@@ -148,7 +148,7 @@ async def test_stale_region_does_not_put_erased_content_back_into_the_backup(clu
 
 
 @simulated(ending())
-async def test_old_content_is_removed_from_the_backup_if_its_key_is_reused_and_then_expires(
+async def test_backup_drops_the_old_content_of_a_reused_key_even_if_the_new_document_expired(
     cluster, tmp_path
 ):
     """The new document gets no line, so no later line would supersede the old content."""

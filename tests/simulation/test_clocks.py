@@ -151,7 +151,7 @@ async def test_write_during_a_backward_clock_jump_is_not_lost(cluster, kind):
 
 
 @simulated(brief(4))
-async def test_write_that_replicas_discard_is_not_acknowledged(cluster):
+async def test_write_is_not_acknowledged_if_replicas_discard_it_as_too_old(cluster):
     """Such records come from a document service of an older release whose clock is behind."""
     await purge_once(cluster)
     target = await cluster.create("a1", "not deleted", write=3)
@@ -239,7 +239,9 @@ async def test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump(clust
 
 @pytest.mark.parametrize("operator", [False, True])
 @simulated(brief())
-async def test_a_cluster_that_was_off_for_a_month_catches_up(cluster, operator):
+async def test_cluster_that_was_off_for_a_month_serves_at_once_and_later_removes_expired_data(
+    cluster, operator
+):
     """It serves at once. Removal waits for monotonic time, or for a confirmation on any node."""
     await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
@@ -258,7 +260,7 @@ async def test_a_cluster_that_was_off_for_a_month_catches_up(cluster, operator):
 
 
 @simulated(brief())
-async def test_restart_among_running_peers_is_not_treated_as_a_clock_jump(cluster):
+async def test_restarting_one_node_is_not_treated_as_a_clock_jump(cluster):
     await settled(cluster)
     await cluster.lose("a2")
     await asyncio.sleep(15.0)
@@ -310,7 +312,9 @@ def mark_ahead(cluster, newest_deleted_ms):
 
 @pytest.mark.parametrize("deleted_ago_s", [60.0, -YEAR_S / 2])
 @simulated(brief())
-async def test_purge_progress_recorded_with_a_future_time_is_corrected(cluster, deleted_ago_s):
+async def test_purge_mark_in_the_future_is_corrected_without_fencing_any_node(
+    cluster, deleted_ago_s
+):
     await settled(cluster)
     created = await cluster.create("a1", "deleted while a3 is down", write=3)
     mark_ahead(cluster, int(created.create.created_at_ms - 1000 * deleted_ago_s))
@@ -328,7 +332,7 @@ async def test_purge_progress_recorded_with_a_future_time_is_corrected(cluster, 
 
 
 @simulated(brief())
-async def test_purge_progress_recorded_with_a_future_time_removes_no_tombstone_early(cluster):
+async def test_no_tombstone_is_removed_early_while_the_purge_mark_is_in_the_future(cluster):
     """As before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
@@ -398,7 +402,7 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
 
 
 @simulated(brief())
-async def test_peers_on_an_older_release_detect_clock_skew_but_cannot_confirm_a_clock_jump(
+async def test_peers_on_an_older_release_are_used_to_detect_clock_skew_but_not_to_confirm_a_jump(
     cluster, monkeypatch
 ):
     await settled(cluster)

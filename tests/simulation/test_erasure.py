@@ -120,7 +120,7 @@ async def test_expiry_removes_content_from_hints_and_outbox_while_targets_are_do
 
 
 @simulated(erasing(4, "ab", erasure_deadline_s=86_400.0), seeds=3)
-async def test_erase_receipt_confirms_a_node_only_once_its_files_are_free_of_the_content(cluster):
+async def test_erase_receipt_confirms_a_node_only_after_the_content_is_gone_from_its_files(cluster):
     created, owner = await with_copies_pending(cluster)
     await cluster.delete(owner, created.document_id, write=2, sloppy=False)
 
@@ -229,7 +229,7 @@ async def test_deleted_content_is_kept_for_the_recovery_window_and_then_erased(c
 
 
 @simulated(erasing())
-async def test_a_deleted_document_loses_its_content_when_its_ttl_passes(cluster):
+async def test_content_of_a_deleted_document_is_erased_when_its_ttl_expires(cluster):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", ttl_s=5, write=3)
     await cluster.delete("a1", created.document_id, write=3)
@@ -238,7 +238,7 @@ async def test_a_deleted_document_loses_its_content_when_its_ttl_passes(cluster)
 
 
 @simulated(erasing())
-async def test_shortened_recovery_window_applies_to_earlier_deletes_once_the_upgrade_is_final(
+async def test_shorter_recovery_window_applies_to_earlier_deletes_after_the_upgrade_is_finalized(
     cluster,
 ):
     keep_old_values(cluster)

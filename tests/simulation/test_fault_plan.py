@@ -44,7 +44,7 @@ def test_skipping_a_fault_leaves_the_other_faults_unchanged():
     assert some.faults == left
 
 
-def test_naming_a_fault_sequence_selects_all_of_its_faults():
+def test_plan_limited_to_named_fault_kinds_injects_only_those_kinds():
     """So a plan can have all faults under the usual conditions."""
     plan = Plan(FAULTS)
     cluster = random_history(1, plan)

@@ -131,7 +131,7 @@ async def test_keyed_create_is_unavailable_while_a_majority_of_its_replicas_is_d
 
 
 @simulated(seeds=2)
-async def test_create_with_a_lost_response_is_not_reported_as_not_applied(cluster):
+async def test_create_reports_a_timeout_if_a_replica_stored_it_but_the_response_was_lost(cluster):
     """The first owner stores it and its answer is lost. The second, cut off, stores nothing.
 
     What the second one says is true of itself, but not of the whole write.

@@ -87,7 +87,7 @@ async def test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk(c
 
 
 @simulated(ending(), seeds=4)
-async def test_replica_learns_of_another_nodes_restart_through_a_third_node(cluster):
+async def test_old_disk_copy_is_detected_through_a_gossiped_incarnation(cluster):
     """So it recognises an old copy of that disk, even if all that met the incarnation are down."""
     copy = dict(cluster.nodes["a3"].disk.values)
     disks = [cluster.nodes[name].disk.values for name in ("a1", "a2")]

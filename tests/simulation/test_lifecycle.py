@@ -456,7 +456,7 @@ async def test_delete_of_an_id_with_a_far_future_timestamp_stores_no_tombstone(c
 
 
 @simulated()
-async def test_a_quorum_read_reports_a_deletion_only_once_a_quorum_has_it(cluster):
+async def test_quorum_read_reports_a_delete_only_after_a_quorum_stores_the_tombstone(cluster):
     """Otherwise a later quorum without the one replica that has it would find the document."""
     document_id = (await cluster.create("a1", "deleted on one replica", write=3)).document_id
     await cluster.lose("a2", "a3")

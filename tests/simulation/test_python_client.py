@@ -170,7 +170,9 @@ DOORS = {
 
 @pytest.mark.parametrize("door", DOORS)
 @simulated(settings_of(4), conditions=Conditions(programs=True))
-async def test_all_request_paths_return_the_same_results(cluster, door):
+async def test_create_read_and_delete_give_the_same_results_through_every_entry_point(
+    cluster, door
+):
     """The ways share little code, so a mistake in one leaves the others right."""
     ask, said = DOORS[door](cluster), []
     for what, body, _ in TURNS:

@@ -71,7 +71,7 @@ def test_replicas_converge_under_random_layout_changes(seed):
 
 
 @pytest.mark.long
-def test_random_layout_changes_reach_the_rare_code_paths():
+def test_random_layout_changes_exercise_the_expected_rare_events():
     """The histories must meet the rare paths of a change of owners, and of clients with tokens."""
     met = Counter()
     for seed in (9, 10, 33):
@@ -83,14 +83,14 @@ def test_random_layout_changes_reach_the_rare_code_paths():
 
 
 @pytest.mark.long
-def test_random_region_faults_declare_regions_gone_and_readmit_them():
+def test_random_region_faults_exercise_declaring_a_region_gone_and_readmitting_it():
     """The histories must meet regions that are given up, also wrongly, and come back."""
     met = met_with_words(random_regions(17))
     assert [what for what, number in met.items() if not number] == []
 
 
 @pytest.mark.long
-def test_random_disk_faults_and_purges_reach_the_rare_code_paths(monkeypatch):
+def test_random_disk_faults_and_purges_exercise_the_expected_rare_events(monkeypatch):
     """The histories must meet what makes documents end and what makes nodes doubt their disks."""
     met = Counter({"vetoed": 0, "debt paid by comparing": 0})
     veto, repay = Purge._record_veto, Hints.complete_repair
@@ -115,7 +115,7 @@ def test_random_disk_faults_and_purges_reach_the_rare_code_paths(monkeypatch):
 
 
 @pytest.mark.long
-def test_random_faults_reach_the_rare_code_paths():
+def test_random_faults_exercise_the_expected_rare_events():
     """A checker sees only what happens, so each of these paths must be met now and then."""
     met = Counter()
     for seed in range(100, 106):

@@ -188,7 +188,7 @@ async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed)
 
 
 @simulated(settings_of(spares=1, hints=_NO_HINTS))
-async def test_no_node_is_rebuilt_from_a_still_empty_new_replica(cluster):
+async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(cluster):
     """A node that lost its disk would trust the empty one, and answer that there is nothing."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))

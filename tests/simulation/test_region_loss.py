@@ -218,7 +218,7 @@ async def test_purge_waits_until_all_nodes_know_the_region_is_gone(cluster):
 
 
 @simulated(COMPARED, seeds=3)
-async def test_gone_declaration_reaches_all_nodes_or_none_despite_power_loss(cluster):
+async def test_all_nodes_agree_whether_a_region_is_declared_gone_after_a_power_loss(cluster):
     """Power fails between message and commit, at the node that was told or at one in doubt."""
     chance = cluster.loop.stream("power")
     created = await cluster.create("a1", "content", write=3)
@@ -280,7 +280,9 @@ async def test_regions_that_declared_each_other_gone_need_an_operator(cluster):
 
 
 @simulated(COMPARED)
-async def test_session_read_of_a_lost_document_fails_instead_of_returning_404(cluster):
+async def test_session_read_of_a_document_lost_with_its_region_fails_instead_of_returning_404(
+    cluster,
+):
     """An answer with less than the session has seen is refused. Other clients get a 404."""
     cluster.cut_off("b")
     session = SimSession()

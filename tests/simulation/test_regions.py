@@ -319,7 +319,7 @@ THREE = settings_of(regions="abc", between=TWO.regions)
 
 
 @simulated(THREE, seeds=2)
-async def test_write_at_level_each_quorum_is_immediately_readable_in_every_region(cluster):
+async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster):
     """A quorum there returns it without asking another region. So it is with its deletion."""
     for number in range(5):
         created = await cluster.create(
@@ -337,7 +337,7 @@ async def test_write_at_level_each_quorum_is_immediately_readable_in_every_regio
 
 
 @simulated(TWO, seeds=2)
-async def test_error_at_level_each_quorum_reports_the_acks_per_region(cluster):
+async def test_failed_each_quorum_request_reports_the_acks_of_every_region(cluster):
     """The first answer is 504, for this region has stored it. Once the cut is known it is 503."""
     there = await cluster.create("a1", "there", write=2)
     await level(cluster)

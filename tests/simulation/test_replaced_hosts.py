@@ -46,7 +46,7 @@ async def test_writes_accepted_by_an_isolated_replaced_host_are_not_lost(cluster
 
 
 @simulated(seeds=4, conditions=SECURE)
-async def test_replacement_gets_hints_that_were_delivered_to_the_old_host(cluster):
+async def test_replacement_host_gets_the_writes_whose_hints_went_to_the_replaced_host(cluster):
     """Their holder was cut off too, and can't tell the two. When it can, the successor rebuilds."""
     network, successor = cluster.loop.network, cluster.nodes["a1"]
     values = dict(successor.disk.values)

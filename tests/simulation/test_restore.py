@@ -153,7 +153,7 @@ def test_checker_detects_resurrection_if_a_restore_omits_tombstones():
 
 
 @pytest.mark.parametrize("living_first", [True, False])
-def test_tombstones_are_restored_after_live_documents(living_first):
+def test_restore_loses_no_live_document_only_if_tombstones_are_sent_last(living_first):
     """After that, an owner can't tell an older document from one that was purged."""
 
     async def scenario(cluster):
@@ -216,7 +216,9 @@ async def test_lost_document_is_restored_even_after_later_purges(cluster):
 
 
 @simulated()
-async def test_backup_timestamp_never_exceeds_the_node_clocks(cluster):
+async def test_backup_timestamp_is_capped_at_node_time_if_the_clock_of_the_backup_host_is_ahead(
+    cluster,
+):
     """On a host whose clock is ahead, it would vouch for documents that are deleted later."""
     clock = cluster.nodes["a1"].clock
     with TemporaryDirectory() as directory:

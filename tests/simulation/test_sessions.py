@@ -110,7 +110,9 @@ async def test_session_read_tries_more_replicas_until_it_finds_the_document(clus
 
 
 @simulated(settings_of(4), seeds=2)
-async def test_document_stored_only_as_a_hint_is_not_reported_absent(cluster):
+async def test_session_read_does_not_report_a_document_absent_while_it_exists_only_as_a_hint(
+    cluster,
+):
     """All owners say "absent", which is true. But the create was acknowledged."""
     owners, session = ("a1", "a2", "a3"), SimSession()
     key = cluster.key_of(*owners)
@@ -163,7 +165,7 @@ def test_session_guarantees_hold_under_random_faults(seed):
 
 
 @pytest.mark.long
-def test_random_session_workloads_reach_the_rare_code_paths():
+def test_random_session_workloads_exercise_the_expected_rare_events():
     """A checker sees only what happens, so each of these paths must be met now and then."""
     met = Counter()
     for seed in (0, 2, 4):
@@ -260,7 +262,7 @@ def test_session_read_queries_only_the_region_in_the_token(seed):
 
 
 @simulated(LATE_THREE, seeds=2)
-async def test_session_read_tries_all_regions_if_the_region_in_the_token_lacks_the_document(
+async def test_session_read_tries_other_regions_if_the_one_in_its_token_lacks_the_document(
     cluster,
 ):
     """Region b has shown it without having it. The token names b, and region c asks further."""

@@ -177,7 +177,9 @@ async def test_replica_that_missed_a_take_does_not_return_the_document_again(clu
 
 @pytest.mark.parametrize("loss", ["disk", "record"])
 @simulated(settings_of(**UNREPAIRED), seeds=2)
-async def test_replica_rebuilt_from_a_stale_peer_cannot_allow_a_second_take(cluster, loss):
+async def test_document_cannot_be_taken_again_after_a_replica_is_rebuilt_from_a_stale_peer(
+    cluster, loss
+):
     taken, untouched = await secret(cluster), await secret(cluster)
     await cluster.lose("a3")
     assert await take(cluster, "a1", taken) == "won"
@@ -228,7 +230,7 @@ async def test_disk_loss_during_a_take_does_not_let_a_second_take_succeed(cluste
 
 
 @simulated(settings_of(5, **UNREPAIRED), seeds=2)
-async def test_take_cannot_also_win_if_replicas_restart_and_lose_its_reservation(cluster):
+async def test_only_one_take_wins_even_if_restarting_replicas_lose_a_reservation(cluster):
     document_id = await secret(cluster)
     via, other = cluster.fallbacks(document_id)
     held = []
@@ -326,7 +328,7 @@ async def moving(cluster, phase):
 
 
 @simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
-async def test_take_fails_on_both_sides_of_an_even_split_during_rebalancing(cluster):
+async def test_take_fails_on_both_sides_of_a_two_against_two_partition_during_rebalancing(cluster):
     document_id = await moving(cluster, Phase.SWITCH)
     await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
     cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])

@@ -47,7 +47,9 @@ async def check_rejected(cluster, via):
 
 @pytest.mark.usefixtures("old_format")
 @simulated(SETTINGS)
-async def test_requests_needing_the_new_format_are_rejected_before_finalizing(cluster):
+async def test_requests_that_need_the_new_format_are_rejected_until_the_upgrade_is_finalized(
+    cluster,
+):
     for via in ("a1", DOCS):
         await check_rejected(cluster, via)
     large, small = await asyncio.gather(

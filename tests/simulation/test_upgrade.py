@@ -79,7 +79,7 @@ async def test_wiped_node_adopts_the_cluster_format_without_upgrading_it(cluster
 
 
 @simulated()
-async def test_node_at_cluster_format_4_rejects_a_v2_record(cluster):
+async def test_node_rejects_a_version_2_record_until_the_upgrade_is_finalized(cluster):
     await restart_at_format_4(cluster)
     document_id = (await cluster.create("a1", "text", write=3)).document_id
     erased = encode(document_id, Record(tombstone=Tombstone(1, 2, erased=True)))

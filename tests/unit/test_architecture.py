@@ -188,7 +188,7 @@ def test_the_client_imports_no_server_code(imports):
     )
 
 
-def test_the_http_server_and_the_service_are_independent(imports):
+def test_http_server_and_document_service_logic_do_not_import_each_other(imports):
     """So a second protocol gets authentication, quotas, events and batching from the service."""
     server = ["docservice.http.server"]
     used = {b for a, b in imports if within(a, server) and not within(b, server)}
@@ -260,7 +260,7 @@ def is_plain(hint):
     return issubclass(hint, _LEAVES)
 
 
-def test_structs_without_gc_cannot_form_reference_cycles():
+def test_structs_exempt_from_garbage_collection_cannot_form_reference_cycles():
     """Regression: a struct leaked through its future, the exception and the traceback."""
     hints = {
         item: typing.get_type_hints(item, include_extras=True) for item in structs_without_gc()

@@ -28,7 +28,7 @@ def test_attribute_encoding_is_byte_for_byte_stable():
     assert encoded == b"\x83\xaamedia_type\xa3a/b\xa6binary\xc3\xa3key\xa1k"
 
 
-def test_ignores_the_fields_of_a_later_release():
+def test_decoder_ignores_unknown_fields_from_a_newer_release():
     later = msgspec.msgpack.encode({"media_type": "a/b", "language": "en"})
     assert decode_attributes(later).public == Attributes("a/b")
 

@@ -159,7 +159,7 @@ def brought(monkeypatch):
     return told
 
 
-def test_incomplete_backup_is_reported_as_incomplete(tmp_path, capsys, brought):
+def test_commands_exit_with_an_error_if_the_backup_is_incomplete(tmp_path, capsys, brought):
     """Regression: a region was cut off, and both commands said that all was there."""
     backup = str(backup_with(tmp_path, unread=UNREAD, doubtful=[3, 4]))
     for command in (("backup", "verify"), ("restore",)):

@@ -257,7 +257,7 @@ def test_empty_index_encodes_as_four_zero_bytes():
 
 
 @pytest.mark.parametrize("doubt", [{}, {"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_deletion_journal_of_an_older_release_is_used_until_the_next_complete_backup(
+def test_deletion_journal_from_an_older_release_applies_until_the_next_complete_backup(
     tmp_path, doubt
 ):
     """It has deletions that nobody may have told the runs since."""

@@ -61,7 +61,7 @@ async def test_write_is_delayed_for_batching_only_under_recent_concurrent_load()
 
 
 @virtually
-async def test_items_share_a_write_only_with_the_same_writer_options_and_timeout():
+async def test_writes_are_batched_only_if_their_callback_options_and_timeout_match():
     writes = Writes()
     now_s = writes.loop.time()
     await asyncio.gather(

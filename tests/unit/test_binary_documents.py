@@ -55,7 +55,9 @@ def test_content_attributes_and_key_survive_export_and_load(tmp_path_factory, so
 
 
 @pytest.mark.parametrize("content", [b"\x1f\x8b\x08", b"\xff\xfea\0", b"a\0b", b" "])
-def test_only_the_binary_format_stores_a_file_unchanged(tmp_path, content):
+def test_binary_input_format_keeps_the_bytes_that_the_text_format_changes_or_rejects(
+    tmp_path, content
+):
     (path := tmp_path / "file").write_bytes(content)
     (binary,), (text,) = (
         read_items([Source(path)], InputOptions(f)) for f in (InputFormat.BINARY, InputFormat.TEXT)
@@ -90,7 +92,9 @@ def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
 
 
 @virtually
-async def test_backup_pages_are_limited_in_bytes_and_v2_records_require_a_new_cli(monkeypatch):
+async def test_backup_pages_are_limited_in_bytes_and_an_old_cli_cannot_read_version_2_records(
+    monkeypatch,
+):
     cluster = Cluster()
     await cluster.hint(A2, DOCUMENTS[0], Record(tombstone=Tombstone(2_000, 10**9, erased=True)))
     await cluster.hint(A2, DOCUMENTS[1], ALIVE)

@@ -109,7 +109,7 @@ def test_expired_certificate_can_be_renewed():
         (0o444, 1000, 1000, True),
     ],
 )
-def test_permission_check_rejects_exposed_secrets_but_allows_mounted_ones(
+def test_secret_file_readable_by_others_is_rejected_unless_it_is_a_mounted_secret(
     tmp_path, mode, owner, group, is_exposed
 ):
     why = permission_problem(

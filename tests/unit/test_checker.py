@@ -139,7 +139,7 @@ def test_detects_key_reuse_before_the_purge(told, monkeypatch):
     assert told.broken() == set()
 
 
-def test_key_reuse_in_a_session_is_valid_only_after_the_tombstone_retention(told):
+def test_session_may_see_a_key_reused_only_after_the_tombstone_retention_period(told):
     """Within the retention no purge can have come between: the later create is the older state."""
     first = told.of("of two")[READ]
     second = copy(first)

@@ -189,7 +189,7 @@ def test_newly_gained_partition_gets_its_own_lease():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_node_fences_itself_if_a_peer_saw_an_incarnation_that_its_disk_does_not_record(is_known):
+def test_node_fences_itself_if_a_peer_remembers_a_start_that_its_disk_does_not(is_known):
     node = Node()
     node.up.add(A2)
     if is_known:
@@ -245,7 +245,7 @@ def test_partition_is_fenced_if_peers_purged_it_without_this_node():
     assert len(node.events) == 1
 
 
-async def test_node_checks_in_with_a_live_replica_it_is_not_yet_connected_to():
+async def test_node_gets_no_lease_until_it_has_checked_in_with_every_live_replica():
     """Others say that b1 is there, and it may know of a later incarnation."""
     node = Node()
     node.up |= {A2, A3, B1}
@@ -316,7 +316,7 @@ def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, k
 
 
 @given(heard_s=st.lists(times, max_size=8))
-def test_lease_does_not_expire_earlier_than_safety_requires(heard_s):
+def test_lease_lasts_as_long_as_is_safe(heard_s):
     """It is no shorter than need be: one owner less that minds it, and there is a majority."""
     end_s = lease_expiry_s(heard_s, 10.0)
     if end_s in (inf, -inf):

@@ -157,7 +157,7 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
 
 @settings(max_examples=20)
 @given(histories())
-def test_each_node_is_first_replica_for_a_fair_share_of_partitions(history):
+def test_each_node_is_the_first_replica_of_a_fair_share_of_the_partitions(history):
     """Work that the first owner does is spread like the data, to less than one partition."""
     owners = None
     for candidates, copies in history:

@@ -238,7 +238,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("said", ENDS)
-def test_the_most_informative_error_is_raised(said):
+def test_failed_request_raises_the_most_informative_error_of_its_attempts(said):
     answers, options, error, tries = ENDS[said]
     servers = Servers(a=in_turn(*answers))
     with pytest.raises(error) as caught:
@@ -301,7 +301,7 @@ def test_write_outcome_stays_unknown_after_later_transient_errors(call, first, l
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_permanent_error_on_a_retry_reports_the_write_as_not_applied(call):
+def test_write_is_reported_as_not_applied_if_its_retry_is_permanently_rejected(call):
     """Whoever refuses it has looked, so no earlier try had an effect."""
 
     async def outcomes(client):
@@ -476,7 +476,7 @@ _events = st.tuples(
 
 @given(st.lists(_events, max_size=30), st.integers(0, 99))
 @example([("rests", number, 2.0) for number in range(4)], 0)
-def test_the_best_ranked_server_is_chosen(events, seed):
+def test_server_selection_matches_the_reference_model(events, seed):
     endpoints = Endpoints({"far": [A, B], "near": ["http://c", "http://d"]}, "near", Random(seed))
     known = {one: Seen(distance=int(one.region == "far")) for one in endpoints._all_endpoints}
     now_s, tried = 100.0, []
@@ -577,7 +577,7 @@ def test_concurrent_requests_do_not_overwrite_session_tokens():
         assert tokens == [f"t{one}" for one in range(number + 1)][-AT_ONCE_MAX:]
 
 
-def test_long_session_tokens_are_spread_over_several_requests():
+def test_session_tokens_that_exceed_the_header_limit_are_sent_over_several_requests():
     """Otherwise none would ever be: no answer replaces what was not sent."""
     session = Session()
     for number in range(8):
@@ -724,7 +724,7 @@ def test_bulk_requests_in_an_explicit_session_use_smaller_batches():
     assert servers.tries[-1][3]["Stele-Session"].startswith("token ")
 
 
-def test_a_bulk_request_carries_the_tokens_of_all_its_documents():
+def test_bulk_is_split_so_that_each_request_can_carry_its_session_tokens():
     session, ids = Session(), [f"{ID[:-1]}{number}" for number in range(10)]
     for one in ids:
         session.note([one], one * 50, brought="")

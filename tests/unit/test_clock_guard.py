@@ -78,7 +78,7 @@ def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
 
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_MAX_S)])
-def test_clock_jump_is_trusted_after_waiting_as_long_as_the_jump_but_at_most_a_day(
+def test_clock_jump_is_trusted_after_a_wait_equal_to_its_size_capped_at_one_day(
     sign, size_ms, wait_s
 ):
     machine = Machine()
@@ -101,7 +101,7 @@ def test_second_clock_jump_restarts_the_waiting_period():
     assert machine.guard.jump_ms == HOUR_MS
 
 
-def test_process_pause_does_not_count_towards_the_wait_after_a_clock_jump():
+def test_time_spent_paused_does_not_count_towards_trusting_a_clock_jump():
     machine = Machine()
     machine.ahead_ms = HOUR_MS
     machine.run(1000)
@@ -130,7 +130,7 @@ def test_slow_drift_is_not_treated_as_a_jump():
         ([0, HOUR_MS, HOUR_MS, HOUR_MS], True),
     ],
 )
-def test_a_clock_is_wrong_when_most_peers_disagree(peers_ahead_ms, is_wrong):
+def test_local_clock_counts_as_wrong_if_most_peers_disagree_with_it(peers_ahead_ms, is_wrong):
     machine = Machine()
     machine.hear(*peers_ahead_ms)
     assert (machine.guard.is_wrong, bool(machine.guard.wrong_clock_message)) == (is_wrong, is_wrong)
@@ -149,13 +149,13 @@ def test_clock_jump_on_one_node_is_detected_at_once_and_not_trusted():
     assert not machine.guard.is_wrong, "peers that are gone have no vote"
 
 
-def test_zero_skew_limit_does_not_take_the_node_out_of_service():
+def test_clock_is_not_treated_as_wrong_if_the_skew_limit_is_set_to_zero():
     machine = Machine(clock_skew_max_s=0)
     machine.hear(500, 500)
     assert (len(machine.guard.skewed_peers), machine.guard.is_wrong) == (2, False)
 
 
-def test_node_adopts_the_smaller_clock_jump_of_a_peer_whose_clock_agrees():
+def test_node_lowers_its_clock_jump_estimate_to_that_of_a_peer_with_the_same_time():
     machine = Machine()
     machine.restart(HOUR_MS)
     machine.hear(0, 0, 0)

@@ -156,7 +156,7 @@ def test_each_planned_node_has_a_name_a_zone_and_unique_ports(data):
 
 
 @given(st.sampled_from(TABLES), st.data())
-def test_any_setting_value_is_accepted_or_rejected_with_an_error_naming_the_key(
+def test_invalid_setting_value_is_rejected_with_an_error_that_names_the_key(
     tmp_path_factory, table, data
 ):
     """No bad value may end in a traceback, a default taken silently, or a riddle."""

@@ -170,7 +170,7 @@ def test_record_round_trips_through_its_encoding(document_id, record):
 
 
 @given(both, both)
-def test_encodings_and_headers_are_equal_only_for_equal_records(a, b):
+def test_two_records_have_equal_encodings_and_headers_exactly_if_they_are_equal(a, b):
     """Replicas compare both, and don't decode or send what the other side holds already."""
     one, other = encode(ID, a), encode(ID, b)
     assert (one == other) == (header_of(one) == header_of(other)) == (a == b)

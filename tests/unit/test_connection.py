@@ -570,7 +570,7 @@ RELEASED_REASONS = {
         (["cluster id differs", [1]], Rejection.CLUSTER_ID),
     ],
 )
-async def test_handshake_rejection_is_classified_by_its_code_or_else_by_its_text(
+async def test_handshake_rejection_is_classified_by_its_text_only_if_it_has_no_code(
     listening, fields, code
 ):
     friend = await listening.introduce("a1")

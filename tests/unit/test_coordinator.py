@@ -218,7 +218,7 @@ def many(check):
 
 @heres
 @many
-async def test_write_result_reports_the_replicas_and_hints_that_were_really_written(region, random):
+async def test_write_result_counts_only_replicas_and_hints_that_stored_the_record(region, random):
     """Who has it when the answer comes; and in the end every owner has it, or somebody owes it."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     stored, failed, took_s = await region.create(quorum, sloppy=sloppy)
@@ -444,7 +444,9 @@ async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, 
 
 @heres
 @many
-async def test_session_read_never_returns_less_than_the_client_has_seen(region, random):
+async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_replica_has_it(
+    region, random
+):
     """If one owner has it, that one is found; less is shown only when all owners have answered."""
     assert LIVE.create is not None
     seen = SeenCreate(
@@ -467,7 +469,7 @@ async def test_session_read_never_returns_less_than_the_client_has_seen(region, 
 @pytest.mark.parametrize("down", [1, 2, 3])
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_sloppy_read_counts_a_fallback_nodes_copy_but_not_its_not_found(here, down, quorum):
+async def test_sloppy_read_counts_a_fallback_node_only_if_it_has_the_document(here, down, quorum):
     """But not what they lack: they are no owners."""
     region = Region(here)
     random = Random(down)
@@ -566,7 +568,7 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
 
 @pytest.mark.parametrize(("copies", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
 @virtually
-async def test_majority_is_more_than_half_of_the_replication_factor(copies, majority):
+async def test_write_from_another_region_requires_more_than_half_of_the_replicas(copies, majority):
     """Of two copies, both: else a quorum here could miss what another region was told is here."""
     region = Region(A1)
     region.context.copies = copies
@@ -626,7 +628,7 @@ async def test_write_fails_as_unavailable_only_if_nothing_was_stored(
 
 
 @virtually
-async def test_coordinator_stores_a_hint_for_a_replica_that_fails_after_the_ack():
+async def test_coordinator_stores_a_hint_if_a_replica_times_out_after_the_write_was_acknowledged():
     """The client waits no more, so no fallback node is asked to keep it."""
     region = Region(A1)
     region.begin(a3=Fate.HANGS, a5=Fate.DOWN)
@@ -711,7 +713,7 @@ async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum()
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_only_replicas_needed_for_the_quorum_are_asked_to_commit_at_once(here, quorum):
+async def test_write_is_sent_as_urgent_only_to_the_replicas_that_the_client_waits_for(here, quorum):
     """The others' disks may wait for more. All have been sent it when the client is answered."""
     region, others = Region(here), {*OWNERS} - {here}
     needed = quorum - (here in OWNERS)
@@ -929,7 +931,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
 @pytest.mark.parametrize(("held", "refusal"), [(FIRST, KeyReused), (DELETED, KeyDeleted)])
 @pytest.mark.parametrize("is_sure", [True, False])
 @virtually
-async def test_create_is_rejected_if_only_other_replicas_know_that_its_key_is_taken(
+async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_is_taken(
     here, held, refusal, quorum, is_sure
 ):
     """Their answers come before this disk is done; or too late, but this node asks them first."""
@@ -1017,7 +1019,7 @@ async def test_delete_batch_is_split_when_its_replicas_change():
 
 @pytest.mark.parametrize("here", NODES)
 @virtually
-async def test_node_reads_locally_only_for_owned_and_leased_partitions(here):
+async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_lease(here):
     """The native core asks this before it answers."""
     region = Region(here)
     replica = region.nodes[here].replica

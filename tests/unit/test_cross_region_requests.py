@@ -247,7 +247,7 @@ def counted(case):
 
 @pytest.mark.parametrize("before_ms", [0, 1])
 @virtually
-async def test_remote_region_is_queried_only_if_its_watermark_is_older_than_the_id(before_ms):
+async def test_remote_region_is_queried_only_if_the_id_is_newer_than_its_watermark(before_ms):
     """Rule 4. An id without a time says nothing of it."""
     world = World()
     for node in ("b1", "b2", "b3"):

@@ -296,7 +296,7 @@ RECORDED = {
 @pytest.mark.parametrize(
     "op", [op for op in Op if op > Op.PULSE and op is not Op.REST], ids=lambda op: op.name
 )
-def test_response_bytes_match_those_of_other_releases(op, monkeypatch):
+def test_responses_are_byte_identical_to_those_recorded_from_other_releases(op, monkeypatch):
     """Bytes are compared, because in Python 1 is equal to True."""
     monkeypatch.setattr(SystemClock, "wall_ms", lambda _: NOW_MS)
     asked, answered = RECORDED[op]
@@ -516,7 +516,7 @@ async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     assert len(waited_for) == 3
 
 
-def test_fenced_replica_accepts_records_only_from_peers_with_equal_purge_progress():
+def test_fenced_replica_accepts_a_record_only_if_the_sender_has_the_same_purge_progress():
     """Later the document may have been purged. A replica that is behind takes nothing at all."""
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)

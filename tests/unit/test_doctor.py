@@ -50,7 +50,7 @@ def says(views, *names, **changes):
         views[name] = view_from_status(views[name].node, replace(status, **changes))
 
 
-def test_advice_for_a_wrong_clock_is_to_correct_it():
+def test_node_that_is_unready_because_of_its_clock_gets_advice_to_correct_the_clock():
     views = sound()
     clock = make_finding("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
@@ -260,7 +260,7 @@ def changing(views, **changes):
         says(views, name, layout=replace(view, **changes))
 
 
-def test_layout_change_is_reported_as_a_note_and_as_a_warning_once_stalled():
+def test_layout_change_is_a_note_while_it_progresses_and_a_warning_when_it_stalls():
     """Once for the region; who holds it up is named."""
     views = sound()
     changing(views)
@@ -275,7 +275,7 @@ def test_layout_change_is_reported_as_a_note_and_as_a_warning_once_stalled():
     assert ("layout-waits", "region a") in codes(views)
 
 
-def test_non_member_node_is_reported_as_a_note_and_its_connections_are_ignored():
+def test_node_outside_the_layout_produces_only_a_note_even_if_it_is_disconnected():
     views = sound()
     changing(views)
     layout = views["a3"].status.layout
@@ -366,7 +366,7 @@ STORIES = {
 
 
 @pytest.mark.parametrize("story", STORIES)
-def test_combines_the_reports_of_many_nodes(story):
+def test_reports_of_several_nodes_are_combined_into_the_expected_findings(story):
     said, expected = STORIES[story]
     settings = TWO if re.search(r"\bb\d", str(STORIES[story])) else SETTINGS
     views = sound(settings)
@@ -478,7 +478,7 @@ def test_cluster_state_is_derived_from_the_findings(changes, expected):
     ("code", "changes"),
     [("links", {"disconnected_s_by_peer": {"b1": 60.0}}), ("rebuild", {"fenced_partitions": [0]})],
 )
-def test_warnings_derived_by_comparing_nodes_do_not_degrade_the_cluster_state(code, changes):
+def test_warnings_about_differences_between_nodes_do_not_degrade_the_cluster_state(code, changes):
     """Scripts depend on the exit code of `stele status`, which was 0 for these when released."""
     views = sound(TWO)
     says(views, "a1", **changes)
@@ -509,7 +509,7 @@ def test_reports_a_dead_member_that_is_missing_from_the_cluster_file():
     ]
 
 
-def test_suspicion_of_a_node_that_is_down_is_not_reported_twice():
+def test_down_node_is_reported_once_even_if_its_peers_also_declare_it_dead():
     views = sound()
     says(views, "a1", members=[MemberView("a2", "dead")])
     silent(views, "a2", code="down")
@@ -519,7 +519,7 @@ def test_suspicion_of_a_node_that_is_down_is_not_reported_twice():
 @pytest.mark.parametrize(
     "changes", [{"warnings": ["cannot reach region b"]}, {"members": [MemberView("a2", "dead")]}]
 )
-def test_status_of_a_node_subset_is_degraded_if_it_reports_trouble_with_other_nodes(changes):
+def test_status_of_selected_nodes_is_degraded_if_they_report_problems_with_other_nodes(changes):
     views = sound()
     assert diagnose_subset([views["a1"]]) == []
     says(views, "a1", **changes)

@@ -138,7 +138,7 @@ def test_retried_create_returns_the_earliest_stored_version():
 
 @pytest.mark.parametrize("content", ["x", "other"])
 @pytest.mark.parametrize("create_is_known", [True, False])
-def test_a_deleted_key_stays_deleted(content, create_is_known):
+def test_create_with_the_key_of_a_deleted_document_is_rejected(content, create_is_known):
     """The same answer from a replica that knows only the tombstone."""
     world = World()
     document_id = world.create("x", key="k").document_id
@@ -244,7 +244,7 @@ def test_no_tenant_can_read_or_delete_a_document_of_another(names, key):
     assert answer(owner, created.document_id) == "deleted"
 
 
-def test_tenant_specific_stored_id_is_in_the_same_partition_as_the_public_id():
+def test_stored_id_of_a_tenant_document_is_in_the_same_partition_as_its_public_id():
     """So a node that mints an id in a partition of its own still has the first copy."""
     world = World(partition=7)
     created = Tenant(world, "shop").create("text")

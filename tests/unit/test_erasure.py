@@ -118,7 +118,7 @@ async def test_erasure_removes_the_records_digest_from_the_merkle_trees():
     node.start(3)
 
 
-async def test_a_retried_create_does_not_store_the_fingerprint_of_an_erased_document():
+async def test_retried_create_does_not_bring_back_the_fingerprint_of_an_erased_document():
     node = Node()
     await node.vote()
     await node.merge(tombstone=ERASED)
@@ -150,7 +150,7 @@ async def test_records_of_a_moved_partition_are_erased_from_disk():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_create_that_lost_a_conflict_is_erased_but_the_conflict_stays_logged():
+async def test_losing_create_of_a_conflict_is_erased_but_stays_in_the_conflict_log():
     node = Node()
     for create in (OTHER, SECRET):
         await node.merge(create)
@@ -195,7 +195,7 @@ async def test_clock_jump_does_not_end_a_recovery_window():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_ranges_marked_for_erasure_survive_concurrent_marks_and_crashes():
+async def test_range_stays_marked_for_erasure_if_it_is_marked_again_or_its_rewrite_crashes():
     node = Node()
     residue = node.replica.residue
     residue.mark(HINT_PREFIX)
@@ -214,7 +214,7 @@ async def test_ranges_marked_for_erasure_survive_concurrent_marks_and_crashes():
     assert node.replica.residue.oldest_ms() == NOW_MS
 
 
-async def test_startup_after_a_downgrade_schedules_a_rewrite_of_all_content():
+async def test_all_data_is_marked_for_erasure_rewrite_if_an_older_release_ran_in_between():
     node = Node()
     await node.replica.durable()
     node.start(2)
@@ -266,7 +266,7 @@ async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_erase_fails_on_a_full_disk_and_limits_the_number_of_queued_requests(monkeypatch):
+async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch):
     monkeypatch.setattr(receipts, "REQUESTS_MAX", 1)
     node = Node()
     node.requests.request(ID, ERASED)

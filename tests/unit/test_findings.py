@@ -128,7 +128,7 @@ def test_each_fault_produces_the_expected_finding_code(changes, code, severity, 
     assert seen_in(its) == ([(code, ["a1"], Severity(severity), values)] if code else [])
 
 
-def test_node_blocking_many_purges_produces_one_finding_per_reason():
+def test_node_that_blocks_the_purge_of_many_partitions_produces_a_single_finding():
     """A node that is away holds up every partition's purge: one finding, not 256."""
     its, long_ms = node(), 1000 * int(PURGE_STUCK_AFTER_S)
     its.background.purge.vetoes = {

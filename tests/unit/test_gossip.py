@@ -193,7 +193,7 @@ class Node:
 
 
 @pytest.mark.parametrize("size", [3, 9, 40])
-async def test_idle_node_compares_one_hash_with_one_peer_per_second(size):
+async def test_idle_node_sends_only_one_membership_hash_per_second(size):
     """However many there are. Nothing else is sent, and all know the same."""
     world = World(size)
     await world.run(ROUNDS_S)
@@ -303,7 +303,7 @@ async def test_cluster_reconverges_after_a_long_network_partition():
         assert node.gossip.neighbours.local == neighbours(node.name, node.linked)
 
 
-async def test_clock_divergence_and_convergence_are_each_logged_once():
+async def test_clock_skew_is_logged_once_when_it_appears_and_once_when_it_ends():
     world = World(3)
     await world.run(ROUNDS_S)
     world.nodes[A3].ahead_ms = 600

@@ -473,6 +473,6 @@ async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
     assert (region.having(A4, moved), region.book.stored_count) == (1, 1)
 
 
-def test_fetched_record_is_used_only_if_its_status_is_found():
+def test_record_in_a_fetch_response_is_ignored_unless_the_status_is_found():
     assert record_from_response([FetchResult.FOUND, b"record"]) == b"record"
     assert record_from_response([FetchResult.UNKNOWN, b"record"]) is None

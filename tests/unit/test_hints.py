@@ -78,7 +78,7 @@ class Disk:
         return [(debt.target, debt.partition) for debt in self.store.pending_repairs()]
 
 
-def test_overwritten_corrupt_hint_is_counted_as_lost_once():
+def test_corrupt_hint_is_counted_as_dropped_once_when_a_new_hint_replaces_it():
     """Regression: a node ended with a count below zero, or a leaving one never finished."""
     disk, key = Disk(), hint_key(A2, document(0))
     disk.hold(A2, document(0))
@@ -141,7 +141,7 @@ def test_pending_repair_survives_restarts_until_completed():
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
 
-def test_completing_a_repair_does_not_clear_a_newer_repair_request():
+def test_finishing_a_repair_keeps_a_pending_repair_that_was_recorded_after_it_started():
     """Repaying the older one must not take away the row of the newer."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
@@ -207,7 +207,7 @@ def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
     assert disk.store.targets_with_hint(document(1)) == []
 
 
-def test_write_to_an_unreadable_hint_schedules_a_repair():
+def test_updating_an_unreadable_hint_fails_and_records_a_pending_repair():
     """The write goes on; what its target missed is left to anti-entropy."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -290,7 +290,9 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
-def test_hint_key_range_maps_to_an_id_range_that_covers_all_its_hints(target, first, last, tail):
+def test_range_of_hint_keys_maps_to_a_range_of_ids_that_includes_all_those_hints(
+    target, first, last, tail
+):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]
     bounds += [hint_prefix(target), prefix_end_key(hint_prefix(target)), b"h", b"i"]
     key = hint_key(target, document(tail, 5))
@@ -308,7 +310,7 @@ def test_hint_key_range_maps_to_an_id_range_that_covers_all_its_hints(target, fi
     )
 
 
-def test_fallback_node_records_no_pending_repair_for_a_dropped_hint():
+def test_dropped_hint_records_a_pending_repair_only_if_this_node_owns_the_partition():
     """It has nothing to compare, so the debt would stand for ever; the loss is counted."""
     disk = Disk(hint_bytes_max=10, owned=lambda partition: partition == 1)
     for tail in (0, 65_535):

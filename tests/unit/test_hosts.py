@@ -261,7 +261,9 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
         (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
     ],
 )
-def test_process_commands_for_remote_hosts_advise_using_systemd(prod, capsys, typed, says):
+def test_commands_that_manage_processes_advise_systemd_for_a_remote_cluster(
+    prod, capsys, typed, says
+):
     """A command that can't do it from here says how. ``--cluster`` may stand anywhere."""
     for words in ((*typed, "--cluster", str(prod.root)), ("--cluster", str(prod.root), *typed)):
         assert says in stele(capsys, *words, exit_code=2)[1]
@@ -320,7 +322,7 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
         ("restart a2 --var", "`ssh root@10.0.0.2 systemctl restart stele`"),
     ],
 )
-def test_local_commands_give_their_own_advice_for_a_remote_cluster(
+def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster(
     tmp_path, capsys, command, advice
 ):
     settings, hosts = plan(ID, THREE)

@@ -215,7 +215,7 @@ def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
     play(scenario)
 
 
-def test_unconnected_peer_counts_as_reachable_if_other_nodes_reach_it():
+def test_peer_without_a_connection_counts_as_up_while_other_nodes_can_reach_it():
     """It need never have been linked."""
 
     async def scenario(one, _):

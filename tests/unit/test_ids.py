@@ -103,7 +103,7 @@ def test_different_cluster_tenant_or_key_give_different_ids(a, b):
 
 
 @given(document_ids)
-def test_id_text_round_trips(document_id):
+def test_document_id_round_trips_through_its_uuid_string(document_id):
     """And the text is the one that every other UUID library writes."""
     text = format_document_id(document_id)
 

@@ -197,7 +197,7 @@ TestLostDiskDetection = DisksThatAreLost.TestCase
 TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=30)
 
 
-def test_checkin_fails_if_the_nodes_disk_lacks_the_incarnation_last_seen_by_the_peer():
+def test_checkin_fails_if_the_node_does_not_remember_its_previous_incarnation():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
     assert incarnations.check_in(NODE, first, []) == []
@@ -218,7 +218,7 @@ def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
         decode_incarnations(b"")
 
 
-def test_incarnation_reported_by_a_third_node_does_not_replace_one_seen_directly():
+def test_gossiped_incarnation_does_not_replace_one_that_was_seen_directly():
     """It may be of a disk that is an old copy itself, and was believed by one who was away."""
     disk = Disk({})
     incarnations = Incarnations(disk.engine)
@@ -242,7 +242,7 @@ def test_incarnation_reported_by_a_third_node_does_not_replace_one_seen_directly
     assert incarnations.check_in(NODE, Incarnation(11, b"the 11th"), []) == [met, later]
 
 
-def test_copied_disk_is_suspect_until_a_peer_confirms_its_history():
+def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_date():
     """Rule 5, over several starts, and with a copy of the copy."""
     disk = Disk({})
     known = [Incarnation(number, b"start%03d" % number) for number in range(7)]

@@ -64,7 +64,9 @@ async def test_idempotency_vote_is_removed_if_its_document_arrives_expired():
 
 
 @pytest.mark.parametrize("voted_before_the_end", [False, True])
-async def test_late_copy_of_an_expired_document_does_not_clear_a_newer_vote(voted_before_the_end):
+async def test_late_copy_of_an_expired_document_does_not_clear_the_vote_for_a_new_create(
+    voted_before_the_end,
+):
     """The replica could then help to elect a second body."""
     voter = Voter()
     if voted_before_the_end:

@@ -130,7 +130,7 @@ def test_phase_does_not_advance_until_every_member_has_finished_it(changes):
                 )
 
 
-def test_layout_round_trips_and_has_a_unique_digest(changes):
+def test_layout_round_trips_and_each_phase_has_a_distinct_epoch_and_digest(changes):
     """It travels, and lies on disks; which one a peer knows is told by epoch and digest."""
     for through in changes:
         for layout in through:
@@ -251,7 +251,7 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
     assert len(largest.encoded) < FRAME_BYTES_MAX - 64 * 1024
 
 
-def test_tied_key_election_stays_undecided_while_the_partition_is_rebalancing():
+def test_tied_vote_between_creates_stays_undecided_while_the_partition_is_rebalancing():
     """Regression by design: who votes since it moves was not asked when the others were."""
     bodies = [b"x" * 16, b"y" * 16]
     assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING

@@ -38,7 +38,7 @@ def _met(created_ms, tombstone):
 @given(
     st.integers(-1, 1) | st.integers(-90_000, 90_000), st.integers(0, 90_000), st.integers(0, 2**14)
 )
-def test_late_tombstone_is_not_added_to_a_purge_that_was_already_agreed(
+def test_late_tombstone_gets_a_later_purge_time_if_its_purge_was_already_agreed(
     later_ms, deleted_ms, delete_at_ms
 ):
     """It would leave this disk at once, while the document lives on with the other owners."""
@@ -96,7 +96,7 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
     after_ms=st.integers(-1, 1),
     vouched=st.booleans(),
 )
-def test_new_record_is_stored_unless_expired_or_older_than_the_last_purge(
+def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
     purges, family, ends_at_ms, after_ms, vouched
 ):
     """Rules 1 and 2. A document is late up to the newest purged deletion, as clocks may differ."""

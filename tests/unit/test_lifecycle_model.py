@@ -463,7 +463,7 @@ FIRST, *OTHERS = ABLATIONS
 @pytest.mark.parametrize(
     "missing", [FIRST, *(pytest.param(one, marks=pytest.mark.long) for one in OTHERS)]
 )
-def test_model_fails_when_a_safeguard_is_removed(missing, monkeypatch):
+def test_model_test_finds_a_violation_when_a_safeguard_is_disabled(missing, monkeypatch):
     """Within its budget of examples, and without looking for the smallest one."""
     for (owner, name), instead in ABLATIONS[missing].items():
         monkeypatch.setattr(owner, name, instead)

@@ -80,7 +80,7 @@ def test_all_deadlines_share_one_timer_that_stops_when_idle():
     assert all(len(entry.expired_s) == 1 for entry in entries)
 
 
-def test_deadline_scan_runs_once_per_timeout_period_if_all_responses_are_on_time(monkeypatch):
+def test_deadlines_are_scanned_only_once_per_timeout_if_no_response_is_late(monkeypatch):
     """Thousands are, for each that is not; a look is at all that wait."""
     looks, sweeps = [], DeadlineSweep._sweep
     monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
@@ -91,7 +91,7 @@ def test_deadline_scan_runs_once_per_timeout_period_if_all_responses_are_on_time
     assert 9 <= len(looks) <= 11
 
 
-def test_slow_response_is_reported_before_its_deadline_expires():
+def test_overdue_response_is_reported_as_slow_before_the_request_times_out():
     """A peer that says nothing need not be given the whole time."""
     told = []
     loop, sweep = new_sweep(lambda gave_up: told.append((loop.now_s, gave_up)), 2.0)
@@ -400,7 +400,7 @@ def endless(size):
 
 
 @pytest.mark.parametrize("later", ["a request", "nothing"])
-def test_frame_with_a_corrupt_length_times_out_once_more_data_follows(later):
+def test_frame_with_a_corrupt_length_times_out_only_if_more_data_arrives(later):
     """As soon as something follows; until then nobody has lost anything."""
     loop, one, other = link()
     one.write(endless(100_000))

@@ -435,7 +435,7 @@ class TestKeyValueDumps:
         assert why in reason
 
 
-def test_number_of_ignored_fields_that_are_reported_is_limited():
+def test_report_of_ignored_fields_is_capped_at_a_hundred():
     dump = "".join(f'{{"content": "{number}", "f{number}": 0}}\n' for number in range(300))
     ignored = [item for item in _read(dump, column="content") if isinstance(item, Skipped)]
     assert len(ignored) == 101
@@ -633,7 +633,7 @@ def test_a_file_that_cannot_be_read_does_not_hide_the_others(tmp_path):
     assert len(found) == 2
 
 
-def test_line_number_between_colons_is_not_rendered_as_an_emoji(capsys):
+def test_line_number_in_an_error_location_is_not_rendered_as_an_emoji_code(capsys):
     """Between colons, some numbers are names of pictures."""
     print_text(create_console(), "refused docs.csv:100: no text")
     assert capsys.readouterr().out == "refused docs.csv:100: no text\n"

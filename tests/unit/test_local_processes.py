@@ -102,7 +102,7 @@ def test_ignores_a_corrupt_pid_file(var, content):
     assert _pid(var) is None
 
 
-def test_node_is_found_by_its_database_lock_but_not_through_a_hard_linked_copy(
+def test_node_is_found_by_its_database_lock_but_a_hard_linked_copy_has_no_node(
     var, started, tmp_path
 ):
     """Without ``VAR/run``. ``cp -al`` makes a copy with the same lock, which may be removed."""
@@ -235,7 +235,7 @@ def test_last_log_message_of_a_traceback_is_its_exception(tmp_path):
     assert processes.last_log_message(tmp_path / "none", 0) == ""
 
 
-def test_test_cleanup_kills_only_the_processes_of_its_own_run(tmp_path):
+def test_cleanup_after_a_test_run_kills_only_the_processes_of_that_run(tmp_path):
     """Another run has a directory of its own, perhaps with a name that begins alike."""
     mine, other = tmp_path / "run-1", tmp_path / "run-10"
     command = [sys.executable, "-c", "import signal; signal.pause()"]
@@ -288,7 +288,7 @@ def _changed():
     os.kill(os.getpid(), signal.SIGCHLD)
 
 
-def test_process_stopped_while_starting_is_killed(var, monkeypatch):
+def test_supervisor_kills_a_new_process_if_it_was_told_to_stop_while_spawning_it(var, monkeypatch):
     """Or it would run on, though the command has said that it does not."""
     ended = []
     child = SimpleNamespace(pid=1, kill=lambda: ended.append("a1"))

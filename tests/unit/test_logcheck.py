@@ -160,7 +160,7 @@ def test_record_with_a_wrong_checksum_and_mostly_zeros_is_a_torn_write():
     assert torn_at(log + torn + record(b"four")) is None
 
 
-def test_payload_resembling_a_log_record_is_not_taken_for_a_batch():
+def test_document_that_looks_like_a_log_record_is_not_mistaken_for_a_batch():
     """Somebody's document may hold anything."""
     batches = [number.to_bytes(8, "little") + b"\1\0\0\0" + b"text" for number in (7, 8, 9)]
     log = b"".join(map(record, batches[:2]))
@@ -212,7 +212,7 @@ def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
         assert find_invalid_batch(BytesIO(torn)) == (synced_bytes, False, True)
 
 
-def test_lost_sector_before_the_last_commit_is_reported_as_having_later_commits():
+def test_lost_sector_is_detected_as_followed_by_later_commits_if_it_is_not_in_the_last_one():
     synced = log_ending_at(100)
     log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
     for sector in range(3):
@@ -232,6 +232,6 @@ def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruptio
 
 
 @pytest.mark.parametrize("zeros", range(1, 9))
-def test_log_with_little_preallocated_space_left_is_not_reported_as_corrupt(zeros):
+def test_log_that_ends_in_a_few_zero_bytes_is_not_reported_as_corrupt(zeros):
     """Otherwise the older of two logs would count as corrupt."""
     assert find_invalid_batch(BytesIO(record(b"one") + bytes(zeros))) is None

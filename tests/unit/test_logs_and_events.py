@@ -93,7 +93,9 @@ def test_logs_command_shows_the_requested_number_of_lines_even_if_they_are_long(
     assert [json.loads(line)["text"] for line in shown.splitlines()] == lines[2:]
 
 
-def test_logs_are_sorted_by_time_and_keep_untimed_lines_in_place(tmp_path, capsys):
+def test_logs_are_merged_by_time_and_lines_without_a_timestamp_stay_with_their_entry(
+    tmp_path, capsys
+):
     """Also of nodes that are down: the last line says why. A traceback must stay in one piece."""
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
     (tmp_path / "log").mkdir()

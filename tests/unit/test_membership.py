@@ -140,7 +140,7 @@ almost_rows = st.lists(
 
 @settings(max_examples=30)
 @given(anything | almost_rows)
-def test_malformed_gossip_raises_only_value_error(raw):
+def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
     """Whatever a broken peer sends, nothing else comes out than rows or that one error."""
     for kind in (MemberUpdates, Digest):
         try:

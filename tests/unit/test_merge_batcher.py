@@ -67,7 +67,7 @@ records = st.binary(max_size=3)
 
 
 @given(st.lists(st.tuples(st.sampled_from(TARGETS), records, st.floats(0, 9)), max_size=12))
-def test_records_sent_to_a_target_in_one_loop_iteration_share_a_request_in_order(sent):
+def test_records_for_one_target_in_one_loop_iteration_are_sent_in_order_in_one_request(sent):
     """For itself and as a hint are two: the receiver does different things with them."""
     sending = Sending()
     for target, record, deadline_s in sent:

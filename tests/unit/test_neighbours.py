@@ -182,7 +182,7 @@ def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
 
 
 @virtually
-async def test_node_reports_its_regions_live_nodes_to_remote_subscribers():
+async def test_node_tells_subscribers_in_other_regions_which_local_nodes_are_alive():
     """And so of a death at once, of several together."""
     node = Node(HERE[0])
     node.lose(HERE[7])
@@ -223,7 +223,7 @@ def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
     assert not node.seen
 
 
-def test_only_connections_to_peers_that_share_no_partitions_may_close_when_idle(monkeypatch):
+def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_partition(monkeypatch):
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
@@ -243,7 +243,7 @@ def test_only_connections_to_peers_that_share_no_partitions_may_close_when_idle(
     assert not any(map(may_go_idle, THERE)), "there are few"
 
 
-def test_failed_subscription_to_remote_liveness_is_retried():
+def test_subscription_to_the_node_states_of_a_remote_region_is_retried_after_a_failure():
     node = Node(HERE[0])
     for _ in range(2):
         node.neighbours.refresh()

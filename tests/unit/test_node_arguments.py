@@ -65,7 +65,7 @@ def test_node_commands_reject_the_load_balancer(capsys, local, command):
 @pytest.mark.parametrize(
     "command", ["replace edge", "renew edge", "start edge", "stop a1 edge", "logs edge"]
 )
-def test_remote_cluster_has_no_load_balancer_to_name(capsys, remote, command):
+def test_load_balancer_is_rejected_as_a_node_argument_for_a_remote_cluster(capsys, remote, command):
     error = stele(capsys, *command.split(), "--var", remote, exit_code=2)[1]
     assert "edge is the load balancer, not a node" in error
 
@@ -82,7 +82,7 @@ def test_single_node_commands_reject_a_host_with_several_nodes(capsys, remote, c
     assert "a1 is a host with several nodes (a1-1, a1-2)" in error
 
 
-def test_layout_stage_applies_a_host_name_to_all_of_its_nodes(capsys, remote, monkeypatch):
+def test_layout_stage_expands_a_host_name_to_all_nodes_on_that_host(capsys, remote, monkeypatch):
     sent = []
     monkeypatch.setattr(layout.jobs, "layout_change_initiator", lambda *_: None)
     monkeypatch.setattr(layout, "send_admin_request", lambda *request: sent.append(request[-1]))
@@ -99,7 +99,7 @@ def test_forget_removes_all_nodes_of_a_named_host(capsys, tmp_path, monkeypatch)
     assert [node.id for node in remaining] == [node.id for node in settings.node[:6]]
 
 
-def test_logs_of_a_local_cluster_apply_a_host_name_to_all_of_its_nodes(capsys, tmp_path):
+def test_logs_command_expands_a_host_name_to_all_nodes_on_that_host(capsys, tmp_path):
     text = render_cluster_file(SETTINGS).replace('"a2"', '"a2-1"').replace('"a3"', '"a2-2"')
     (tmp_path / "cluster.toml").write_text(text)
     error = stele(capsys, "logs", "a2", "--var", str(tmp_path), exit_code=1)[1]

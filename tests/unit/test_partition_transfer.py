@@ -165,7 +165,7 @@ async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypat
 
 
 @virtually
-async def test_leaving_node_keeps_a_record_until_it_is_stored_as_a_hint():
+async def test_leaving_node_drops_a_fenced_record_only_after_storing_it_as_a_hint():
     """A hint that can't be read can't take it in; and what is damaged itself is no loss."""
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]
@@ -216,7 +216,7 @@ async def test_leaving_node_waits_until_its_hints_and_outbox_are_delivered():
 
 
 @virtually
-async def test_new_replica_reports_completion_only_after_rebuild_and_repair():
+async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_repaired():
     leaver = Leaver(Phase.FILL)
     layout = msgspec.structs.replace(leaver.rings.layouts["a"], old=NEW, new=OLD, target=OLD)
     leaver.rings.adopt(layout)

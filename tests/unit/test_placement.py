@@ -123,7 +123,7 @@ def test_read_plan_lists_every_primary_once_with_reachable_ones_first(region, pa
 
 
 @given(regions)
-def test_ownership_matches_the_ring(region):
+def test_node_owns_exactly_the_partitions_that_the_ring_assigns_to_it(region):
     """It vouches for the absence of exactly these; a client owns nothing."""
     every = [set(region.ring.primaries(PartitionId(p))) for p in range(PARTITIONS)]
     is_fully_replicated = region.placement.is_fully_replicated(region.ring.copies)
@@ -136,7 +136,9 @@ def test_ownership_matches_the_ring(region):
 
 
 @given(regions, st.lists(st.integers(0, 6)))
-def test_cached_plans_change_only_after_a_membership_notification(region, changes):
+def test_cached_plans_are_recomputed_only_when_placement_is_notified_of_a_peer_change(
+    region, changes
+):
     """One by one, for a large region is not looked through for each of its connections."""
     for change in changes:
         node, before = NodeId(f"a{change}"), plans_of(region.placement)

@@ -332,7 +332,7 @@ async def test_replica_with_different_tombstones_vetoes_the_purge(where):
     ],
 )
 @virtually
-async def test_purge_skips_a_remote_node_only_if_its_own_region_reports_it_as_absent(
+async def test_purge_skips_a_remote_node_only_if_the_nodes_of_its_region_report_it_absent(
     silent, tellers, refusal
 ):
     """All that answer must agree. From here an absent node looks like a cut network."""
@@ -357,7 +357,7 @@ async def test_region_declared_gone_does_not_block_a_purge():
     assert {node for node, _ in net.asked} == {A2, A3, A4}
 
 
-async def test_purge_is_due_once_its_last_tombstone_has_expired_on_every_clock():
+async def test_purge_is_proposed_only_after_its_tombstones_have_expired_allowing_for_clock_skew():
     net = Net()
     node = net.first
     await node.delete(0, 1, 1_005_500)
@@ -382,7 +382,7 @@ async def test_purge_is_due_once_its_last_tombstone_has_expired_on_every_clock()
 
 
 @pytest.mark.parametrize("copies", range(1, 6))
-async def test_majority_requires_more_than_half_of_the_replicas(copies):
+async def test_purge_requires_more_than_half_of_the_replicas(copies):
     """Half of them are none: the other half could purge as well."""
     purge = Net().purge
     owners = NODES[:copies]

@@ -131,7 +131,7 @@ def test_conflicting_creates_never_both_win_with_any_subset_of_votes(votes, data
 
 
 @given(elections, st.randoms(use_true_random=False))
-def test_full_set_of_votes_gives_one_winner_regardless_of_order(votes, rng):
+def test_election_has_one_winner_once_all_votes_are_in_whatever_their_order(votes, rng):
     """In whatever order the votes came; a body that nobody voted for has lost."""
     arrived = votes[:]
     rng.shuffle(arrived)
@@ -220,7 +220,7 @@ async def test_split_vote_is_decided_only_if_the_partition_is_not_rebalancing(mo
         await answer
 
 
-async def test_existing_record_on_a_replica_decides_the_election():
+async def test_election_ends_as_soon_as_a_replica_reports_an_existing_record():
     """It was elected before: its body is the key's, whatever the other votes are."""
     held = Record(Create(b"x", 1, 0, b"c" * 32, BODIES[1]))
     answer, voters = await election()

@@ -141,7 +141,7 @@ def test_rejects_invalid_region_state(row):
     assert at.states.state_counters == {"c": REGION_STATE_MAX}
 
 
-def test_state_of_an_unknown_region_is_stored_for_other_nodes():
+def test_node_stores_the_state_of_a_region_that_it_does_not_know():
     """It was given up and taken out before this node came. Links broke, and purges waited."""
     at = Links()
     lost = "lost" * 8

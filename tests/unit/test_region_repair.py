@@ -281,7 +281,7 @@ async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeyp
 
 
 @virtually
-async def test_write_evicted_from_the_outbox_is_handed_to_a_live_replica():
+async def test_write_evicted_from_the_outbox_goes_to_a_live_local_replica_if_there_is_one():
     regions = Regions()
     document_id = DocumentId(bytes(14) + b"\x40\x00")
     assert regions.service._choose_local_replica(document_id) == A2

@@ -45,7 +45,7 @@ def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(rep
     assert ledger.repair_status("b", [[P, now]])[1] == [True]
 
 
-def test_fenced_partition_is_not_prioritised_or_marked_complete(replica):
+def test_fenced_partition_is_neither_queued_for_repair_nor_counted_as_repaired(replica):
     """It has nothing that the peer may lack."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     ledger.request(P, A2)
@@ -117,7 +117,7 @@ def test_rejects_malformed_queries(replica, region, row):
     assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 
-def test_repair_satisfies_only_requests_made_before_it_started(replica):
+def test_repair_counts_only_for_requests_made_before_it_started(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)

@@ -266,7 +266,9 @@ test_acknowledged_writes_hints_and_votes_survive_crashes = ReplicaLife.TestCase
 
 
 @given(records, records, st.booleans())
-def test_merge_returns_the_stored_record_if_it_differs_from_the_input(first, second, vouched):
+def test_merge_returns_the_stored_record_only_if_the_sender_lacks_part_of_it(
+    first, second, vouched
+):
     """A coordinator learns the older create, or another tombstone, from the answer to its write.
 
     One that deletes need not know the document. A co-owner that repairs must.
@@ -285,7 +287,9 @@ def test_merge_returns_the_stored_record_if_it_differs_from_the_input(first, sec
 
 @pytest.mark.parametrize("in_batch", [False, True])
 @pytest.mark.parametrize("deferrable", [False, True])
-def test_deferrable_write_waits_longer_for_a_batch(monkeypatch, deferrable, in_batch):
+def test_deferrable_write_is_committed_after_a_longer_batching_delay(
+    monkeypatch, deferrable, in_batch
+):
     """After a batch of several writes, more are expected."""
     monkeypatch.setattr(f"{__name__}.COMMIT_S", 0.0)
     life = Life()
@@ -334,7 +338,7 @@ def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_fi
     assert (conflict.kept_fingerprint, conflict.lost_fingerprint) == (b"f" * 8, b"g" * 8)
 
 
-def test_overloaded_replica_rejects_writes_but_records_that_repair_is_needed(life):
+def test_overloaded_replica_rejects_writes_and_records_a_pending_repair_for_a_refused_hint(life):
     """Bounded: the queue in front of the disk has an end, and callers hear of it.
 
     That a hint was refused takes a row, once for each target and partition.
@@ -381,7 +385,7 @@ def test_fetch_falls_back_to_hints_before_reporting_a_document_absent(
 
 @given(st.binary(max_size=120), records)
 @settings(deadline=None)
-def test_corrupt_record_reads_as_unknown_and_is_counted_but_never_merged(damaged, record):
+def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged, record):
     """Corruption stays home. An empty value is damaged too, and no sign of absence."""
     life = Life()
     life.put(record_key(ID), damaged)

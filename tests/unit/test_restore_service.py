@@ -255,7 +255,7 @@ async def test_restore_replaces_a_record_that_is_corrupt_on_all_replicas(how):
 
 
 @virtually
-async def test_corrupt_merge_response_changes_nothing():
+async def test_restore_ignores_a_corrupt_record_in_the_response_of_a_replica():
     cluster = Cluster()
     cluster.owners[A2]._handlers[Op.MERGE] = lambda answers, *_: answers.reply(
         0, [[[0, b"damaged", None, None]]], 0

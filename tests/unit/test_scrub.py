@@ -123,7 +123,7 @@ async def test_each_corrupt_record_is_replaced(disks, family):
     assert disks.roots(disks.here) == disks.roots(disks.there)
 
 
-async def test_corruption_in_the_first_record_is_repaired_by_every_scrub_pass(disks):
+async def test_scrub_repairs_the_first_record_each_time_it_is_corrupted(disks):
     """Damage may come at any time, and anywhere."""
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):

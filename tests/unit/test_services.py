@@ -274,7 +274,7 @@ def test_busy_service_reruns_at_once_and_idle_service_waits_for_its_interval():
     assert service.pauses_s() == pytest.approx([0.0, 0.0, INTERVAL_S, INTERVAL_S])
 
 
-def test_wakeups_of_idle_services_are_aligned_to_shared_ticks():
+def test_idle_services_wake_up_together_on_shared_timer_ticks():
     def services(clock):
         running = [Scripted(clock, []) for _ in range(3)]
         for number, service in enumerate(running, 1):

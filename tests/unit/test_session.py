@@ -93,7 +93,7 @@ def created(content, created_ms):
 
 
 @given(st.lists(records, min_size=1, max_size=4))
-def test_merged_session_state_is_never_newer_than_the_merged_record(seen):
+def test_session_that_saw_several_versions_accepts_the_merge_of_those_versions(seen):
     """Joined in any order, records and what is known of them say the same."""
     merged = seen[0]
     for record in seen:
@@ -107,7 +107,7 @@ def test_merged_session_state_is_never_newer_than_the_merged_record(seen):
 
 
 @given(records, records)
-def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, held):
+def test_record_is_stale_exactly_if_the_session_has_seen_a_newer_version(seen, held):
     """Exactly then must a read go on: with an equal or a later state it ends."""
     known = knowledge(seen)
     if known.deleted:
@@ -123,7 +123,7 @@ def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, 
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"one", b"two"]), times), min_size=3, max_size=3))
-def test_merged_session_entry_rejects_a_record_that_either_input_rejects(bodies):
+def test_merged_session_entry_treats_a_record_as_stale_if_either_entry_did(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
     assert merge_entries(*known).is_newer_than(held) == any(
@@ -132,7 +132,7 @@ def test_merged_session_entry_rejects_a_record_that_either_input_rejects(bodies)
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
-def test_merged_delete_entry_rejects_a_create_that_either_input_rejects(deleted, created_ms):
+def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(deleted, created_ms):
     """They may have been seen in any order; the later one counts."""
     known = [
         gone(Record(None, Tombstone(at_ms, at_ms + RETENTION_MS)), now_ms=1000 * seen_s)
@@ -150,7 +150,7 @@ def test_session_merge_is_commutative_and_idempotent(a, b):
 
 
 @given(times, st.permutations([0, 1000, 2000]))
-def test_session_orders_simultaneous_creates_the_same_way_as_replicas(created_ms, seen_ms):
+def test_session_and_replicas_pick_the_same_winner_of_two_simultaneous_creates(created_ms, seen_ms):
     """Whichever was seen first, and last. Otherwise a client would see one, the other, and back."""
     one, other = Record(created(b"one", created_ms)), Record(created(b"two", created_ms))
     kept = merge(one, other)

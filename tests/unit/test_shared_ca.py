@@ -10,7 +10,7 @@ from tests.unit.test_commands import stele
 NODES = ("--node=eu1=127.0.0.1,region=eu", "--node=us1=127.0.0.2,region=us")
 
 
-def test_cluster_modelled_on_another_shares_its_ca_only_if_requested(tmp_path, capsys):
+def test_new_cluster_copied_from_another_shares_its_ca_only_if_requested(tmp_path, capsys):
     stele(capsys, "cluster", "new", str(tmp_path / "old"), *NODES)
     like = ("--like", str(tmp_path / "old"))
     stele(capsys, "cluster", "new", str(tmp_path / "drill"), *NODES, *like)

@@ -199,7 +199,7 @@ async def test_all_writes_arrive_in_order():
 
 
 @virtually
-async def test_record_in_the_outbox_takes_precedence_over_the_local_copy():
+async def test_record_stored_in_the_outbox_is_shipped_instead_of_the_local_copy():
     """That may be doubtful, and know nothing of a deletion."""
     regions = Regions()
     ((document_id, _),) = await regions.write(1)
@@ -273,7 +273,7 @@ async def test_nothing_is_sent_while_no_remote_node_is_reachable():
 
 
 @virtually
-async def test_corrupt_outbox_record_schedules_a_repair_but_a_purged_one_is_skipped():
+async def test_shipping_skips_missing_records_and_schedules_a_repair_for_corrupt_ones():
     regions = Regions()
     written = await regions.write(5)
     damaged, gone = written[1][0], written[3][0]
@@ -353,7 +353,7 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     assert regions.arrived == written
 
 
-async def test_cancelled_batch_does_not_end_its_trace_spans():
+async def test_ending_the_trace_spans_of_a_cancelled_batch_does_not_raise():
     """Nobody waits for the answer any more."""
     answer = asyncio.get_running_loop().create_future()
     answer.cancel()

@@ -74,7 +74,7 @@ class Owners:
         return found
 
 
-async def test_copy_fetched_before_a_purge_is_ignored():
+async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replicas_are_queried():
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
     owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
@@ -83,7 +83,7 @@ async def test_copy_fetched_before_a_purge_is_ignored():
     assert replica.quarantine.counts[State.ASKED]
 
 
-async def test_copy_from_before_a_purge_does_not_replace_a_corrupt_record():
+async def test_scrub_ignores_a_fetched_copy_if_the_document_was_purged_meanwhile():
     replica, disk = _replica(BEFORE)
     replica.merge_verified(ID, encode(ID, Record(CREATE)), vouched=True)
     await replica.durable()
@@ -148,7 +148,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
     assert sum(events) == 1
 
 
-async def test_replica_response_is_ignored_if_a_region_was_declared_gone_meanwhile():
+async def test_copy_stays_quarantined_if_a_region_is_declared_gone_while_replicas_are_queried():
     """Other nodes may have a say by now. Without an owner there is nobody who could decide."""
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
@@ -216,7 +216,9 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
 
 
 @given(vouched=st.booleans(), knows=st.booleans())
-def test_purged_tombstone_is_renewed_only_for_a_replica_that_lacks_it(vouched, knows):
+def test_purged_tombstone_is_kept_longer_only_if_a_replica_still_has_the_live_document(
+    vouched, knows
+):
     """It has to hear of it. Any other copy is late, and must not keep the deletion on the disk."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -236,7 +238,7 @@ def test_purged_tombstone_is_renewed_only_for_a_replica_that_lacks_it(vouched, k
 
 
 @given(told_first=st.booleans())
-def test_record_is_not_quarantined_if_it_was_deleted_after_being_listed(told_first):
+def test_record_is_not_quarantined_if_it_was_deleted_since_the_scan_found_it(told_first):
     """A co-owner may have told its end since it was listed: it is not stale, and must stay."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -256,7 +258,9 @@ def test_record_is_not_quarantined_if_it_was_deleted_after_being_listed(told_fir
 
 
 @pytest.mark.parametrize(("bucket", "is_purged"), [(4, True), (5, False)])
-def test_live_copy_extends_a_tombstone_only_after_its_purge_was_committed(bucket, is_purged):
+def test_live_copy_postpones_removing_a_tombstone_only_if_the_purge_was_already_committed(
+    bucket, is_purged
+):
     """What was merely promised may yet be refused by somebody."""
     clock, life = HandCrankedLoop(), LifecycleSettings(purge_bucket_s=0.001, clock_skew_max_s=1)
     replica = new_replica(memory_engine(clock), clock, lifecycle=life)
@@ -299,7 +303,7 @@ class Recipients:
 
 
 @pytest.mark.parametrize(("sender_purged", "late"), [(None, None), (3, LATE)])
-async def test_quarantined_copy_counts_as_delivered_unless_a_merge_was_required(
+async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it_must_be_merged(
     sender_purged, late
 ):
     """It is on the owner's disk, in quarantine, and no other node need keep it."""

@@ -356,7 +356,7 @@ async def test_each_removal_is_verified_once_on_peers_and_locally():
     assert not any(node.sweep.sampled_ids.values())
 
 
-async def test_removal_counts_as_verified_even_if_it_left_the_sample_during_the_check():
+async def test_removal_is_verified_even_if_it_is_evicted_from_the_sample_during_the_check():
     """They were found before; nothing is left to take out."""
     node = Removed(busy=True)
     node.remove(Family.DELETED, IDS)
@@ -365,7 +365,7 @@ async def test_removal_counts_as_verified_even_if_it_left_the_sample_during_the_
     assert (verified > 1, contradicted) == (True, 0)
 
 
-async def test_former_replica_relies_on_the_others_to_verify_removals():
+async def test_node_that_no_longer_owns_a_partition_verifies_removals_on_its_current_replicas():
     """It can't vouch itself, and would ask them for ever."""
     node = Removed()
     node.remove(Family.DELETED, IDS[:9])

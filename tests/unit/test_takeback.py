@@ -135,7 +135,7 @@ def test_possibly_purged_record_from_the_old_database_is_quarantined(before, sin
 
 @pytest.mark.parametrize(("deleted_at_ms", "is_deleted"), [(60_000, True), (1000, False)])
 @pytest.mark.parametrize("fenced", [False, True])
-def test_recovered_tombstone_is_reapplied_unless_the_key_was_reused(
+def test_tombstone_from_the_old_database_deletes_the_document_unless_its_key_was_reused(
     deleted_at_ms, *, is_deleted, fenced
 ):
     """Their copies would come back; but a later document under the same key stays."""
@@ -188,7 +188,9 @@ def _change_owners(member, replica):
         (partial(_change_owners, A2), has, False),
     ],
 )
-def test_recovering_a_database_unfences_partitions_that_were_empty(before, since, *, is_trusted):
+def test_recovery_unfences_a_partition_if_either_database_served_it_under_the_same_layout(
+    before, since, *, is_trusted
+):
     """Otherwise all nodes would wait for one another."""
 
     def check(replica):

@@ -32,7 +32,9 @@ _GIVEN = (
 _HINTED = partial(
     test_rebalancing_safety.test_hint_for_an_old_replica_is_sent_to_a_current_one, killed=False
 )
-_EMPTY = test_rebalancing_safety.test_no_node_is_rebuilt_from_a_still_empty_new_replica
+_EMPTY = (
+    test_rebalancing_safety.test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty
+)
 _ELECTED = test_rebalancing_safety.test_adding_a_replica_does_not_let_two_creates_win_the_same_key
 _OLD = test_rebalancing.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
 

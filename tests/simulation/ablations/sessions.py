@@ -96,7 +96,7 @@ def region_of_the_token_ignored(region):
     "_read_regions",
     "not found, though it can be reached",
     partial(
-        test_sessions.test_session_read_tries_all_regions_if_the_region_in_the_token_lacks_the_document,
+        test_sessions.test_session_read_tries_other_regions_if_the_one_in_its_token_lacks_the_document,
         0,
     ),
 )

@@ -14,7 +14,9 @@ from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_history
 
 _TWO_WINNERS = "I34: |'won'"
-_RESTORED = test_takes.test_replica_rebuilt_from_a_stale_peer_cannot_allow_a_second_take
+_RESTORED = (
+    test_takes.test_document_cannot_be_taken_again_after_a_replica_is_rebuilt_from_a_stale_peer
+)
 _REBUILT = partial(_RESTORED, 0, loss="disk")
 
 
@@ -33,7 +35,7 @@ def reservations_not_exclusive(patch):
 
 @ablation(
     "'unknown'|I34: ",
-    _played(test_takes.test_take_cannot_also_win_if_replicas_restart_and_lose_its_reservation),
+    _played(test_takes.test_only_one_take_wins_even_if_restarting_replicas_lose_a_reservation),
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
@@ -79,7 +81,9 @@ def takes_in_one_region(original, context, document_id):
     take,
     "electorates_of",
     _TWO_WINNERS,
-    _played(test_takes.test_take_fails_on_both_sides_of_an_even_split_during_rebalancing),
+    _played(
+        test_takes.test_take_fails_on_both_sides_of_a_two_against_two_partition_during_rebalancing
+    ),
 )
 def no_extra_vote_while_owners_change(original, context, document_id):
     """Two of the four holders of a moving partition are a majority."""

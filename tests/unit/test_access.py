@@ -1,4 +1,4 @@
-"""What operators say reaches every node, and in whatever order it is told, all know the same."""
+"""Changes to the access registry reach every node and converge in any order of delivery."""
 
 import asyncio
 import struct
@@ -117,13 +117,13 @@ def test_registry_merge_is_commutative_associative_and_idempotent(one, other, th
 
 @given(entries, entries)
 def test_merge_returns_only_new_entries_for_forwarding_to_peers(one, other):
-    """Otherwise nodes would tell one another the same for ever."""
+    """Otherwise nodes would forward the same entries to each other forever."""
     book, calls = book_of(one), []
     book.change_callbacks.append(lambda: calls.append(book.digest))
     before = book.digest
     news = book.merge(other, NOW_S)
     assert bool(news) == (book.digest != before)
-    # A new token changes nothing of what others are worth.
+    # Issuing a token does not affect other tokens, so it triggers no callback.
     assert bool(calls) == any(not key.startswith(b"i") for key, _ in news)
     assert book.merge(other, NOW_S) == []
     assert len(calls) <= 1
@@ -131,7 +131,7 @@ def test_merge_returns_only_new_entries_for_forwarding_to_peers(one, other):
 
 @given(entries, st.lists(st.tuples(names, times, bounds), max_size=5))
 def test_latest_operator_change_wins_despite_clock_skew(told, said):
-    """The clock of the node may be behind the one that made the entry before."""
+    """This node's clock may be behind the clock that dated the previous entry."""
     book = book_of(told)
     for name, at_s, number in said:
         book.set_quota(name, Quota(number, 1), at_s)
@@ -160,7 +160,7 @@ def test_revocation_is_kept_until_its_last_token_expires():
     assert book.is_revoked("shop", NOW_S)
     assert book.digest != digest, "the lifted quota is forgotten"
     late_s = NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S
-    # A peer that has not forgotten them yet neither brings them back nor hides what is new.
+    # Expired entries from a peer are not restored, and do not hide its new entries.
     news = b"tnew", struct.pack(">Q", late_s)
     assert book.merge([*told, news], late_s) == [news]
     kept = [entry for entry in told if entry[0] in (b"qbounded", b"na1")]
@@ -191,7 +191,7 @@ def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(m
 
 
 def test_rejects_a_name_over_the_byte_limit():
-    """By its bytes, for these are stored."""
+    """The limit counts bytes, not characters, because names are stored as bytes."""
     with pytest.raises(ValueError, match="at most 128 bytes"):
         AccessRegistry().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
 
@@ -228,7 +228,7 @@ def test_accepts_entries_of_maximum_size():
     ],
 )
 def test_malformed_entry_rejects_the_whole_message(entry):
-    """Such a peer has a bug. The connection ends, and nothing of the message is kept."""
+    """The sender has a bug, so the connection is closed and none of its entries are kept."""
     book = AccessRegistry()
     with pytest.raises((ValueError, TypeError)):
         book.merge([(b"tgood", struct.pack(">Q", NOW_S)), entry], NOW_S)
@@ -236,7 +236,7 @@ def test_malformed_entry_rejects_the_whole_message(entry):
 
 
 def test_pagination_returns_every_entry_once(monkeypatch):
-    """In the order of their keys, so that one can go on behind the last."""
+    """Entries are sorted by key, so that the next page can start after the last key."""
     monkeypatch.setattr(access, "ENTRIES_PER_PAGE", 3)
     book, found, after = AccessRegistry(), [], b""
     for number in range(7):
@@ -249,7 +249,7 @@ def test_pagination_returns_every_entry_once(monkeypatch):
 
 
 def started(disk, now_s=NOW_S):
-    """The book of a node that starts with this disk, and what makes its changes durable."""
+    """Return the registry of a node started on this disk, and the means to commit its changes."""
     loop = HandCrankedLoop()
     book = AccessRegistry(memory_engine(loop, disk))
     book.restore(now_s)
@@ -291,7 +291,7 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
 
 
 def test_corrupt_row_is_reported_as_corruption():
-    """The node then puts its database aside, as for any other damage."""
+    """The node then moves its database aside, as it does for any other corruption."""
     disk = MemoryDisk()
     disk.apply({ACCESS_PREFIX + b"tshop": b"short"})
     with pytest.raises(CorruptBlock, match="access registry"):
@@ -308,7 +308,7 @@ SHAPES = {
 
 
 class Nodes:
-    """Some nodes, and what is on its way between those that are linked."""
+    """Several nodes, and the messages in flight between those that are linked."""
 
     def __init__(self, names=NODES):
         self.links = []
@@ -348,7 +348,7 @@ class Nodes:
         self.news[other].peer_linked(one)
 
     def deliver(self):
-        """Until nobody has anything to say. Returns how many messages that took."""
+        """Deliver messages until none are left, and return how many there were."""
         count = 0
         while self.under_way:
             count += 1
@@ -362,7 +362,7 @@ class Nodes:
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
-    """Each tells it on once, so that two nodes need no link with each other."""
+    """Each node forwards a change once, so nodes need no direct link to each other."""
     monkeypatch.setattr(access_news, "ENTRIES_PER_PAGE", 1)
     nodes = Nodes()
     for link in SHAPES[shape]:
@@ -409,7 +409,7 @@ def test_newly_connected_peer_receives_all_earlier_entries(monkeypatch):
 )
 @virtually
 async def test_starting_node_waits_for_missed_registry_entries(count, linked, is_known, waits_s):
-    """Rule 2: one that has caught up knows it, or else all others do. It can't wait for ever."""
+    """Rule 2: it waits for one synced peer, or else for all peers, up to a timeout."""
     loop = asyncio.get_running_loop()
     nodes = Nodes(NODES[:count])
     here, *others = nodes.news
@@ -422,7 +422,7 @@ async def test_starting_node_waits_for_missed_registry_entries(count, linked, is
     if is_known:
         await nodes.news[others[0]].wait_until_synced(0.0)
     for other in others[:1]:
-        # What is new is not all that this peer knows, even if it has caught up.
+        # A forwarded change is not a full sync, even if it comes from a synced peer.
         nodes.links = [(here, other)]
         nodes.news[other].revoke("shop")
         nodes.deliver()
@@ -461,7 +461,7 @@ def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
 def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_change(
     host, since_s, was_replaced
 ):
-    """The node may have been replaced once more."""
+    """A newer certificate may mean that the node was replaced a second time."""
     book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
     assert book.address_if_moved("a1", HostIdentity((host,), since_s)) == (

@@ -1,4 +1,4 @@
-"""What operators can say about tokens, tenants and nodes that have moved, over HTTP."""
+"""The admin HTTP routes for tokens, tenant quotas and changed node addresses."""
 
 import asyncio
 from base64 import b64encode
@@ -51,7 +51,7 @@ class StubNode:
         self.signer = Signer(SECRET, CLUSTER)
         self.log = structlog.get_logger()
         self.replica = self
-        #: How often somebody waited until everything was on disk.
+        #: Number of waits for all changes to become durable.
         self.waits = 0
 
     async def durable(self):
@@ -78,13 +78,16 @@ async def listening(node):
 
 
 async def said(client, method, path, **body):
-    """The status and the answer, which is a sentence unless the status is 200."""
+    """Return the status and the body, which is an error message unless the status is 200."""
     async with client.request(method, path, json=body) as answer:
         return answer.status, await (answer.json() if answer.status == 200 else answer.text())
 
 
 async def test_issued_token_matches_the_request_and_is_listed_until_revoked():
-    """A new one of the same name counts at once, though clocks may differ. None is kept."""
+    """A token reissued under a revoked name is valid at once, despite clock skew.
+
+    The tokens themselves are never stored.
+    """
     node = StubNode()
     now_s, verifier = node.access_sync.now_s, Verifier(SECRET, CLUSTER)
     wanted = {"name": "shop", "tenant": "eu", "allow": ["read", "create"], "days": 30}
@@ -120,7 +123,7 @@ async def test_issued_token_matches_the_request_and_is_listed_until_revoked():
 
 @pytest.mark.parametrize("name", NAMES)
 async def test_revocation_matches_the_exact_name(name):
-    """An identity provider may give people any names; `ann` is somebody else than `ann#2`."""
+    """An identity provider may issue any name, so `ann` and `ann#2` are different users."""
     node = StubNode()
     async with listening(node) as client:
         place = NodeSettings(
@@ -135,7 +138,7 @@ async def test_revocation_matches_the_exact_name(name):
 
 async def test_invalid_token_request_is_rejected_with_a_reason():
     node = StubNode()
-    # Otherwise the operator would get a token that counts for nobody yet.
+    # With a revocation dated in the future, a new token would not be valid yet.
     node.access.revoke("late", node.access_sync.now_s + DAY_S, 5)
     with capture_logs() as log:
         async with listening(node) as client:
@@ -157,7 +160,7 @@ async def test_invalid_token_request_is_rejected_with_a_reason():
 
 
 async def test_operator_can_set_tenant_quotas_and_node_addresses():
-    """The default tenant has a name here that no tenant can have."""
+    """The route calls the default tenant `_default`, which is not a valid tenant name."""
     node = StubNode()
     async with listening(node) as client:
         await said(client, "POST", "/admin/tenants/_default", requests_per_s=5)
@@ -211,7 +214,10 @@ async def test_insecure_cluster_explains_how_to_enable_tokens():
 
 @pytest.mark.parametrize("secure", [True, False])
 async def test_restoring_access_entries_from_a_backup_is_idempotent(secure):
-    """Also by an insecure cluster, which may become a secure one. Addresses are not in a backup."""
+    """An insecure cluster restores them too, because it may be made secure later.
+
+    Backups do not contain node addresses.
+    """
     told, node = StubNode(), StubNode(secure=secure)
     told.access_sync.revoke("ann#2")
     told.access_sync.set_quota("shop", Quota(5, 6))

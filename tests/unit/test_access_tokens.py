@@ -1,4 +1,4 @@
-"""Tokens: what is signed is what is read, and whatever else somebody sends permits nothing."""
+"""Access tokens: signed claims round-trip, and any other input grants no access."""
 
 import base64
 import json
@@ -40,7 +40,7 @@ grants = st.builds(
 
 
 def reason(token, now_s=NOW_S):
-    """Why a token is refused. The refusal is a sentence, and never quotes the token."""
+    """Return why a token is rejected. The message must be a sentence that omits the token."""
     with pytest.raises(Rejected) as refused:
         VERIFIER.verify(token, now_s)
     text = str(refused.value)
@@ -50,7 +50,7 @@ def reason(token, now_s=NOW_S):
 
 
 def forged(claims, *, key=None, **header):
-    """A token with the claims of a good one and changes, signed by anybody."""
+    """Return a token with modified claims, signed with any key."""
     good = jwt.decode(TOKEN, options={"verify_signature": False})
     kid = jwt.get_unverified_header(TOKEN)["kid"]
     key = key or Ed25519PrivateKey.generate()
@@ -63,7 +63,7 @@ def part(value):
 
 @given(grants)
 def test_every_node_verifies_a_signed_token(grant):
-    """They share nothing but the secret and the id of the cluster."""
+    """Nodes share only the secret and the cluster id."""
     assert Verifier(SECRET, CLUSTER_ID).verify(SIGNER.sign(grant), NOW_S) == grant
 
 
@@ -80,7 +80,7 @@ def test_arbitrary_text_is_rejected_as_malformed(text):
 
 
 def test_token_is_valid_until_it_expires():
-    """It may begin in the future by as much as clocks differ."""
+    """Its start time may be in the future by up to the allowed clock skew."""
     assert VERIFIER.verify(TOKEN, GRANT.expires_s - 0.001) == GRANT
     assert reason(TOKEN, GRANT.expires_s) is Reason.EXPIRED
     assert VERIFIER.verify(TOKEN, GRANT.issued_s - CLOCK_SKEW_S) == GRANT
@@ -95,7 +95,7 @@ def test_rejects_tokens_of_another_cluster_or_secret():
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "", "HS256", "RS256", None, 7, ["EdDSA"]])
 def test_rejects_tokens_with_another_algorithm(algorithm):
-    """Least of all none, or one that takes the public key for a password."""
+    """The known attacks are "none" and an HMAC that uses the public key as its secret."""
     _, claims, signature = TOKEN.split(".")
     kid = jwt.get_unverified_header(TOKEN)["kid"]
     for end in ("", signature):
@@ -103,7 +103,7 @@ def test_rejects_tokens_with_another_algorithm(algorithm):
 
 
 def test_oversized_token_is_rejected_before_parsing():
-    """It would not even have to be a token."""
+    """The length is checked first, so even malformed input is reported as too long."""
     assert reason("." * TOKEN_LENGTH_MAX) is Reason.MALFORMED
     assert reason("." * (TOKEN_LENGTH_MAX + 1)) is Reason.TOO_LONG
 

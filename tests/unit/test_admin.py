@@ -1,4 +1,4 @@
-"""The operations listener, over what a process offers: answers' forms, and following events."""
+"""The operations listener: response formats, request checks and event streams."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ from tests.support.http import StoppedWallClock
 
 ID = format_document_id(bytes(range(16)))
 CLOCK = "has a clock that is 9.0 s from a2's"
-#: Longest wait for what should come at once.
+#: Timeout for events that should happen immediately.
 PATIENCE_S = 20.0
 
 
@@ -34,7 +34,7 @@ class Offered:
             Check("quorum", CheckSeverity.UNREADY, ""),
             Check("clock", CheckSeverity.WARNING, CLOCK),
         ]
-        #: What was done.
+        #: The actions that requests have triggered.
         self.done = []
         self.operations = AdminListenerConfig(
             registry=CollectorRegistry(),
@@ -92,7 +92,10 @@ async def listening(kept=100, hosts=None):
 
 
 async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes():
-    """A node alone still takes creates; one that drains, or was given up, is to get nothing."""
+    """An isolated node still accepts creates.
+
+    A node that is draining, or whose region was declared gone, must get no traffic.
+    """
     async with listening() as (offered, client):
         for path in ("/readyz", SERVING_PATH):
             answer = await client.get(path)
@@ -114,7 +117,7 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
 
 
 async def test_admin_request_reaches_its_route_or_gets_an_explanatory_error():
-    """An operator types paths by heart, and a tool shows the words of a refusal."""
+    """Operators type paths from memory, and tools display the error message."""
     there_is = "no such route; GET routes: status, owners/{document_id}, jobs, events, traces\n"
     async with listening() as (offered, client):
         for method, path, body, status, said in [
@@ -148,7 +151,7 @@ async def test_admin_request_reaches_its_route_or_gets_an_explanatory_error():
         assert offered.done == ["b"]
 
 
-#: What browsers tell of who sends a request, and whether it may do something here.
+#: The origin headers that browsers send, and whether the request may change state.
 SENDERS = {
     "a program": ({}, True),
     "our own page": ({"Sec-Fetch-Site": "same-origin", "Origin": "http://{own}"}, True),
@@ -164,7 +167,7 @@ SENDERS = {
 
 
 async def test_cross_origin_requests_cannot_change_state():
-    """Whatever a browser on this machine shows can send to loopback; reading does no harm."""
+    """Any page open in a local browser can send requests to loopback. Reads are harmless."""
     async with listening() as (offered, client):
         own = f"127.0.0.1:{offered.address[1]}"
         for who, (said, may) in SENDERS.items():
@@ -183,15 +186,16 @@ async def test_cross_origin_requests_cannot_change_state():
 
 
 async def test_rejects_dns_rebinding():
-    """A site whose name was pointed to 127.0.0.1 is of the same origin, for a browser.
+    """A browser treats a site whose name now resolves to 127.0.0.1 as the same origin.
 
-    An insecure cluster is used from other machines, by addresses and its own names.
+    An insecure cluster must still be reachable from other machines, by IP address and by its own
+    hostnames.
     """
     async with listening() as (_, client):
         for host in ("evil.example:80", "10.0.0.1", "localhost.x", "[", "127.0.0.1:x"):
             for path in ("/admin/status", "/admin/events", f"/admin/owners/{ID}", "/ui"):
                 assert (await client.get(path, headers={"Host": host})).status == 403
-            # What watches this process from a proxy learns no more than that.
+            # The liveness probe is exempt: a proxy may send it, and it reveals nothing else.
             assert (await client.get("/livez", headers={"Host": host})).status == 200
         forwarded = {"Host": "localhost:9999", "Origin": "http://localhost:9999"}
         assert (await client.post("/admin/gone/b", headers=forwarded)).status == 200
@@ -208,7 +212,7 @@ async def test_rejects_dns_rebinding():
 
 
 async def test_request_for_another_cluster_is_rejected_without_side_effects():
-    """Two clusters may have the same ports. Older commands don't say whom they mean."""
+    """Two clusters may use the same ports. Older commands do not send a cluster id."""
     async with listening() as (offered, client):
         for meant, status in (("cd" * 16, 421), ("ab" * 16, 202), (None, 202)):
             headers = {} if meant is None else {"Stele-Cluster": meant}
@@ -237,7 +241,10 @@ def happen(ring, count):
 
 
 async def test_event_stream_replays_stored_events_and_then_sends_live_ones(monkeypatch):
-    """With a mark in between. One that comes back goes on where it was, or hears what it missed."""
+    """A marker separates stored events from live ones.
+
+    A reader that reconnects resumes where it stopped, or is told how many events it missed.
+    """
     async with listening(kept=3) as (offered, client):
         ring = offered.operations.events
         happen(ring, 2)
@@ -249,7 +256,7 @@ async def test_event_stream_replays_stored_events_and_then_sends_live_ones(monke
         happen(ring, 6)
         async with client.get("/admin/events", headers={"Last-Event-ID": "b00t-8"}) as stream:
             assert await read(stream, 2) == [event(9), ": live"]
-        # A reader, and the proxies between, can tell silence from a dead connection.
+        # Heartbeats let readers and proxies distinguish an idle stream from a dead connection.
         monkeypatch.setattr(events, "HEARTBEAT_S", 0.01)
         async with client.get("/admin/events", headers={"Last-Event-ID": "b00t-2"}) as stream:
             told = await read(stream, 6)
@@ -268,7 +275,7 @@ class SlowReader:
 
 
 async def test_event_reader_that_falls_too_far_behind_is_disconnected():
-    """Nothing is queued for it: while it took one event, the next one was forgotten."""
+    """Readers have no queue: the next event was evicted while this reader took the last one."""
     ring, reader = EventRing("b00t", 10), SlowReader()
     happen(ring, 1)
     request = SimpleNamespace(headers={})
@@ -283,7 +290,7 @@ async def test_event_reader_that_falls_too_far_behind_is_disconnected():
 
 
 async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
-    """Also when nothing more happens that it could fall behind."""
+    """This must work even if no further events arrive."""
     monkeypatch.setattr(events, "READER_STALL_TIMEOUT_S", 0.05)
     async with listening() as (offered, _), asyncio.timeout(PATIENCE_S):
         ring = offered.operations.events
@@ -300,7 +307,7 @@ async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
 
 
 async def test_event_streams_are_limited_in_number_and_close_on_shutdown(monkeypatch):
-    """A node that stops does not wait for them."""
+    """A stopping node does not wait for open streams."""
     monkeypatch.setattr(events, "READERS_MAX", 2)
     runner = await AdminListener(Offered(9).operations).start("127.0.0.1", 0)
     url = f"http://127.0.0.1:{runner.port}/admin/events"
@@ -310,7 +317,7 @@ async def test_event_streams_are_limited_in_number_and_close_on_shutdown(monkeyp
             assert await read(stream, 1) == [": live"]
         assert (await client.get(url)).status == 503
         await runner.cleanup()
-        # A stream that was given up, and not ended, has no end that can be read.
+        # These reads would fail if the streams had been aborted instead of closed cleanly.
         assert [await stream.content.read() for stream in streams] == [b"", b""]
 
 
@@ -322,7 +329,7 @@ async def ended(writer):
 
 
 async def test_connection_limit_evicts_idle_connections_then_rejects_new_ones(monkeypatch):
-    """A listener full of connections that nobody uses must still answer a balancer's probe."""
+    """A listener full of idle connections must still respond to a load balancer's probe."""
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 3)
     monkeypatch.setattr(listener, "CONNECTIONS_HARD_MAX", 5)
     async with listening() as (offered, _), AsyncExitStack() as stack:
@@ -345,10 +352,10 @@ async def test_connection_limit_evicts_idle_connections_then_rejects_new_ones(mo
             assert await reader.readline() == b"Retry-After: 2\r\n"
 
 
-# The ring: each reader sees every event once and in order, or is told that it did not
+# The ring buffer: a reader sees each event once and in order, or is told what it missed
 
 KEPT = 4
-#: What happens: so many events, or reader number n takes some, or comes back after a while.
+#: One step: events are appended, or reader n reads some, or it reconnects later.
 _steps = st.lists(
     st.one_of(
         st.tuples(st.just("happen"), st.integers(1, 6)),
@@ -360,7 +367,7 @@ _steps = st.lists(
 
 @given(_steps)
 def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(steps):
-    """What it has seen, and what it was told it missed, add up to all that happened before."""
+    """The events received plus those reported as missed add up to all earlier events."""
     ring = EventRing("b00t", KEPT)
     positions, seen, missed = [0, 0, 0], [0, 0, 0], [0, 0, 0]
     last_ids = [None] * 3
@@ -386,7 +393,7 @@ def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(st
 
 @given(st.text() | st.sampled_from(["b00t-", "b00t-²", "-1", "b00t--1", "b00t-1-1"]))
 def test_ignores_an_invalid_event_id(last_id):
-    """A reader may send anything; it gets all that is remembered."""
+    """A reader that sends an invalid id gets all stored events."""
     ring = EventRing("b00t", KEPT)
     for _ in range(10):
         ring.append("line")
@@ -396,7 +403,7 @@ def test_ignores_an_invalid_event_id(last_id):
 
 
 def test_event_id_from_before_a_restart_resumes_at_the_oldest_stored_event():
-    """A restarted node counts from 1 again: its 7th event is not the one that the reader saw."""
+    """Numbering restarts at 1 after a restart, so the same number means a different event."""
     before, ring = EventRing("b00t", KEPT), EventRing("0ther", KEPT)
     for _ in range(10):
         before.append("line")

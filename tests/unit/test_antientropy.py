@@ -1,4 +1,4 @@
-"""When a node compares with its peers: each in its turn, at once for an operator, later if lost."""
+"""Scheduling of anti-entropy repair: periodic rounds, manual repairs and retries."""
 
 import asyncio
 from itertools import pairwise
@@ -29,7 +29,7 @@ INTERVAL_S = 100.0
 
 
 class Region:
-    """Three owners of all partitions, of which the first compares."""
+    """Three replicas of all partitions. The first one runs the repairs."""
 
     def __init__(self, rate_bytes_per_s=1 << 40):
         self.clock = LoopClock()
@@ -56,7 +56,7 @@ class Region:
             log=log,
         )
         self.ledger = RepairLedger(context)
-        #: Peers that a change of owners needs.
+        #: The peers that a layout change needs.
         self.needed = []
         self.service = AntiEntropy(context, self.ledger, lambda: self.needed)
 
@@ -79,10 +79,10 @@ class Region:
 
 @virtually
 async def test_all_partitions_are_repaired_with_each_peer_once_per_interval():
-    """The first time after a part of the interval, so that not all nodes begin at once."""
+    """The first round starts partway into the interval, so that nodes do not all start at once."""
     region = Region()
     ids = await region.fill(200)
-    # Nobody waits for anything, and that need not be looked up for each peer.
+    # With no priority repair pending, the service must not look for one per peer.
     with patch.object(region.ledger, "next_priority_batch", None):
         await region.run(0.4 * INTERVAL_S)
     assert region.wire.sent == []
@@ -118,7 +118,7 @@ async def test_manual_repair_starts_at_once_and_reports_progress():
 
 @virtually
 async def test_manual_repair_started_mid_round_covers_all_partitions():
-    """Regression: it ended with those that were being compared."""
+    """Regression: the repair ended after the partitions that were already in progress."""
     region = Region()
     region.service.repair_now()
     comparing = asyncio.ensure_future(region.service.run_once())
@@ -156,7 +156,7 @@ async def test_unresponsive_peer_is_retried_with_growing_backoff():
     await region.run(4.0)
     lost_s = [at_s for event, at_s in region.events if event == "antientropy.postponed"]
     assert [round(later - at_s) for at_s, later in pairwise(lost_s)] == [1, 1, 2]
-    # An operator who has brought it back does not wait.
+    # An operator who has brought the peer back should not have to wait.
     region.wire.fates = {}
     job = region.service.repair_now()
     for _ in range(2 * PARTITIONS):
@@ -188,14 +188,14 @@ async def test_peers_are_repaired_in_turn_and_a_down_peer_does_not_block_the_oth
 
 @virtually
 async def test_throttled_round_resumes_where_it_stopped():
-    """Each partition is compared to its end, and then counts for whoever waits."""
+    """Each partition is repaired completely, and then recorded in the repair ledger."""
     region = Region(rate_bytes_per_s=20_000)
     ids = await region.fill(200)
     job = region.service.repair_now()
     while job.state is JobState.RUNNING:
         await region.run(0.1)
     took_s = region.clock.monotonic_s() - region.began_s
-    # A burst and one batch may come on top.
+    # The limit may be exceeded by one burst and one batch.
     assert region.service.totals.size_bytes <= 20_000 * (took_s + BURST_DURATION_S) + 128 * 130
     for node in (A2, A3):
         assert all(region.nodes[node].stored(one) is not None for one in ids)
@@ -206,7 +206,7 @@ async def test_throttled_round_resumes_where_it_stopped():
 
 @virtually
 async def test_repair_makes_progress_under_a_tiny_bandwidth_limit():
-    """Regression: to ask which partitions differ took all of it, each time."""
+    """Regression: asking which partitions differ used up the entire budget every time."""
     region = Region(rate_bytes_per_s=1024)
     await region.fill(40)
     job = region.service.repair_now()
@@ -216,7 +216,7 @@ async def test_repair_makes_progress_under_a_tiny_bandwidth_limit():
 
 @virtually
 async def test_requested_partitions_are_repaired_ahead_of_schedule():
-    """A peer that can't compare it yet is asked now and then."""
+    """A peer whose replica is still fenced is retried periodically."""
     region = Region()
     region.nodes[A2].replica.set_fenced(5, True)
     for peer in (A2, A3):
@@ -246,7 +246,7 @@ async def test_requested_repairs_continue_as_soon_as_the_bandwidth_limit_allows(
 
 @virtually
 async def test_fenced_partition_is_rebuilt_from_all_peers_before_scheduled_repairs():
-    """If two owners are untrusted, it is enough that each has asked the other one."""
+    """If two replicas are fenced, it is enough that each has queried the other."""
     region = Region()
     await region.fill(3)
     region.ledger.fence([PartitionId(one) for one in (7, 30)])
@@ -301,7 +301,7 @@ async def test_repair_rounds_adapt_to_layout_changes():
 
 @virtually
 async def test_peers_in_a_region_declared_gone_do_not_block_a_repair():
-    """Nobody may talk with them."""
+    """No node may communicate with such peers."""
     region = Region()
     region.rings.region_of[A3] = "b"
     region.wire.fates = {A3: Fate.DOWN}
@@ -316,7 +316,10 @@ async def test_peers_in_a_region_declared_gone_do_not_block_a_repair():
 
 @virtually
 async def test_repair_round_is_not_complete_while_a_partition_still_differs():
-    """It is tried some times, as records may have been written meanwhile; the next round may be."""
+    """The partition is retried a few times, because concurrent writes can cause differences.
+
+    The next round may still complete.
+    """
     region = Region()
     ids = await region.fill(3)
     await region.service.run_once()
@@ -349,7 +352,7 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
 @pytest.mark.parametrize("again", [True, False])
 @virtually
 async def test_interrupted_round_restarts_from_the_beginning(again):
-    """Because the peer was lost, with a unit under way; or because an operator wants all."""
+    """A round is interrupted when the peer is lost or an operator requests a full repair."""
     region = Region()
     region.service.repair_now()
     if again:

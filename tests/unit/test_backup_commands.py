@@ -1,4 +1,4 @@
-"""What is said of a backup that lacks something, and that an export can be loaded."""
+"""Backup commands report incomplete backups, and exports can be loaded again."""
 
 import errno
 import json
@@ -113,7 +113,7 @@ def test_invalid_export_line_is_rejected_with_file_and_line_number(place, text):
 
 
 def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
-    """Wherever the host is."""
+    """The host's time zone must not matter."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "XYZ-9")
         time.tzset()
@@ -133,7 +133,7 @@ UNREAD = {"b1": "it does not answer", "b2": "No route to host"}
 
 
 def backup_with(tmp_path, *lines, access=(), **doubts):
-    """A backup whose last run could not read something."""
+    """Create a backup whose last run could not read all data."""
     directory = write_backup(tmp_path / "backup", lines)
     found = read_manifest(Directory(directory))
     layers = [replace(one, **doubts) for one in found.layers]
@@ -143,7 +143,7 @@ def backup_with(tmp_path, *lines, access=(), **doubts):
 
 @pytest.fixture
 def brought(monkeypatch):
-    """A secure cluster that takes everything, and what it was told of tokens and tenants."""
+    """Fake a secure cluster that accepts a restore, and return the access entries sent to it."""
     told = []
 
     def first_answer(nodes, ask):
@@ -160,7 +160,7 @@ def brought(monkeypatch):
 
 
 def test_commands_exit_with_an_error_if_the_backup_is_incomplete(tmp_path, capsys, brought):
-    """Regression: a region was cut off, and both commands said that all was there."""
+    """Regression: both commands reported a complete backup although a region was unreachable."""
     backup = str(backup_with(tmp_path, unread=UNREAD, doubtful=[3, 4]))
     for command in (("backup", "verify"), ("restore",)):
         out, err = stele(capsys, *command, backup, exit_code=1)
@@ -219,7 +219,7 @@ def test_restore_warns_that_an_old_backup_has_no_revocations(tmp_path, capsys, b
 def test_restore_sends_documents_even_if_nodes_reject_revocations(
     tmp_path, capsys, brought, monkeypatch, refusal
 ):
-    """Those of an older release answer 404. The exit code says that something is missing."""
+    """Nodes of an older release return 404. The exit code reports the incomplete restore."""
     answer = restore.first_response
 
     def first_answer(nodes, ask):
@@ -242,7 +242,7 @@ def test_write_error_names_the_file_and_the_fix(tmp_path, filename):
 
 
 def test_systemd_unit_writes_a_world_readable_backup_age_metric(tmp_path):
-    """Regression: the unit's user could not write there, and nobody else read what it wrote."""
+    """Regression: the unit's user could not write the file, and other users could not read it."""
     unit = (ROOT / "deploy/backup/stele-backup.service").read_text()
     (line,) = [line for line in unit.splitlines() if line.startswith("ExecStartPost=")]
     prefix, _, script = line.removeprefix("ExecStartPost=").partition("/bin/sh -c ")

@@ -1,4 +1,4 @@
-"""What is written layer by layer is read back as the newest state of each document."""
+"""The backup format: reading all layers yields the newest state of each document."""
 
 import os
 import re
@@ -78,7 +78,7 @@ def add_layer(directory, manifest, found, places=None):
 def page_reader():
     page = Path(backup.__file__).with_name("FORMAT.md").read_text()
     (code,) = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
-    if sys.version_info >= (3, 14):  # as it says itself
+    if sys.version_info >= (3, 14):  # as the page instructs
         code = code.replace("from backports import zstd", "from compression import zstd")
     names = {}
     exec(code, names)
@@ -90,7 +90,7 @@ def page_reader():
     st.lists(st.lists(lines, max_size=12), min_size=1, max_size=4), st.sampled_from([1, 60, 9999])
 )
 def test_latest_backup_line_for_a_document_wins(layers, size):
-    """However the lines were divided into frames and parts, also for the code on the page."""
+    """This holds for any split into frames and parts, and for the sample reader in the docs."""
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
         patch.setattr(writing, "_FRAME_BYTES", size)
@@ -152,7 +152,7 @@ def sized(size, number):
 
 @pytest.mark.parametrize("doubt", [{"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
 def test_merging_layers_keeps_the_time_of_the_last_complete_backup(doubt):
-    """Regression: after 128 runs with a region cut off, nothing was sure any more."""
+    """Regression: after 128 runs with a region unreachable, that time was lost."""
     layers = [sized(1, number) for number in range(1, LAYERS_MAX)]
     for number in range(LAYERS_MAX, 20 * LAYERS_MAX):
         layers.append(replace(sized(1, number), **doubt))
@@ -260,7 +260,7 @@ def test_empty_index_encodes_as_four_zero_bytes():
 def test_deletion_journal_from_an_older_release_applies_until_the_next_complete_backup(
     tmp_path, doubt
 ):
-    """It has deletions that nobody may have told the runs since."""
+    """The journal may hold deletes that the incomplete runs since then have missed."""
     manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "a secret", 1)])
     manifest = add_layer(tmp_path, manifest, [Line(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)])
     whole, journal = manifest.layers

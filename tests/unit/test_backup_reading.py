@@ -1,4 +1,4 @@
-"""How a backup asks nodes, what they answer, and their records as lines."""
+"""How a backup queries nodes, how they respond, and how records become backup lines."""
 
 import asyncio
 import hashlib
@@ -57,7 +57,7 @@ REQUEST_MS = 1_000
 
 
 class Cluster:
-    """Three owners of a partition, and two of another. The first one is asked."""
+    """Three replicas of one partition and two of another. Queries go to the first node."""
 
     def __init__(self):
         clock, rings = LoopClock(), rings_with({"a": [(A1, A2, A3), (A1, A2)]})
@@ -85,7 +85,7 @@ class Cluster:
         assert kept == [True]
 
     async def hinted(self):
-        """All that the node says it keeps for others in the first partition."""
+        """Return all hints that the node lists for the first partition."""
         question, rows = HintedWritesRequest(0), []
         for _ in range(100):
             answer = await self.reading.query(question)
@@ -122,7 +122,7 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
             PageRequest(rows.remaining_ranges, rows.after),
         )
     assert found == DOCUMENTS[:-1]
-    # To look into an empty place costs something as well.
+    # Empty ranges count towards the page limit too.
     answer = await cluster.reading.query(
         PageRequest([TreeRange(0, LASTING, 9 + n) for n in range(300)])
     )
@@ -172,7 +172,7 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
 @pytest.mark.parametrize("spare_ms", [0, 1])
 @virtually
 async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
-    """The deletion may have been under way while the backup was taken, on a clock that is ahead."""
+    """The delete may have been in flight during the backup, and dated by a clock that is ahead."""
     cluster = Cluster()
     for owner in cluster.owners.values():
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=5_000))
@@ -188,7 +188,7 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
 )
 @virtually
 async def test_document_is_absent_only_if_a_majority_lacks_it(silent, is_sure, absent):
-    """One that does not answer or doubts its own disk may have it."""
+    """A replica that is unresponsive or fenced may still have the document."""
     cluster = Cluster()
     cluster.wire.fates = dict.fromkeys(silent, Fate.DOWN)
     if not is_sure:
@@ -341,7 +341,7 @@ def answer(body):
 
 
 def take_request(connection):
-    """Read a whole request: what is left unread when a connection is closed resets it."""
+    """Read a complete request, because closing a connection with unread data resets it."""
     with connection.makefile("rb") as stream:
         headers = http.client.parse_headers(stream) if stream.readline() else {}
         stream.read(int(headers.get("Content-Length", 0)))
@@ -349,9 +349,9 @@ def take_request(connection):
 
 @pytest.fixture
 def a1():
-    """A cluster of one node, and what that answers over each connection, one after the other.
+    """A one-node cluster with scripted responses for each successive connection.
 
-    It closes each connection after its last answer, unless that was empty.
+    The node closes each connection after its last response, unless that response is empty.
     """
     script = []
     kept = []
@@ -381,7 +381,7 @@ def a1():
 
 
 async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
-    """Regression: a backup said "TimeoutError" of it."""
+    """Regression: the backup's error message was just "TimeoutError"."""
     monkeypatch.setattr(asking, "_TIMEOUT_S", 0.1)
     settings, connections = a1
     connections += [[answer(ABOUT)], [b""]]
@@ -393,7 +393,7 @@ async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
 
 
 async def test_reconnects_after_the_node_closes_an_idle_connection(a1):
-    """Servers close what is idle for long, and a backup may rest between two questions."""
+    """Servers close idle connections, and a backup may pause between two requests."""
     settings, connections = a1
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]
     with Nodes(settings) as nodes:

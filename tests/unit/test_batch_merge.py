@@ -1,4 +1,4 @@
-"""A replica that gets records in batches, and one on a disk that is damaged or nearly full."""
+"""Batch merges on a replica, and replicas whose disk is corrupt or nearly full."""
 
 from unittest.mock import patch
 
@@ -23,15 +23,15 @@ from tests.support.records import records
 from tests.support.replicas import memory_engine, new_replica
 
 PARTITIONS = 2
-#: In partition 0, which is owned, and one in partition 1, which is not.
+#: Ids in partition 0, which this node owns, and one id in partition 1, which it does not.
 MINTED = [uuid7(5 + number, bytes(9) + bytes([number])) for number in range(4)]
 KEYED = bytes(16)
 FOREIGN = uuid7(5, bytes(8) + b"\xff\xff")
 
 LASTING = Record(Create(b"x", 1, 0, bytes(32)))
-#: Newer than all that was purged, and a deletion that may have been.
+#: Newer than all purged records.
 NEW = MINTED[0], Record(Create(b"x", 10**12, 0, bytes(32))), None
-#: Two of them end in the same bucket.
+#: Two of these records expire in the same bucket.
 WITH_TTL = [
     (document_id, Record(Create(b"x", 10**12, ends_ms, bytes(32))), None)
     for document_id, ends_ms in zip(MINTED, (10**13, 10**13, 10**14, 1), strict=True)
@@ -41,7 +41,7 @@ DELETION = MINTED[0], Record(tombstone=Tombstone(2, 3)), None
 batches = st.lists(
     st.tuples(st.sampled_from([*MINTED, KEYED, FOREIGN]), records, st.none()), max_size=5
 )
-#: Some records were damaged on the way, or belong to other ids.
+#: Some records were corrupted in transit, or belong to other ids.
 damaged = st.lists(
     st.tuples(st.sampled_from(MINTED), records, st.none() | st.integers(0, 90)),
     min_size=1,
@@ -68,7 +68,7 @@ class Merged:
         self.answers = []
 
     def rows(self):
-        """All but the log of leaves, which also tells of those that changed there and back."""
+        """Return all rows except the leaf change log, which also lists reverted changes."""
         rows = {key: one for key, one in self.disk.values.items() if key[:1] != LEAF_CHANGES_PREFIX}
         return rows, self.replica.records.forest.total
 
@@ -123,13 +123,13 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
         whole.loop.run_all()
         single.loop.run_all()
         assert len(whole.answers) == 1
-        # New records go first, and then the others find them.
+        # A batch merges new records first, so results may differ if an id is repeated.
         if len(dict(pairs)) == len(pairs):
             assert whole.answers == single.answers
         assert whole.rows() == single.rows()
 
 
-#: As where the native core was not built.
+#: Used when the native core is not built.
 test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
     stored, core=None, Presence=presence._Presence
 )(
@@ -142,7 +142,7 @@ test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
 @needs_core
 @pytest.mark.parametrize("is_sound", [False, True])
 def test_native_merge_handles_only_new_local_records_without_a_ttl(is_sound):
-    """As nearly all creates are, which would take much longer otherwise."""
+    """This covers nearly all creates, which would otherwise be much slower."""
     new, late, ending, damaged = MINTED
     pairs = [
         (document_id, encode(document_id, Record(Create(b"x", created_ms, ends_ms, bytes(32)))))
@@ -160,7 +160,7 @@ def test_native_merge_handles_only_new_local_records_without_a_ttl(is_sound):
 
 @needs_core
 def test_simple_deletes_and_ttl_creates_take_the_fast_path():
-    """It takes a third of the time."""
+    """The fast path takes a third of the time."""
     merged = Merged(CONDITIONS[0])
     with patch.object(merged.replica, "merge_verified", None):
         for document_id, record, _ in (NEW, DELETION, *WITH_TTL[1:3]):
@@ -175,7 +175,7 @@ LATER = 10**15
 DELETED = Record(tombstone=Tombstone(2, LATER))
 EXPIRING = Record(Create(b"x", 1, LATER, b"c" * 32))
 STATES = st.sampled_from([LIVE, EXPIRING, DELETED])
-#: Not of UUID version 7: whether one is absent is known from the index of stored ids alone.
+#: These ids are not UUIDv7, so only the index of stored ids can show that one is absent.
 IDS = [b"%016d" % number for number in range(12)]
 
 
@@ -208,7 +208,7 @@ class Life:
 @given(stored=st.sets(st.sampled_from(IDS)), damaged=st.sets(st.sampled_from(IDS)))
 @settings(deadline=None)
 def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged):
-    """The index of stored ids answers without the disk, so it must know what it has not seen."""
+    """The in-memory index of stored ids must track the blocks that it could not read."""
     life = Life()
     for document_id in sorted(stored):
         life.join(document_id, LIVE)
@@ -227,18 +227,18 @@ def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged)
 
 
 def test_replica_low_on_disk_space_rejects_new_documents_but_accepts_deletes():
-    """Whoever coordinates: its own clients get 507, those of others must not fill it either."""
+    """Its own clients get 507, and writes from other coordinators must not fill the disk either."""
     life = Life()
     life.join(IDS[0], LIVE)
     life.replica.disk_low = True
     with pytest.raises(DiskLow):
         life.join(IDS[1], LIVE)
     assert life.fetch(IDS[1]) is FetchResult.ABSENT
-    life.join(IDS[0], LIVE)  # it has it already
+    life.join(IDS[0], LIVE)  # already stored
     for document_id in IDS[:2]:
         life.join(document_id, DELETED)
         assert life.fetch(document_id) is FetchResult.FOUND
-    life.join(IDS[2], LIVE, vouched=True)  # it lacks what the co-owners have
+    life.join(IDS[2], LIVE, vouched=True)  # a repair from another replica
     assert life.fetch(IDS[2]) is FetchResult.FOUND
     life.replica.disk_low = False
     life.join(IDS[3], LIVE)
@@ -247,7 +247,7 @@ def test_replica_low_on_disk_space_rejects_new_documents_but_accepts_deletes():
 @given(was=STATES)
 @settings(deadline=None)
 def test_corrupt_expired_record_is_removed_using_the_expiry_index(was):
-    """Its own bytes can not, and once the others have purged theirs nobody has a sound copy."""
+    """The record's own expiry time is unreadable, and after a purge no peer has an intact copy."""
     life = Life()
     life.join(IDS[0], was)
     life.damage(IDS[0])
@@ -265,7 +265,7 @@ def test_corrupt_expired_record_is_removed_using_the_expiry_index(was):
 @given(was=STATES, becomes=STATES, others=st.lists(STATES, max_size=3))
 @settings(deadline=None)
 def test_counts_and_expiry_index_stay_correct_after_corruption(was, becomes, others):
-    """A count that has lost one can fall below zero: that is no number to store."""
+    """A count that missed a record can drop below zero, and a negative count cannot be stored."""
     life = Life()
     records = dict(zip(IDS[1:], others, strict=False))
     for document_id, record in records.items():

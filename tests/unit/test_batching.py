@@ -1,4 +1,4 @@
-"""Items that arrive together are one write, and each caller gets its own result."""
+"""Items that arrive together share one write, and each caller gets its own result."""
 
 import asyncio
 from functools import partial
@@ -78,7 +78,7 @@ async def test_writes_are_batched_only_if_their_callback_options_and_timeout_mat
 
 @virtually
 async def test_records_whose_options_differ_in_any_field_do_not_share_a_write():
-    """A strict write in a sloppy batch would be acknowledged on the strength of a hint."""
+    """A strict write in a sloppy batch could be acknowledged although only a hint was stored."""
     writes = Writes()
     others = [replace(ONE, **{name: int(not value)}) for name, value in asdict(ONE).items()]
     await asyncio.gather(*(writes.add(f"a{at}", kind) for at, kind in enumerate([ONE, *others])))

@@ -1,4 +1,4 @@
-"""How much clients may have of a process: memory, connections, open files."""
+"""Limits on the resources that clients may use: memory, connections and open files."""
 
 import subprocess
 import sys
@@ -33,7 +33,7 @@ MIB = 1024 * 1024
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 12)), max_size=40))
 def test_total_client_memory_never_exceeds_the_limit(steps):
-    """Whoever is refused keeps what it had, and all of it can be given back."""
+    """A rejected client keeps its earlier reservation, and all memory can be released."""
     capacity = Capacity(HttpSettings(memory_bytes_max=20), lambda: 0.0)
     holdings = [MemoryReservation(capacity) for _ in range(4)]
     for client, size in steps:
@@ -90,7 +90,7 @@ def test_low_memory_is_reported_until_it_clears():
     ],
 )
 def test_memory_monitor_uses_the_tightest_cgroup_limit(tmp_path, line, folder, limit, stat):
-    """A group's own, or one above it; in a container the path may not be there."""
+    """The limit may be set on a parent cgroup. In a container the cgroup's path may not exist."""
     proc, groups = tmp_path / "proc", tmp_path / "groups"
     (proc / "self").mkdir(parents=True)
     (proc / "meminfo").write_text(f"MemTotal: 9 kB\nMemAvailable:   {900 * 1024} kB\n")
@@ -122,9 +122,9 @@ def wanting(connections):
 def test_connection_limit_is_lowered_to_fit_the_file_limit_with_correct_ulimit_advice(
     limit, wanted, tables
 ):
-    """Whoever types the number from the message must not meet the message again.
+    """Applying the suggested ulimit must make the message go away.
 
-    Clients are refused with files that nobody else needs.
+    Rejecting excess clients uses only file descriptors that nothing else needs.
     """
     told = LogCapture()
     log = structlog.wrap_logger(None, processors=[told])
@@ -151,7 +151,7 @@ def test_connection_limit_is_lowered_to_fit_the_file_limit_with_correct_ulimit_a
 
 
 def test_default_settings_fit_the_default_file_limit():
-    """1,024 clients, and as many to refuse, with the hard limit that Linux has by itself."""
+    """Linux's default hard limit must allow 1,024 clients and as many rejected connections."""
     assert (
         connections_within_file_limit(4096, len(PLAN.node), tables=True)
         > HttpSettings().connections_max
@@ -160,7 +160,7 @@ def test_default_settings_fit_the_default_file_limit():
 
 
 def test_soft_file_limit_is_raised_to_the_hard_limit():
-    """In a process of its own: nobody could lower it again for the other tests."""
+    """Runs in a subprocess, so that the changed limit does not affect other tests."""
     program = (
         "import resource; from kvnode.capacity.limits import raise_file_limit;"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (100, 900)); print(raise_file_limit());"

@@ -1,4 +1,4 @@
-"""The certificates of a secure cluster, the files that hold them, and what TLS makes of them."""
+"""The certificates of a secure cluster, their files, and TLS handshakes with them."""
 
 import os
 import re
@@ -75,7 +75,7 @@ def test_certificate_without_a_stele_uri_has_no_subject():
 
 
 def test_each_side_sees_the_subject_of_the_peer_certificate():
-    """Operators may show it: a browser has a token instead."""
+    """A client certificate is optional on the operations port, because browsers use tokens."""
     accepted, dialled = shake(contexts("a1").rpc_server_context, contexts("a2").rpc_client_context)
     assert subject_of(accepted.getpeercert()) == Subject("node", CLUSTER, "a2")
     assert subject_of(dialled.getpeercert()) == Subject("node", CLUSTER, "a1")
@@ -102,7 +102,7 @@ def test_expired_certificate_can_be_renewed():
     [
         (0o600, 1000, 1000, False),
         (0o640, 1000, 1000, True),
-        # Kubernetes for a pod with a group of its own, Docker, Podman.
+        # Modes and owners as set by Kubernetes (for a pod with its own group), Docker and Podman.
         (0o440, 0, 2000, False),
         (0o444, 0, 0, False),
         (0o644, 0, 0, True),
@@ -131,7 +131,7 @@ def test_client_can_verify_a_node_by_its_address_alone():
 
 
 def test_renewal_with_an_unusable_key_changes_nothing():
-    """Nor is anybody asked for its password: the process would stand still until it is typed."""
+    """An encrypted key must not trigger a password prompt, which would block the process."""
     shows = NodeContexts(OURS, A1)
     before = shows.rpc_client_context
     with pytest.raises(ssl.SSLError):
@@ -184,7 +184,7 @@ def test_non_loopback_address_requires_tls_or_the_insecure_setting(tmp_path, set
 
 
 def test_secrets_never_appear_in_reprs_or_errors(tmp_path, settings):
-    """Neither by the text of a value, nor by a line of a file that somebody has damaged."""
+    """This covers the text of any value, and lines quoted from a corrupt file."""
     for value in (TRUST, authority(), A1):
         assert "BEGIN" not in f"{value!r} {value}"
         assert SECRET not in f"{value!r} {value}"

@@ -1,6 +1,6 @@
-"""The judge finds what must not be, once it is planted in the history of a sound cluster.
+"""The history checker detects violations that are planted in a healthy cluster's history.
 
-That it blames nobody without a cause is seen in all other simulations.
+All other simulations show that it reports no false positives.
 """
 
 from contextlib import suppress
@@ -22,7 +22,7 @@ CREATE, READ, DELETE = Kind.CREATE, Kind.READ, Kind.DELETE
 
 @pytest.fixture(scope="module")
 def cluster():
-    """Documents that one or two replicas have, each read once; one was deleted before."""
+    """Create documents at W=1 and W=2, delete one of them, and read each once."""
 
     async def use(cluster):
         for content, write in (("of one", 1), ("of two", 2), ("deleted", 2)):
@@ -39,14 +39,14 @@ def cluster():
 
 
 class Told:
-    """What clients were told, which a test changes, and what is known besides."""
+    """The clients' history, which a test modifies, and the simulation's ground truth."""
 
     def __init__(self, cluster, patch):
         self.history = [copy(one) for one in cluster.history]
         self.known, self.now_s = cluster.watch, cluster.loop.time()
-        # The simulation also knows that a replica had what it denies, which is another finding.
+        # Hide which replicas held the document, or the checker would report a second violation.
         patch.setattr(self.known, "holders_during", lambda *_: [])
-        # The clocks were right, so a few milliseconds tell what came before a purge.
+        # The clocks were exact, so a few milliseconds are enough to order events around a purge.
         patch.setattr(self.known, "bounds", replace(self.known.bounds, clock_error_s=0))
 
     def of(self, content):
@@ -58,7 +58,7 @@ class Told:
         return {one.invariant for one in judge(self.history, self.known)}
 
     def broken_if_left(self, content, *records):
-        """The same, if in the end the owners of a document have these records of it."""
+        """Return the violated invariants if the document's replicas end up with these records."""
         its = self.of(content).values()
         found = judge_converged(its, lambda _: records, self.known, self.now_s)
         return {one.invariant for one in found}
@@ -74,7 +74,7 @@ def found(create, answered):
 
 
 def test_detects_a_document_missing_from_one_replica(told, monkeypatch):
-    """Once healed, each has everything, but what a strike has destroyed."""
+    """After healing, every replica has every document, unless a fault destroyed all copies."""
     whole = Record(told.of("of one")[READ].answer.create)
     assert told.broken_if_left("of one", whole, whole, whole) == set()
     assert told.broken_if_left("of one", whole, None, whole) == {"I1"}
@@ -83,7 +83,7 @@ def test_detects_a_document_missing_from_one_replica(told, monkeypatch):
 
 
 def test_detects_a_replica_that_lacks_an_unpurged_tombstone(told, monkeypatch):
-    """One that has it alive would bring it back to the others."""
+    """A replica that still has the live document would resurrect it on the others."""
     its = told.of("deleted")
     alive = Record(its[CREATE].answer.create)
     deleted = Record(alive.create, Tombstone(1, 2))
@@ -95,7 +95,7 @@ def test_detects_a_replica_that_lacks_an_unpurged_tombstone(told, monkeypatch):
 
 
 def test_detects_a_read_that_misses_a_quorum_write(told, monkeypatch):
-    """W + R > N; and after healing it is on all disks, whoever says that it is absent."""
+    """W + R > N guarantees the read. After healing, every replica must have the document."""
     read = told.of("of one")[READ]
     read.answer = DocumentNotFound(acked=2, required=2)
     assert told.broken() == set()
@@ -107,9 +107,9 @@ def test_detects_a_read_that_misses_a_quorum_write(told, monkeypatch):
 
 
 def test_detects_a_read_that_resurrects_a_deleted_document(told, monkeypatch):
-    """Strictly during the run, and at any level once it has begun to be purged.
+    """This applies to quorum reads, and to reads at any level once the purge has started.
 
-    But what a stuck create begins after the purge is another life of its key.
+    A timed-out create that takes effect after the purge is a legitimate reuse of the key.
     """
     its = told.of("deleted")
     create, read = its[CREATE].answer.create, its[READ]
@@ -140,7 +140,7 @@ def test_detects_key_reuse_before_the_purge(told, monkeypatch):
 
 
 def test_session_may_see_a_key_reused_only_after_the_tombstone_retention_period(told):
-    """Within the retention no purge can have come between: the later create is the older state."""
+    """No purge can happen within the retention period, so the later create is a stale state."""
     first = told.of("of two")[READ]
     second = copy(first)
     told.history.append(second)
@@ -155,7 +155,7 @@ def test_session_may_see_a_key_reused_only_after_the_tombstone_retention_period(
 
 
 def test_detects_two_acknowledged_quorum_creates_that_conflict_on_a_key(told):
-    """Both were acknowledged, and one of the clients holds what is not stored."""
+    """One of the two clients was told that content is stored when it is not."""
     second = copy(told.of("of two")[CREATE])
     second.content = "another"
     told.history.append(second)
@@ -169,7 +169,7 @@ def test_detects_a_read_with_wrong_content(told):
 
 
 def test_detects_a_rejected_write_that_took_effect(told):
-    """A client that was told "nothing was written" writes again, and has two."""
+    """A client that is told "nothing was written" retries, and would create a duplicate."""
     create = told.of("of two")[CREATE]
     create.answer = Unavailable("too few")
     assert told.broken() == {"I12"}
@@ -178,7 +178,7 @@ def test_detects_a_rejected_write_that_took_effect(told):
 
 
 def test_detects_a_missing_response_from_a_healthy_node(told):
-    """Whatever befalls the others, an answer comes by the deadline."""
+    """A healthy node must respond by the deadline, whatever happens to other nodes."""
     read = told.of("of two")[READ]
     read.answer = NoAnswer("nothing")
     assert told.broken() == {"I27"}
@@ -188,9 +188,9 @@ def test_detects_a_missing_response_from_a_healthy_node(told):
 
 @pytest.mark.parametrize("via", ["a1", "b1"])
 def test_invariants_are_relaxed_for_a_region_declared_gone(told, via, monkeypatch):
-    """Its machines serve what others have purged until they hear of it.
+    """Its nodes may serve purged documents until they learn that the region was declared gone.
 
-    A quorum in each region is none in this one.
+    A write at a quorum in each region does not include that region.
     """
     known, its, kept = told.known, told.of("deleted"), told.of("of two")
     monkeypatch.setattr(known, "bounds", replace(known.bounds, region_of={"a1": "a", "b1": "b"}))

@@ -1,4 +1,4 @@
-"""Which partitions a node believes, by who has answered its check-ins, beside a model of leases."""
+"""Check-ins with peers decide which partitions a node serves. Checked against a lease model."""
 
 from math import inf
 from random import Random
@@ -27,7 +27,7 @@ OWNERS = {
 }
 PARTITIONS = 4
 LEASE_S, GRACE_S = 100.0, 7.0
-#: The owners of this region that share a partition with a1.
+#: The nodes of this region that share a partition with a1.
 LENDERS = {one for owners in OWNERS["a"] if A1 in owners for one in owners if one != A1}
 LOST = Lost("timeout", "no answer in time", sent=True)
 OWN = Incarnation(3, b"the 3rd.")
@@ -91,7 +91,7 @@ def _rings(owners):
 
 
 class Model:
-    """Leases by the rules, from what a test has done."""
+    """A reference model that derives the expected leases from the test's actions."""
 
     def __init__(self, node):
         self.node = node
@@ -101,7 +101,7 @@ class Model:
         self.until_s = {0: -inf, 1: -inf, 2: inf}
 
     def grant(self, partition):
-        """A first lease waits for each that may know better; others are renewed."""
+        """Renew a lease, or grant a first one once all relevant peers have responded."""
         now_s, up = self.node.clock.now_s, self.node.up
         others = [one for one in OWNERS["a"][partition] if one != A1]
         if self.until_s[partition] <= now_s:
@@ -224,7 +224,7 @@ def test_node_fences_itself_if_a_peer_remembers_a_start_that_its_disk_does_not(i
 
 
 def test_partition_is_fenced_if_peers_purged_it_without_this_node():
-    """It is told once; and what can't be an answer changes nothing."""
+    """The fencing is logged once, and malformed responses change nothing."""
     node = Node()
     node.up.add(A2)
     remembered = [["x", b""], [1, "8 chars!"], [1 << 64, bytes(8)]]
@@ -246,7 +246,7 @@ def test_partition_is_fenced_if_peers_purged_it_without_this_node():
 
 
 async def test_node_gets_no_lease_until_it_has_checked_in_with_every_live_replica():
-    """Others say that b1 is there, and it may know of a later incarnation."""
+    """Peers report b1 as up, and b1 may know of a later incarnation of this node."""
     node = Node()
     node.up |= {A2, A3, B1}
     for peer in (A2, A3):
@@ -304,7 +304,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
 def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, kept_s):
-    """Whoever heard it within the time for which tombstones are kept does not purge without it."""
+    """A peer does not purge without a node that it heard from within the tombstone retention."""
     end_s = lease_expiry_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:
         return
@@ -317,7 +317,7 @@ def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, k
 
 @given(heard_s=st.lists(times, max_size=8))
 def test_lease_lasts_as_long_as_is_safe(heard_s):
-    """It is no shorter than need be: one owner less that minds it, and there is a majority."""
+    """If the lease were any longer, the peers that no longer wait for it could form a majority."""
     end_s = lease_expiry_s(heard_s, 10.0)
     if end_s in (inf, -inf):
         return
@@ -329,5 +329,5 @@ def test_lease_lasts_as_long_as_is_safe(heard_s):
     ("heard_s", "end_s"), [([], inf), ([None], -inf), ([None] * 5, -inf), ([7.0], inf)]
 )
 def test_lease_end_depends_on_which_peers_have_responded(heard_s, end_s):
-    """An owner without others needs none, and of two neither purges without the other."""
+    """A sole replica needs no lease, and of two replicas neither purges without the other."""
     assert lease_expiry_s(heard_s, 10.0) == end_s

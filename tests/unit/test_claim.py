@@ -1,4 +1,4 @@
-"""Claim against oracles that know nothing of how it works."""
+"""Partition placement (``claim``), checked against independent oracles."""
 
 from collections import Counter
 from itertools import combinations
@@ -15,7 +15,7 @@ weights = st.sampled_from([0.5, 1.0, 1.0, 2.0, 3.0])
 
 @st.composite
 def candidates_of_a_region(draw, nodes_max=9):
-    """Nodes in up to four zones, several of them on one host now and then."""
+    """Generate nodes in up to four zones, sometimes with several on one host."""
     names = draw(st.permutations([NodeId(f"n{i}") for i in range(nodes_max)]))
     return [
         candidate(node, f"z{draw(st.integers(0, 3))}", f"h{draw(st.integers(0, 2))}", draw(weights))
@@ -25,7 +25,7 @@ def candidates_of_a_region(draw, nodes_max=9):
 
 @st.composite
 def histories(draw):
-    """Candidates and copies, changed some times: each may leave, join, move or change weight."""
+    """Generate successive clusters in which nodes leave, join, move or change weight."""
     return [
         (draw(candidates_of_a_region()), draw(st.integers(1, 5)))
         for _ in range(draw(st.integers(1, 3)))
@@ -37,27 +37,27 @@ def loads_of(owners):
 
 
 def moves(before, after):
-    """Replicas that are where none was."""
+    """Count the replicas that moved to a node that did not have them."""
     return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
 
 
 def crowding(group):
-    """Most nodes of a group on one host, and in one zone."""
+    """Return the largest number of a group's nodes on one host, and in one zone."""
     hosts = Counter((each.zone, each.host) for each in group)
     zones = Counter(each.zone for each in group)
     return max(hosts.values()), max(zones.values())
 
 
 def room_for(candidates, copies):
-    """The least crowding of any group of owners, by trying all: hosts first, then zones."""
+    """Return the lowest possible crowding by brute force, ranking hosts before zones."""
     return min(crowding(group) for group in combinations(candidates, min(copies, len(candidates))))
 
 
 def can_hold_all(candidates, partitions, copies, most):
-    """Whether every replica finds a place while no node holds more than ``most``.
+    """Return whether all replicas can be placed with no node holding more than ``most``.
 
-    The exact condition: each host and each zone takes as much as its nodes may hold, at most
-    its bound in every partition, and all of them together must take everything.
+    The condition is exact: each host and zone takes as much as its nodes may hold, up to its limit
+    per partition, and the total must cover all replicas.
     """
     host_max, zone_max = room_for(candidates, copies)
     by_host, by_zone = Counter[tuple[str, str]](), Counter[str]()
@@ -70,7 +70,7 @@ def can_hold_all(candidates, partitions, copies, most):
 
 
 def fewest_moves(candidates, copies, before, after):
-    """The least that must move for a balance like that of ``after``, by trying everything."""
+    """Return by brute force the fewest moves that reach a balance as good as ``after``."""
     room = room_for(candidates, copies)
     wanted = min(copies, len(candidates))
     groups = [
@@ -92,7 +92,7 @@ def fewest_moves(candidates, copies, before, after):
         reached = following
 
     def imbalance(loads):
-        """The most loaded per weight, then the second most, and so on."""
+        """Return each node's load per unit of weight, highest first."""
         ratios = (load / each.weight for load, each in zip(loads, candidates, strict=True))
         return sorted(ratios, reverse=True)
 
@@ -103,7 +103,7 @@ def fewest_moves(candidates, copies, before, after):
 @settings(max_examples=20)
 @given(histories())
 def test_replicas_are_spread_over_zones_and_hosts(history):
-    """Distinct zones where there are enough, else hosts, else nodes; after any changes."""
+    """After any changes, replicas use distinct zones if possible, else hosts, else nodes."""
     owners = None
     for candidates, copies in history:
         owners = claim(candidates, 16, copies, owners)
@@ -119,7 +119,7 @@ def test_replicas_are_spread_over_zones_and_hosts(history):
 @settings(max_examples=20)
 @given(histories(), st.sampled_from([16, 64]))
 def test_placement_minimises_the_highest_load_relative_to_node_weight(history, partitions):
-    """Most loaded per weight is the optimum under the zones, so within 1.05 where that can be."""
+    """The result is optimal given the zones, so it is within 1.05 of even where possible."""
     owners = None
     for candidates, copies in history:
         owners = claim(candidates, partitions, copies, owners)
@@ -137,7 +137,7 @@ def test_placement_minimises_the_highest_load_relative_to_node_weight(history, p
 
 
 def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
-    """Each node that starts computes this, so it must be quick as well."""
+    """Every node computes the placement at startup, so it must also be fast."""
     calls = Counter[str]()
 
     def counted(method):
@@ -158,7 +158,7 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
 @settings(max_examples=20)
 @given(histories())
 def test_each_node_is_the_first_replica_of_a_fair_share_of_the_partitions(history):
-    """Work that the first owner does is spread like the data, to less than one partition."""
+    """This spreads the first replica's extra work like the data, to within one partition."""
     owners = None
     for candidates, copies in history:
         owners = claim(candidates, 32, copies, owners)
@@ -182,7 +182,7 @@ def test_the_order_of_candidates_does_not_matter(history, random):
 @settings(max_examples=30)
 @given(st.data())
 def test_rebalancing_moves_the_fewest_replicas_possible(data):
-    """Exact, against brute force, for any change at all of nodes, zones, weights and copies."""
+    """Compared with brute force, for any change of nodes, zones, weights and replica count."""
     few_candidates, few_copies = candidates_of_a_region(nodes_max=5), st.integers(1, 3)
     before = claim(data.draw(few_candidates), 4, data.draw(few_copies))
     candidates, copies = data.draw(few_candidates), data.draw(few_copies)

@@ -1,6 +1,6 @@
-"""The client's decisions: whom it asks, what it repeats, when it gives up, and what it remembers.
+"""The client's server selection, retries, deadlines and sessions.
 
-In virtual time, over servers that answer as they are told.
+The tests run in virtual time against scripted servers.
 """
 
 import asyncio
@@ -86,11 +86,11 @@ def found(**headers):
 
 
 class Servers:
-    """A ``Transport`` to servers that answer after a hundredth of a second, as each is told."""
+    """A ``Transport`` to scripted servers that respond after 10 ms."""
 
     def __init__(self, **say):
         self._say = {f"http://{name}": one for name, one in say.items()}
-        #: Each try: when, whom, what, with which headers.
+        #: The time, server, request and headers of each attempt.
         self.tries = []
 
     async def send(self, url, request, headers, timeout_s):
@@ -122,7 +122,7 @@ def in_turn(*answers):
 
 
 def once(first, later):
-    """A server that behaves in one way once, and from then on in another."""
+    """Return a server that behaves one way for the first request and another way afterwards."""
     says = chain([first], repeat(later))
     return lambda request: next(says)(request)  # noqa: PLW0108 (another one each time)
 
@@ -142,7 +142,7 @@ def play(servers, call, client=None, seed=0):
         return loop.run(call(client))
 
 
-# What is repeated.
+# Retries.
 
 
 @pytest.mark.parametrize("code", CATALOGUE)
@@ -173,7 +173,7 @@ def is_bulk(request):
 
 
 class Keeping:
-    """A server that makes a document of each new key, like the real one, and may lose answers."""
+    """A server that, like the real one, creates one document per key. It may lose responses."""
 
     def __init__(self, *lost):
         self._lost = list(lost)
@@ -213,7 +213,7 @@ def test_retrying_a_create_does_not_duplicate_the_document(lost, many, keys):
 
 
 PAGE = {"content-type": "text/html"}
-#: What a server says in turn, options of the client, how a read ends, and after how many tries.
+#: The server's responses, the client's options, the read's result, and the number of attempts.
 ENDS = {
     "what a server refused, and not that the deadline cut the last try short": (
         [problem("unavailable"), silent()], {"deadline_s": 0.2}, Unavailable, 2,
@@ -244,13 +244,13 @@ def test_failed_request_raises_the_most_informative_error_of_its_attempts(said):
     with pytest.raises(error) as caught:
         play(servers, lambda client: client.get(ID), AsyncClient([A], **options))
     assert (type(caught.value), len(servers.tries)) == (error, tries)
-    # The try that was cut short may have been applied.
+    # The interrupted attempt may have been applied.
     assert caught.value.outcome == ("unknown" if "deadline" in said else "not_applied")
     assert ("redirects to https://a;" in str(caught.value)) == ("leads" in said)
     assert ("client_max_body_size in nginx" in str(caught.value)) == ("limit" in said)
 
 
-#: Calls that take any answer; a bulk call gives errors instead of raising one.
+#: Calls that accept any response. A bulk call returns errors instead of raising them.
 CALLS = {
     "create": lambda client: client.create("text"),
     "get": lambda client: client.get(ID),
@@ -302,7 +302,7 @@ def test_write_outcome_stays_unknown_after_later_transient_errors(call, first, l
 
 @pytest.mark.parametrize("call", CALLS)
 def test_write_is_reported_as_not_applied_if_its_retry_is_permanently_rejected(call):
-    """Whoever refuses it has looked, so no earlier try had an effect."""
+    """The server checked the same request and rejected it, so no earlier attempt took effect."""
 
     async def outcomes(client):
         return {one.outcome for one in await ended(client, call)}
@@ -357,7 +357,7 @@ def test_backoff_is_exponential(many, deadline_s, budget, wait_s_max):
         wait_s = min(0.05 * 2 ** (len(times) - 1), wait_s_max)
         if tried_s + wait_s >= deadline_s or left < 1:
             break
-        # Each request of a bulk call earns its share.
+        # Each request of a bulk call adds to the retry budget.
         left = min(left - 1 + 0.1 * many, budget)
         times.append(tried_s + wait_s)
     assert [at_s for at_s, *_ in servers.tries] == pytest.approx(times)
@@ -399,7 +399,7 @@ def test_retry_after_header_is_honoured():
     assert [at_s for at_s, *_ in servers.tries] == pytest.approx([0.0, 3.01])
 
 
-# Whom it asks.
+# Server selection.
 
 
 def test_the_preferred_region_is_used_while_it_responds():
@@ -436,7 +436,7 @@ def test_client_tries_the_next_region_after_a_session_unreachable_error():
 
 
 def test_client_waits_for_a_busy_server_rather_than_retrying_a_dead_one():
-    """Many requests would use up the retries there, and fail."""
+    """Otherwise many requests would use up their retries on the dead server and fail."""
     rests = problem("session-unreachable", retry_after="1")
     servers = Servers(a=always(refusing), b=in_turn(rests, *[found()] * 99))
 
@@ -449,7 +449,7 @@ def test_client_waits_for_a_busy_server_rather_than_retrying_a_dead_one():
 
 
 def test_fails_over_within_the_region_first():
-    """Its neighbours are asked first, whatever it refused."""
+    """Servers in the same region are tried first, whatever the error was."""
     servers = Servers(a=always(problem("unavailable")), b=always(found()), c=always(found()))
     client = AsyncClient({"n": [A, B], "f": ["http://c"]})
     play(servers, lambda client: client.get(ID), client, seed=1)
@@ -514,14 +514,14 @@ def test_server_selection_matches_the_reference_model(events, seed):
 
 
 def test_requests_are_spread_over_all_servers_except_the_slowest():
-    """Otherwise all clients would ask the fastest at the same time."""
+    """Otherwise all clients would send to the fastest server at the same time."""
     endpoints = Endpoints({"": [A, B, "http://c"]}, None, Random(1))
     for latency_s, endpoint in enumerate(endpoints._all_endpoints, 1):
         endpoints.answered(endpoint, latency_s)
     assert {endpoints.choose(0.0)[0].url for _ in range(50)} == {A, B}
 
 
-# What it passes on, and remembers.
+# Sessions and forwarded headers.
 
 
 def test_consistency_and_trace_context_are_sent():
@@ -534,7 +534,7 @@ def test_consistency_and_trace_context_are_sent():
 
 
 def test_session_sends_the_newest_token_that_it_has_for_the_document():
-    """The token of the last answer that said what a document is, also that it is deleted."""
+    """The token comes from the last response that showed the document or its deletion."""
     servers = Servers(
         a=in_turn(
             found(stele_session="one"), found(stele_session="two"),
@@ -564,7 +564,7 @@ def test_session_sends_the_newest_token_that_it_has_for_the_document():
 
 
 def test_concurrent_requests_do_not_overwrite_session_tokens():
-    """A read that ends after a deletion undoes nothing. Of very many, the latest are remembered."""
+    """A read that finishes after a delete must not undo it. Only the newest tokens are kept."""
     session = Session()
     session.note([ID], "created", brought="")
     session.note([ID], "deleted", brought="created")
@@ -578,7 +578,7 @@ def test_concurrent_requests_do_not_overwrite_session_tokens():
 
 
 def test_session_tokens_that_exceed_the_header_limit_are_sent_over_several_requests():
-    """Otherwise none would ever be: no answer replaces what was not sent."""
+    """Otherwise they would never be sent: a response replaces only the tokens of its request."""
     session = Session()
     for number in range(8):
         session.note([ID], f"{number}" * 1800, brought="")
@@ -626,7 +626,7 @@ def test_session_tokens_may_fill_the_header_exactly_to_its_limit(over):
 
 
 def test_a_session_evicts_the_oldest_documents():
-    """The key of one may be the id of another."""
+    """One document's key may equal another document's id."""
     session = Session()
     for number in range(DOCUMENTS_MAX + 1):
         session.note([f"{number}"], f"t{number}", brought="")
@@ -641,7 +641,7 @@ def test_a_session_evicts_the_oldest_documents():
     assert [session.header([one]) for one in ("1", "2", "3")] == ["", "", "t3"]
 
 
-# Many at once.
+# Bulk calls.
 
 
 def bulk(request):
@@ -686,7 +686,7 @@ def test_result_says_whether_a_create_was_an_idempotent_replay(replayed):
 
 
 def test_only_transient_bulk_failures_are_retried():
-    """With the same keys; what is refused for good stays refused. Results find their places."""
+    """Retries use the same keys, and each result keeps the position of its request."""
     refused = {1: "deleted", 2: "write-timeout"}
 
     def server(request):
@@ -710,7 +710,7 @@ def test_only_transient_bulk_failures_are_retried():
 
 
 def test_bulk_requests_in_an_explicit_session_use_smaller_batches():
-    """So what was created by the hundred is read back by the hundred."""
+    """This lets a session read back hundreds of documents that it created in bulk."""
     servers = Servers(a=bulk)
 
     async def calls(client):
@@ -748,11 +748,11 @@ def test_an_exception_of_the_progress_function_reaches_the_caller():
         play(Servers(a=bulk), lambda client: client.get_many([ID], progress=stop))
 
 
-# What a program is told.
+# Results and errors that the caller sees.
 
 
 def test_endpoint_backoff_does_not_overflow():
-    """The pause that grows with each failure has a bound before it is computed."""
+    """The exponential backoff must be capped before it is computed."""
     endpoints = Endpoints({"": [A]}, None, Random(0))
     for _ in range(3000):
         endpoints.failed(endpoints._all_endpoints[0], 0.0)
@@ -778,7 +778,7 @@ def test_a_failed_server_is_logged_once(caplog):
 
 
 def test_document_can_be_serialised_to_json():
-    """As dataclasses do, which web frameworks know."""
+    """Documents are dataclasses, which web frameworks know how to serialise."""
     document = msgspec.json.decode(msgspec.json.encode(DOCUMENT), type=Document)
     assert dataclasses.asdict(document) == msgspec.structs.asdict(document)
     assert json.loads(json.dumps([document], default=msgspec.to_builtins)) == [
@@ -789,7 +789,7 @@ def test_document_can_be_serialised_to_json():
 
 
 def test_session_rejects_stale_responses_even_after_a_large_bulk_request():
-    """A region that lags behind has neither the documents nor their deletion."""
+    """A lagging region has received neither the creates nor the deletes."""
     stale = [{"status": 404, "problem": msgspec.json.decode(problem("not-found").body)}]
     held = msgspec.to_builtins(DOCUMENT)
 

@@ -1,4 +1,4 @@
-"""What callers give the client: text stays text, and a mistake is told at once."""
+"""Client arguments: text is sent unchanged, and invalid arguments fail immediately."""
 
 import asyncio
 import datetime as dt
@@ -84,14 +84,14 @@ class Colour(Enum):
     ],
 )
 def test_non_string_arguments_raise_type_error(transport, name, call, value):
-    """An encoder would, and store a date as a string."""
+    """Otherwise the JSON encoder would convert them, and store a date as a string."""
     with pytest.raises(TypeError, match=f"{name} must be str( or bytes)?, not "):
         transport.run(lambda client: call(client, value))
     assert transport.sent == []
 
 
 class Markup(str):
-    """Such as one that is marked as safe for HTML."""
+    """A str subclass, like those that mark text as safe for HTML."""
 
     __slots__ = ()
 
@@ -104,7 +104,7 @@ class Level(StrEnum):
 
 
 class OlderLevel(str, Enum):  # noqa: UP042 the other way is above
-    """The older way to write it: its str() is not its value."""
+    """An old-style string enum, whose str() is not its value."""
 
     QUORUM = "quorum"
 
@@ -137,7 +137,7 @@ def test_client_accepts_uuid_objects_any_iterable_of_texts_and_an_empty_key(tran
     assert [one.document_ids for one in transport.sent] == [(ID,)] * 3
     transport.run(lambda client: client.create_many(dict.fromkeys(["b", "a", "b"])))
     assert [one["content"] for one in operations_of(transport.sent[-1])] == ["b", "a"]
-    # A new key is made, without which a retry would make a second document.
+    # The client generates a key, so that a retry cannot create a second document.
     transport.run(lambda client: client.create("a", key=""))
     assert len(transport.sent[-1].headers["Idempotency-Key"]) > 2
     transport.run(lambda client: client.create_many([NewDocument("a", key="")]))
@@ -150,7 +150,7 @@ def test_client_accepts_uuid_objects_any_iterable_of_texts_and_an_empty_key(tran
 
 
 def test_malformed_session_token_is_rejected_and_malformed_traceparent_is_dropped(transport):
-    """A token is refused like any that is wrong, and no request fails for its trace."""
+    """The token fails like any invalid token, but tracing must never fail a request."""
     client = AsyncClient(URL)
     with client.session("one,\n two\n") as session:
         assert session.token == "one,two"
@@ -219,7 +219,7 @@ def test_list_of_documents_is_validated_before_any_is_sent(transport, wrong):
 
 
 def test_out_of_range_values_raise_the_same_error_as_on_the_server(transport):
-    """With the exception of the same code; of many, each alone. No other path is ever asked."""
+    """In a bulk call only the invalid items fail. An invalid id must never change the URL path."""
     for document_id in ("..", "_bulk", "", f"{ID}/..", f"{ID}\n", "x" * 99, "%2e%2e"):
         with pytest.raises(InvalidId):
             transport.run(lambda client, one=document_id: client.delete(one))
@@ -237,7 +237,7 @@ def test_out_of_range_values_raise_the_same_error_as_on_the_server(transport):
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=200))
 def test_text_is_sent_unchanged(content):
-    """NUL, line ends, accents in one character or two: nothing is trimmed, mapped or composed."""
+    """NUL, line endings and combining accents are not trimmed, converted or normalised."""
     transport = Unreached()
     transport.run(lambda client: client.create(content))
     transport.run(lambda client: client.create_many([content]))
@@ -274,7 +274,7 @@ def test_text_is_sent_unchanged(content):
     ],
 )
 def test_invalid_client_options_are_rejected(endpoints, options, error, said):
-    """Instead of failing at its first request, after all its retries."""
+    """Otherwise the client would fail only at its first request, after all retries."""
     for kind in (AsyncClient, Client):
         with pytest.raises(error) as caught:
             kind(endpoints, **options)
@@ -283,7 +283,7 @@ def test_invalid_client_options_are_rejected(endpoints, options, error, said):
 
 @pytest.mark.parametrize("url", ["http://me:secret@a/gateway", "http://me:sec@ret@a/gateway"])
 def test_url_passwords_are_redacted(url):
-    """A gateway in front may ask for one, and add a path; errors end in logs."""
+    """A gateway may require a password and a path prefix in the URL, and errors end up in logs."""
     AsyncClient(url, connections_max=0)
     assert without_password(url) == "http://a/gateway"
     with pytest.raises(ValueError, match="is not a valid URL") as caught:

@@ -1,4 +1,4 @@
-"""The client's tokens: where they come from, when they are renewed, and that nothing shows them."""
+"""The client's access tokens: their sources, their renewal, and their redaction."""
 
 import asyncio
 import pickle
@@ -63,7 +63,7 @@ def test_a_rejected_static_token_is_not_retried():
 
 
 def test_a_token_file_is_reloaded_when_it_changes(tmp_path):
-    """Before a server refuses anything, if that was a while ago; and when one does."""
+    """The file is read again periodically, and at once when a server rejects the token."""
     path = tmp_path / "token"
     path.write_text(f"{OLD}\n")
     server = Guarded(OLD, NEW)
@@ -131,7 +131,7 @@ def test_token_renewals_are_rate_limited():
 
 
 def test_an_error_of_the_token_function_reaches_the_caller():
-    """At first by the function's own error; later as the reason why the old one is still used."""
+    """It is raised directly at first. If an old token was used, it is the cause of Unauthorized."""
     broken = OSError("the provider is away")
     server = Guarded(NEW)
     with pytest.raises(OSError, match="the provider is away"):
@@ -143,7 +143,7 @@ def test_an_error_of_the_token_function_reaches_the_caller():
 
 
 def test_waiting_for_a_token_ends_at_the_deadline():
-    """Nothing was sent, so nothing was done. An error that comes then is no news to anybody."""
+    """Nothing was sent, so nothing was applied. A late error from the token function is ignored."""
     provider, server = Provider(OSError(), OLD, takes_s=3.0), Guarded(OLD)
 
     async def program(client):
@@ -170,7 +170,7 @@ def test_token_function_cancelled_at_program_exit_logs_no_error(caplog):
 
 
 class Restored(Servers):
-    """A cluster that does not know its old tokens of sessions."""
+    """A cluster that no longer recognises its old session tokens."""
 
     async def send(self, url, request, headers, timeout_s):
         answer = await super().send(url, request, headers, timeout_s)
@@ -195,7 +195,7 @@ def test_a_rejected_session_token_is_dropped():
     [("create", always(silent)), ("create_many", always(silent)), ("create_many", each_refused)],
 )
 def test_outcome_stays_unknown_after_an_authentication_error(code, call, first):
-    """A token that expires between two tries; or a proxy in between that has lost its way."""
+    """The token may expire between two attempts, or a proxy may misroute the retry."""
     refused = always(problem(code) if code else Answer(404, {}, b"<html>"))
     server = Guarded(OLD, say=once(first, refused))
 
@@ -213,7 +213,7 @@ def test_a_401_from_a_proxy_renews_the_token():
 
 
 def test_no_repr_or_traceback_shows_the_token():
-    """Libraries print what they hold, and so do debuggers and collectors of errors."""
+    """Libraries, debuggers and error trackers all print the objects that they hold."""
     server = Guarded()
     client = AsyncClient("http://a", token=OLD)
     with pytest.raises(Unauthorized) as caught:

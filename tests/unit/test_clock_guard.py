@@ -1,4 +1,4 @@
-"""Confirmed time never runs ahead of true time, and a clock is wrong when its peers outvote it."""
+"""Confirmed time never exceeds true time, and a clock counts as wrong if peers outvote it."""
 
 import pytest
 from hypothesis import given
@@ -124,7 +124,7 @@ def test_slow_drift_is_not_treated_as_a_jump():
         ([TOLERANCE_MS, TOLERANCE_MS], False),
         ([TOLERANCE_MS + 5, -TOLERANCE_MS - 5], True),
         ([0, HOUR_MS], False),
-        # An even split, in which this clock stayed put; and one in which it never had support.
+        # A tie in which this clock did not jump, then a case in which no peer ever agreed with it.
         ([0, HOUR_MS, HOUR_MS], False),
         ([HOUR_MS], True),
         ([0, HOUR_MS, HOUR_MS, HOUR_MS], True),

@@ -1,4 +1,4 @@
-"""The bounds on a peer's clock skew always contain the truth."""
+"""The estimated bounds on a peer's clock skew always contain the true skew."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,7 +30,7 @@ def test_estimated_skew_bounds_contain_the_true_skew_for_any_network_delay(ahead
 
 @given(_delays_ms, _delays_ms, st.floats(10_100, 1e6))
 def test_clock_step_is_detected_by_the_next_measurement(there_ms, back_ms, set_by_ms):
-    """However quick, and so narrow, the exchanges before were."""
+    """This holds even if fast earlier round trips gave very narrow bounds."""
     skews = ClockSkews()
     exchange(skews, 0.0, 0.0, 0.1, 0.1)
     before = skews.get(PEER)
@@ -42,7 +42,7 @@ def test_clock_step_is_detected_by_the_next_measurement(there_ms, back_ms, set_b
 
 
 def test_slow_round_trip_does_not_widen_the_skew_bounds():
-    """A node that was paused for a minute between question and answer accuses nobody."""
+    """A node that pauses for a minute during a round trip must not blame its peer's clock."""
     skews = ClockSkews()
     exchange(skews, 0.0, 40.0, 0.4, 0.4)
     quick = skews.get(PEER)
@@ -52,7 +52,7 @@ def test_slow_round_trip_does_not_widen_the_skew_bounds():
 
 
 def test_measurement_that_spans_a_local_clock_jump_is_ignored():
-    """Received before it was sent: the clock was set back meanwhile."""
+    """The clock was set back, so the response seems to arrive before the request was sent."""
     skews = ClockSkews()
     skews.observe(PEER, 5000, 4000, 4500)
     assert skews.get(PEER) is None

@@ -1,4 +1,4 @@
-"""VAR: created in full or not at all, and never at the cost of what Stele did not make."""
+"""The cluster directory (VAR) is created all or nothing, and unrelated files are never lost."""
 
 import shlex
 import sys
@@ -25,7 +25,7 @@ SETTINGS: ClusterSettings = plan_cluster(
 
 
 class PowerCut(Exception):
-    """The creation ends here."""
+    """Raised to interrupt the creation of the directory."""
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def _initialise(var, fail_after=99):
 
 @pytest.mark.parametrize("fail_after", range(3))
 def test_interrupted_creation_can_be_repeated(var, fail_after):
-    """Ctrl-C in the middle of the first start must not ask for a clean-up by hand."""
+    """Ctrl-C during the first start must not require manual cleanup."""
     with pytest.raises(PowerCut):
         _initialise(var, fail_after)
     assert not var.has_cluster()
@@ -61,7 +61,7 @@ def test_interrupted_creation_can_be_repeated(var, fail_after):
 
 
 def test_data_is_not_overwritten_when_the_cluster_file_is_missing(var):
-    """The difference to an interrupted creation is what saves them."""
+    """A directory with data must not be mistaken for an interrupted creation."""
     _initialise(var)
     document = var.node_directory("a1") / "000005.ldb"
     document.write_text("a document")
@@ -72,7 +72,7 @@ def test_data_is_not_overwritten_when_the_cluster_file_is_missing(var):
 
 
 def test_creating_or_cleaning_rejects_a_directory_with_unrelated_files(var):
-    """VAR=~ is a typing mistake."""
+    """This guards against a typo such as VAR=~."""
     diary = var.root / "diary.txt"
     diary.write_text("dear diary")
     with pytest.raises(UsageError, match=r"holds no cluster\. Pass an empty"):
@@ -83,7 +83,7 @@ def test_creating_or_cleaning_rejects_a_directory_with_unrelated_files(var):
 
 
 def test_removing_a_cluster_keeps_unrelated_files(var):
-    """On a new disk, what its file system has put there, and what is behind a link."""
+    """That includes lost+found on a new disk, and data behind a symlink."""
     (var.root / "lost+found").mkdir()
     _initialise(var)
     elsewhere, notes = var.root.parent / "elsewhere", var.root / "notes.txt"
@@ -98,7 +98,7 @@ def test_removing_a_cluster_keeps_unrelated_files(var):
 
 
 def test_a_removal_that_was_interrupted_can_be_repeated(var, monkeypatch):
-    """The cluster file goes last, for it is what says that the rest may go."""
+    """The cluster file is removed last, because it marks the other files as safe to remove."""
     _initialise(var)
 
     def cut(path):
@@ -114,7 +114,7 @@ def test_a_removal_that_was_interrupted_can_be_repeated(var, monkeypatch):
 
 
 def test_clean_command_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
-    """Whoever is told that they were removed looks for them no more."""
+    """An operator who is told that the data was removed would not look for it again."""
     _initialise(var)
     disk = tmp_path / "disk"
     var.node_directory("a1").rename(disk)
@@ -128,7 +128,7 @@ def test_clean_command_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
 
 
 def test_old_data_is_moved_aside_inside_the_node_directory(var):
-    """That may be a disk, which can't be renamed, and a new one holds lost+found."""
+    """The directory may be a mount point, which can't be renamed and may contain lost+found."""
     _initialise(var)
     directory = var.node_directory("a1")
     with small_disk(directory, 1 << 20):
@@ -144,7 +144,7 @@ def test_old_data_is_moved_aside_inside_the_node_directory(var):
 
 
 def test_clean_command_removes_nothing_while_a_disk_is_mounted(var):
-    """It would empty the disk, fail to remove it, and leave the rest."""
+    """Otherwise it would empty the disk, fail to remove the mount point, and stop halfway."""
     _initialise(var)
     directory = var.node_directory("a2")
     with small_disk(directory, 1 << 20):
@@ -158,7 +158,7 @@ def test_clean_command_removes_nothing_while_a_disk_is_mounted(var):
 
 
 def test_symlinked_cluster_file_is_edited_in_place(var, tmp_path):
-    """It may be in a repository: a copy in VAR would leave the operator with the old one."""
+    """The file may be in a repository, which would go stale if the link were replaced by a copy."""
     _initialise(var)
     kept = var.cluster_file.rename(tmp_path / "kept.toml")
     kept.write_text(f"# checked\n{kept.read_text()}")
@@ -185,7 +185,7 @@ def test_directory_lock_excludes_concurrent_commands(tmp_path):
 
 
 def test_directory_lock_does_not_remove_an_empty_directory_and_rejects_a_file(var):
-    """A refused command changes nothing; the directory may have an owner and a mode of its own."""
+    """A rejected command must change nothing: the directory may have a custom owner and mode."""
     for make in (False, True):
         with var.locked(create=make):
             pass
@@ -197,7 +197,7 @@ def test_directory_lock_does_not_remove_an_empty_directory_and_rejects_a_file(va
 
 
 def test_printed_commands_name_the_cluster_directory():
-    """An advice that acts on another cluster would be worse than none."""
+    """Advice that acts on another cluster would be worse than none."""
     assert ClusterDirectory(Path("var")).command("stele down") == "`stele down`"
     assert ClusterDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"
     told = "a2 is down; `stele start a2` starts it, `stele stop a2 --var y` is for another"
@@ -217,14 +217,14 @@ def test_printed_commands_name_the_cluster_directory():
 @example("-rf")
 @example("$HOME")
 def test_printed_command_shell_quotes_the_cluster_directory(name):
-    """It reaches the program as one argument."""
+    """The path must reach the program as one argument."""
     var = ClusterDirectory(Path("/tmp") / name)
     program, *arguments = shlex.split(var.command("stele stop a2").strip("`"))
     assert (program, arguments) == ("stele", ["stop", "a2", "--var", str(var.root)])
 
 
 def test_printed_command_names_an_existing_executable(tmp_path, monkeypatch):
-    """Not every shell has ``stele`` on its PATH, and some have another one."""
+    """``stele`` may be missing from the PATH, or may be a different installation."""
     other = tmp_path / "stele"
     other.write_text("#!/bin/sh\n")
     other.chmod(0o755)

@@ -1,4 +1,4 @@
-"""The cluster file: what is written reads back, and what is wrong is refused in one sentence."""
+"""The cluster file: settings round-trip, and invalid ones get a one-sentence error."""
 
 import errno
 import os
@@ -54,7 +54,7 @@ TABLES = list(KNOWN_BEFORE)
 quorums = st.sampled_from(["one", "quorum", "all"]) | st.integers(1, 3)
 seconds = st.floats(0.001, 1e9)
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
-#: Sound, with values of every type.
+#: Valid, with values of every type.
 clusters = st.builds(
     lambda nodes, port_base, **tables: msgspec.structs.replace(
         plan(nodes=nodes, port_base=port_base), **tables
@@ -122,7 +122,7 @@ def test_cluster_file_documents_every_setting_and_its_default():
 
 
 def test_generated_cluster_file_omits_settings_unknown_to_the_previous_release():
-    """They refuse keys that they don't know, and a cluster is upgraded node by node, and back."""
+    """Older nodes reject unknown keys, and upgrades and rollbacks go node by node."""
     secure = msgspec.structs.replace(plan(), secure=True)
     written = tomllib.loads(render_cluster_file(secure))
     tables = {name: " ".join(table) for name, table in written.items() if isinstance(table, dict)}
@@ -159,7 +159,7 @@ def test_each_planned_node_has_a_name_a_zone_and_unique_ports(data):
 def test_invalid_setting_value_is_rejected_with_an_error_that_names_the_key(
     tmp_path_factory, table, data
 ):
-    """No bad value may end in a traceback, a default taken silently, or a riddle."""
+    """A bad value must never cause a traceback, a silent default or an obscure message."""
     key = data.draw(st.sampled_from(sorted(msgspec.to_builtins(plan())[table])))
     value = data.draw(wrong_values)
     config = file(tmp_path_factory.mktemp("config"), f"[{table}]\n{key} = {toml(value)}")
@@ -171,11 +171,11 @@ def test_invalid_setting_value_is_rejected_with_an_error_that_names_the_key(
         assert f"{table}.{key}" in sentence or (value is None and "TOML" in sentence)
         assert sentence.endswith(".")
         assert "\n" not in sentence
-        assert " - at `" not in sentence  # the decoder's own words
+        assert " - at `" not in sentence  # the decoder's raw message
     else:
         taken = getattr(getattr(settings, table), key)
         value = tuple(value) if isinstance(taken, tuple) else value
-        # A number of seconds is a float: large integers are taken as the nearest one.
+        # Seconds are floats, so large integers are rounded to the nearest float.
         assert taken == (float(str(value)) if isinstance(taken, float) else value)
 
 
@@ -187,7 +187,7 @@ def toml(value):
     return str(value).lower()
 
 
-#: What stands in a CONFIG, and a part of the refusal. A slash ends a line.
+#: The contents of a CONFIG file, and part of the expected error. A slash stands for a newline.
 REFUSED = """
 [replication]/copeis = 2            | line 2: replication has an unknown key copeis (did you mean
 copies = 3                          | line 1: the top level has an unknown key copies (did you mea
@@ -214,7 +214,7 @@ cluster_id = "x"                    | cluster_id cannot be set here, because it 
 
 @pytest.mark.parametrize("line", REFUSED.strip().splitlines())
 def test_config_error_names_the_key_and_the_expected_value(tmp_path, line):
-    """Whoever edits such a file once a year does not know the keys by heart."""
+    """An operator who edits the file once a year does not remember the keys."""
     config, said = line.split(" | ")
     path = file(tmp_path, config.strip().replace("/", "\n"))
     with pytest.raises(ConfigError, match=re.escape(said)) as caught:
@@ -222,7 +222,7 @@ def test_config_error_names_the_key_and_the_expected_value(tmp_path, line):
     assert re.fullmatch(rf"{path}: [^\n]*\.", str(caught.value))
 
 
-#: What stands in a cluster file, what is put in its place, and a part of the refusal.
+#: Text in a cluster file, its replacement, and part of the expected error.
 BROKEN = """
 id = "a2"               | id = "a1"                       | two nodes have the id a1
 http_port = 8102        | http_port = 8101                | http_port of node a1 and http_port of
@@ -259,7 +259,7 @@ def test_rejects_invalid_edits_to_the_cluster_file(tmp_path, line):
 @pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_config_file_is_read_with_any_common_encoding_and_line_ending(tmp_path, encoding, ends):
-    """Windows' editors and PowerShell write what was refused with "Invalid statement"."""
+    """Regression: files from Windows editors and PowerShell failed with "Invalid statement"."""
     text = "# für Prüfungen\n[replication]\n\tcopies = 2\n\n[hints]\nwindow_s = 5\n"
     text += "[edge]\nport = 0\n"
     path = tmp_path / "config.toml"
@@ -328,7 +328,7 @@ def test_invalid_cluster_size_or_port_is_rejected_with_the_arguments_name(argume
 
 
 def test_new_secret_is_random_and_readable_only_by_its_owner(tmp_path):
-    """Who can read it can join the cluster; who can write it, too."""
+    """Anyone who can read or write the secret can join the cluster."""
     paths = [tmp_path / "one", tmp_path / "two"]
     for path in paths:
         create_secret(path)
@@ -350,7 +350,7 @@ def test_new_secret_is_random_and_readable_only_by_its_owner(tmp_path):
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP, errno.EIO])
 def test_tolerates_file_systems_without_directory_fsync(tmp_path, monkeypatch, code):
-    """A disk that fails is no such share."""
+    """Some network shares do not support it. A real I/O error must still be raised."""
     sync = os.fsync
 
     def fsync(descriptor):

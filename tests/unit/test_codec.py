@@ -1,4 +1,4 @@
-"""A record is a join-semilattice; its bytes are canonical, and never believed when damaged."""
+"""Records form a join-semilattice, their encoding is canonical, and corruption is detected."""
 
 import hashlib
 import struct
@@ -47,7 +47,7 @@ TOMBSTONE = Tombstone(5, 9)
 
 @given(both, both, both)
 def test_merge_is_commutative_associative_and_idempotent(a, b, c):
-    """Commutative, associative, idempotent: order and repetition of delivery cannot matter."""
+    """So reordered or repeated deliveries cannot change the result."""
     assert merge(a, b) == merge(b, a)
     assert merge(merge(a, b), c) == merge(a, merge(b, c))
     assert merge(a, a) == a
@@ -55,7 +55,7 @@ def test_merge_is_commutative_associative_and_idempotent(a, b, c):
 
 @given(both, both)
 def test_merge_returns_the_same_object_if_nothing_changes(a, b):
-    """A replica writes only what changed, and it sees that by identity."""
+    """A replica writes only records that changed, and detects a change by object identity."""
     joined = merge(a, b)
     assert (joined is a) == (joined == a)
     assert merge(joined, b) is joined
@@ -63,7 +63,7 @@ def test_merge_returns_the_same_object_if_nothing_changes(a, b):
 
 @given(records, records)
 def test_merge_never_mixes_fields_of_two_creates_or_tombstones(a, b):
-    """No mixture of two creates. And deletion is final: no join lacks a tombstone of one side."""
+    """Deletion is also final: if either side has a tombstone, so does the result."""
     joined = merge(a, b)
     assert joined.create in (a.create, b.create)
     assert joined.tombstone in (a.tombstone, b.tombstone)
@@ -85,7 +85,7 @@ def test_merge_with_an_erasing_tombstone_always_drops_the_content(record, tombst
 
 @given(creates, creates)
 def test_earliest_create_wins_with_checksum_as_tiebreaker(a, b):
-    """Rule 2, in its own words."""
+    """A direct check of rule 2."""
     wins = merge(Record(a), Record(b)).create
     assert (wins.created_at_ms, wins.checksum) == min(
         (a.created_at_ms, a.checksum), (b.created_at_ms, b.checksum)
@@ -94,7 +94,7 @@ def test_earliest_create_wins_with_checksum_as_tiebreaker(a, b):
 
 @given(tombstones, tombstones)
 def test_tombstone_with_the_later_purge_time_wins(a, b):
-    """Rule 3: the row stays for as long as anybody was promised."""
+    """Rule 3: the row is kept for the longest time that any client was promised."""
     wins = merge(Record(tombstone=a), Record(tombstone=b)).tombstone
     assert wins.purge_at_ms == max(a.purge_at_ms, b.purge_at_ms)
 
@@ -104,7 +104,7 @@ def test_tombstone_with_the_later_purge_time_wins(a, b):
     [(part, field) for part in (CREATE, TOMBSTONE) for field in part.__struct_fields__],
 )
 def test_merge_is_deterministic_for_records_that_differ_in_any_one_field(one, field):
-    """Rule 4: a field that takes no part in the order would leave replicas different for ever."""
+    """Rule 4: a field that the ordering ignored would leave replicas different forever."""
     value = getattr(one, field)
     more = 10 if isinstance(value, int) else b"z" * max(1, len(value))
     more = True if value is False else more
@@ -115,13 +115,13 @@ def test_merge_is_deterministic_for_records_that_differ_in_any_one_field(one, fi
 
 
 def test_document_is_deleted_exactly_at_its_expiry_time():
-    """One moment for all replicas, and for good. Zero is "never", not the year 1970."""
+    """Expiry is permanent and the same on all replicas. Zero means "never", not the year 1970."""
     record = Record(msgspec.structs.replace(CREATE, expires_at_ms=1000))
     assert record.status(999) is Status.ACTIVE
     assert record.status(1000) is record.status(1 << 62) is Status.DELETED
     lasting = Record(msgspec.structs.replace(CREATE, expires_at_ms=NEVER_MS))
     assert lasting.status(1 << 62) is Status.ACTIVE
-    # A tombstone may come first: its create is late, or lost.
+    # A tombstone may arrive without its create, which may be late or lost.
     for create in (lasting.create, None):
         assert Record(create, TOMBSTONE).status(0) is Status.DELETED
 
@@ -171,7 +171,7 @@ def test_record_round_trips_through_its_encoding(document_id, record):
 
 @given(both, both)
 def test_two_records_have_equal_encodings_and_headers_exactly_if_they_are_equal(a, b):
-    """Replicas compare both, and don't decode or send what the other side holds already."""
+    """Replicas compare both, to avoid decoding or sending records that the peer already has."""
     one, other = encode(ID, a), encode(ID, b)
     assert (one == other) == (header_of(one) == header_of(other)) == (a == b)
 
@@ -179,7 +179,7 @@ def test_two_records_have_equal_encodings_and_headers_exactly_if_they_are_equal(
 @given(document_ids, any_records)
 @settings(max_examples=15, deadline=None)
 def test_detects_every_flipped_bit(document_id, record):
-    """A damaged record is never served or merged, whichever bit it is."""
+    """A corrupt record must never be served or merged."""
     encoded = bytearray(encode(document_id, record))
     for bit in range(8 * len(encoded)):
         encoded[bit >> 3] ^= 1 << (bit & 7)
@@ -198,14 +198,14 @@ def test_detects_truncated_or_extended_records(document_id, record, more):
 
 @given(document_ids, document_ids, any_records)
 def test_detects_a_record_stored_under_the_wrong_id(a, b, record):
-    """Rule 2: a fault that moves a record to another key must not make it that document."""
+    """Rule 2: a fault that moves a record to another key must not turn it into that document."""
     if a != b:
         assert refused(b, encode(a, record))
 
 
 @given(st.binary(max_size=2 * HEADER_BYTES))
 def test_arbitrary_bytes_are_rejected_without_crashing(stored):
-    """What lies on a broken disk is anything."""
+    """A broken disk can contain any bytes."""
     assert refused(ID, stored)
     assert refused(ID, with_crc(ID, stored)) or 1 <= stored[0] <= VERSION
 
@@ -254,7 +254,7 @@ def test_newer_record_version_is_reported_as_unsupported_instead_of_corrupt(vers
 
 @given(document_ids, nodes, nodes)
 def test_key_prefixes_separate_row_kinds_and_hint_targets(document_id, target, other):
-    """Also when one name starts with the other. It has only keys to tell what it has found."""
+    """Scans rely on keys alone, so this must hold even if one name is a prefix of another."""
     hint, record, vote = (
         hint_key(target, document_id),
         record_key(document_id),
@@ -270,7 +270,7 @@ def test_key_prefixes_separate_row_kinds_and_hint_targets(document_id, target, o
 
 @given(document_ids, st.integers(0, 12), st.data())
 def test_each_partition_is_one_contiguous_key_range(document_id, bits, data):
-    """Whatever their number: what is in the range belongs to it, and nothing else does."""
+    """For any partition count, the range holds all of the partition's keys and no others."""
     partitions = 1 << bits
     own = partition_of(document_id, partitions)
     partition = data.draw(st.just(own) | st.integers(0, partitions - 1))
@@ -279,7 +279,7 @@ def test_each_partition_is_one_contiguous_key_range(document_id, bits, data):
 
 
 def test_format_doc_example_matches_the_encoder():
-    """Whoever reads a hex dump with the page in hand must not be misled."""
+    """People use that page to read hex dumps."""
     document_id = parse_document_id("019b76da-a800-7abc-9def-0123456789ab")
     content = b"Hello, stele!"
     created_at_ms = int(datetime(2026, 1, 1, tzinfo=UTC).timestamp() * 1000)

@@ -1,4 +1,4 @@
-"""What ``stele`` does without a cluster, and that what the pages name is there."""
+"""``stele`` commands that need no running cluster, and the commands named in the docs."""
 
 import io
 import json
@@ -68,7 +68,7 @@ def test_capacity_command_accepts_document_sizes_up_to_the_limit(capsys):
 
 
 def commands(group, *path):
-    """Each command that does something, as it is typed."""
+    """Return each executable command, as a user types it."""
     if getattr(group, "invoke_without_command", False):
         yield " ".join(path), group
     for name, command in group.commands.items():
@@ -79,13 +79,13 @@ def commands(group, *path):
 
 
 def test_every_command_has_json_output_and_untruncated_help(capsys):
-    """Scripts rely on ``-o json``. At 80 columns half of the sentences ended in dots."""
+    """Scripts rely on ``-o json``. Regression: at 80 columns half of the help was cut off."""
     every = dict(commands(typer.main.get_command(entry.app)))
     assert {"up", "layout", "layout stage", "region gone", "prometheus targets"} <= every.keys()
     options = {
         name: {option for one in its.params for option in one.opts} for name, its in every.items()
     }
-    # This one becomes the node, whose log is JSON.
+    # `stele run` becomes the node process, whose log is already JSON.
     del options["run"]
     assert [name for name, its in options.items() if not {"-o", "--output"} <= its] == []
     told, _ = stele(capsys, "--help")
@@ -96,7 +96,7 @@ def test_every_command_has_json_output_and_untruncated_help(capsys):
 
 @pytest.mark.parametrize("key", KEYS)
 def test_failed_put_prints_a_shell_quoted_key_for_the_retry(key, tmp_path, capsys, monkeypatch):
-    """A shell must make the same key of it."""
+    """Pasting it into a shell must give the same key."""
 
     def lost(*_):
         raise errors.NoAnswer("the server hung up", "unknown")
@@ -108,7 +108,7 @@ def test_failed_put_prints_a_shell_quoted_key_for_the_retry(key, tmp_path, capsy
     assert shlex.split(advice[1]) == ["--key", key]
 
 
-#: What is typed, and a part of the refusal: one sentence, with what to type.
+#: A command line, and part of its error: one sentence that says what to type instead.
 REFUSED = """
 load none.jsonl               | none.jsonl does not exist.
 load - --encoding hex         | --encoding "hex" is not a known encoding
@@ -185,7 +185,7 @@ def test_load_dry_run_output_can_itself_be_loaded(capsys):
 def test_dry_run_exit_code_shows_whether_every_document_would_be_stored(
     capsys, content, code, said
 ):
-    """0 is for all of it, and never for nothing."""
+    """Exit code 0 means that all documents would be stored, and that there is at least one."""
     dry = ("load", "-", "--dry-run")
     assert said in stele(capsys, *dry, content=content, exit_code=code)[1]
     result = json.loads(stele(capsys, *dry, "-o", "json", content=content, exit_code=code)[0])
@@ -227,7 +227,7 @@ def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
 
 
 def test_layout_plan_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsys):
-    """`stele layout plan` was a traceback when the first node of another region was down."""
+    """Regression: `stele layout plan` crashed when the first node of another region was down."""
     two = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(two))
     staged, silent = SimpleNamespace(staged=False), {"a1", "b1"}
@@ -253,7 +253,7 @@ def test_layout_plan_names_the_unreachable_node_that_holds_the_staged_change(tmp
 
 
 def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
-    """The newest layout that any node knows says so; where none answers, it is just down."""
+    """The newest layout on any node shows that it left. If no node responds, it counts as down."""
     var = ClusterDirectory(tmp_path)
     var.pid_file("a2").parent.mkdir()
     members = [MemberShare(name, "z1", 1.0, 4, 4) for name in ("a1", "a3")]
@@ -276,7 +276,7 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
 
 
 def test_backup_age_is_measured_from_the_last_complete_run(tmp_path, capsys):
-    """A run that could not read enough nodes is no good backup, however new it is."""
+    """A run that could not read enough nodes does not count, however recent it is."""
     directory = write_backup(tmp_path / 'a "b"', [], complete_to_ms=7_500)
     whole = open_backup(directory).manifest
     doubtful = Layer(complete_to_ms=9_000, finished_ms=9_000, doubtful=[3])
@@ -295,7 +295,7 @@ def test_backup_age_is_measured_from_the_last_complete_run(tmp_path, capsys):
 
 
 def run(*arguments, shell, out=None, var=ROOT / "var"):
-    """A module's exit code, and what it says on standard error, as a shell starts it."""
+    """Run a module as a shell would, and return its exit code and standard error."""
     done = subprocess.run(
         ["sh", "-c", f'exec "$@" {shell}', "sh", sys.executable, "-m", *arguments],
         cwd=ROOT,
@@ -310,10 +310,10 @@ def run(*arguments, shell, out=None, var=ROOT / "var"):
 
 
 def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
-    """`stele status | grep -q zone` under `pipefail` failed where `stele status` did not.
+    """Regression: `stele status | grep -q zone` failed under `pipefail`.
 
-    Closed streams are like the null device; they were a traceback. A full disk is told once, and
-    not a second time when the process ends.
+    A closed stream acts like the null device, where it used to cause a traceback. A full disk is
+    reported once, and not again at exit.
     """
     # Nothing listens there.
     stopped = plan_cluster(cluster_id="ab" * 16, nodes=1, regions=1, port_base=1, config=None)
@@ -337,7 +337,7 @@ PAGES += [ROOT / name for name in ("cluster/backup/FORMAT.md", "README.md", "ARC
 
 
 def anchors(page):
-    """Headings as links name them: in lower case, without punctuation, with ``-`` for a space."""
+    """Return the headings as link anchors: lower case, no punctuation, ``-`` for a space."""
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
     headings = re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
@@ -359,7 +359,7 @@ def test_docs_have_no_broken_links(page):
 
 
 def test_documented_commands_exist():
-    """With their subcommands: whoever types what stands there must not be refused."""
+    """Subcommands are checked too, so that a command copied from the docs is never rejected."""
     program = typer.main.get_command(entry.app)
     unknown = set()
     for page in PAGES:

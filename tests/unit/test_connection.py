@@ -1,4 +1,4 @@
-"""Connections over real sockets: every request gets one outcome, and strangers get nothing."""
+"""RPC over real sockets: every request gets one outcome, and strangers are rejected."""
 
 import asyncio
 import socket
@@ -81,7 +81,7 @@ class Listening:
         return self._sockets[-1]
 
     async def introduce(self, name, *, then=b""):
-        """Somebody who has proved to be ``name``, with ``then`` right behind the proof."""
+        """Open a connection authenticated as ``name``, with ``then`` sent right after the proof."""
         raw = await self.connect()
         await raw.introduce(name, then=then)
         return raw
@@ -114,11 +114,11 @@ class Writes:
         return getattr(self._transport, name)
 
 
-# Requests and answers
+# Requests and responses
 
 
 async def test_out_of_order_responses_are_matched_to_their_requests(connected):
-    """Multiplexed: a slow answer holds up no other."""
+    """Requests are multiplexed, so a slow response does not delay the others."""
     dialler, acceptor = connected
     acceptor.answer = None
     asked = [dialler.ask("a2", number) for number in range(200)]
@@ -160,7 +160,7 @@ def test_dial_that_times_out_just_as_it_connects_logs_no_traceback(run, monkeypa
 
 
 async def test_messages_sent_in_one_tick_share_a_frame(connected):
-    """A write is a system call, and a frame is a CRC: a tick pays for one of each."""
+    """Each write costs a system call and each frame a CRC, so a tick should need one of each."""
     dialler, acceptor = connected
     requests = Writes(dialler.connection("a2"))
     replies = Writes(acceptor.connection("a1"))
@@ -172,7 +172,7 @@ async def test_messages_sent_in_one_tick_share_a_frame(connected):
 
 
 async def test_large_burst_is_split_into_several_frames(connected):
-    """No frame may come near its cap."""
+    """No frame may come near the size limit."""
     dialler, _ = connected
     writes = Writes(dialler.connection("a2"))
     size_bytes = FLUSH_BYTES // 10
@@ -194,7 +194,7 @@ async def test_remaining_deadline_is_sent_with_the_request(connected):
 
 
 async def test_failure_response_carries_its_error_code_and_ack_counts(connected):
-    """Replica failures are values; and what has answered is known to have been reached."""
+    """Replica failures are returned as values, and a response proves that the peer was reached."""
     dialler, acceptor = connected
     acceptor.answer = lambda connection, message: connection.fail(
         message[1], "unavailable", "why", 1, 2
@@ -205,7 +205,7 @@ async def test_failure_response_carries_its_error_code_and_ack_counts(connected)
 
 
 async def test_latency_stats_per_peer_persist_across_reconnects(connected):
-    """A counter that began anew with each connection would be none; what is lost took no time."""
+    """Counters must not reset with each connection. Lost requests add no latency sample."""
     dialler, acceptor = connected
     began_s = SystemClock().monotonic_s()
     await dialler.ask("a2").outcome()
@@ -226,7 +226,7 @@ async def test_latency_stats_per_peer_persist_across_reconnects(connected):
 
 
 async def test_request_to_an_unconnected_peer_fails_asynchronously():
-    """Callers count what they have asked before they hear of it."""
+    """Callers count their requests after sending them, so the outcome must not arrive earlier."""
     peer = Peer("a1")
     asked = peer.ask("a2")
     assert asked.outcomes == []
@@ -235,7 +235,7 @@ async def test_request_to_an_unconnected_peer_fails_asynchronously():
 
 
 async def test_request_times_out_and_its_late_response_is_dropped(connected):
-    """The caller was told; a second outcome would count the replica twice."""
+    """The caller already got a timeout, and a second outcome would count the replica twice."""
     dialler, acceptor = connected
     acceptor.answer = None
     asked = dialler.ask("a2", 1, timeout_s=0.01)
@@ -249,7 +249,7 @@ async def test_request_times_out_and_its_late_response_is_dropped(connected):
 
 
 async def test_requests_fail_fast_when_the_send_buffer_is_full(connected, monkeypatch):
-    """A bounded buffer instead of a queue without end; and what was accepted still arrives."""
+    """The buffer is bounded, and the requests that it accepted are still delivered."""
     monkeypatch.setattr(connection_module, "UNSENT_BYTES_MAX", 100_000)
     dialler, acceptor = connected
     reading = acceptor.connection("a1")._transport
@@ -270,7 +270,7 @@ async def test_requests_fail_fast_when_the_send_buffer_is_full(connected, monkey
 
 
 async def test_requests_in_flight_are_bounded_in_number(connected, monkeypatch):
-    """Each is memory on both sides."""
+    """Each request uses memory on both sides."""
     monkeypatch.setattr(connection_module, "PENDING_REQUESTS_MAX", 3)
     dialler, _ = connected
     asked = [dialler.ask("a2", number) for number in range(4)]
@@ -313,7 +313,7 @@ def document_service(rings, address, **options):
 
 
 async def test_cancelled_call_does_not_close_the_connection():
-    """Regression: the answer to a cancelled call ended the connection, and all that was on it."""
+    """Regression: the response to a cancelled call closed the connection for all requests."""
     acceptor = Peer("a1")
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
@@ -345,7 +345,7 @@ async def test_cancelled_call_does_not_close_the_connection():
 
 
 async def test_document_service_keeps_polling_after_a_malformed_response(monkeypatch):
-    """Layouts, and what operators have said. It asks again, and uses the next good answer."""
+    """It polls for layouts and access registry entries, and uses the next valid response."""
     for name in ("_POLL_INTERVAL_S", "_INITIAL_POLL_INTERVAL_S"):
         monkeypatch.setattr(client_module, name, 0.01)
     acceptor = Peer("a1", release="1.0.0")
@@ -387,7 +387,7 @@ async def test_document_service_dials_a_new_node_at_its_updated_address():
     await acceptor.transport.close()
 
 
-# Strangers
+# Unauthenticated and misbehaving peers
 
 
 def _frame(payload):
@@ -415,7 +415,7 @@ GARBAGE = {
 async def test_garbage_before_the_handshake_closes_the_connection_and_is_counted(
     listening, garbage
 ):
-    """It is told why, and nothing else; others are not disturbed."""
+    """The sender is told only the reason, and other connections are not affected."""
     peer = listening.peer
     friend = await listening.introduce("a1")
     stranger = await listening.connect()
@@ -442,7 +442,7 @@ AFTER_HANDSHAKE = {
 
 @pytest.mark.parametrize("message", AFTER_HANDSHAKE.values(), ids=AFTER_HANDSHAKE.keys())
 async def test_malformed_message_closes_the_connection_and_fails_open_requests(listening, message):
-    """Regression: half an answer took its request out and then raised, so nobody was told."""
+    """Regression: a truncated response removed its request and raised, so the caller hung."""
     peer = listening.peer
     friend = await listening.introduce("a1")
     await peer.until(lambda: peer.transport.connected(A1))
@@ -456,7 +456,7 @@ async def test_malformed_message_closes_the_connection_and_fails_open_requests(l
 
 
 async def test_protocol_error_in_a_handler_closes_the_connection(listening):
-    """The sender has a bug, or is no peer: what follows in the frame is not looked at."""
+    """The sender has a bug or is not a peer, so the rest of the frame is ignored."""
     peer = listening.peer
 
     def refuse(_, message):
@@ -472,7 +472,7 @@ async def test_protocol_error_in_a_handler_closes_the_connection(listening):
 
 @pytest.mark.parametrize("says_hello", [False, True])
 async def test_unfinished_handshake_times_out(listening, monkeypatch, says_hello):
-    """A port scanner, or somebody who would like to hold all our sockets."""
+    """Otherwise a port scanner or an attacker could tie up all sockets."""
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.3)
     stranger = await listening.connect()
     if says_hello:
@@ -493,7 +493,7 @@ async def test_unfinished_handshake_times_out(listening, monkeypatch, says_hello
     ],
 )
 async def test_both_sides_log_a_rejected_handshake_with_rate_limiting(other, reason, monkeypatch):
-    """Without a word a node would only seem to be alone, for ever."""
+    """Without a log line, the node would appear isolated with no explanation."""
     monkeypatch.setattr(links_module, "DIAL_BACKOFF_MIN_S", 0.001)
     monkeypatch.setattr(links_module, "DIAL_BACKOFF_MAX_S", 0.002)
     acceptor = Peer(**{"name": "a2"} | other)
@@ -518,7 +518,7 @@ async def test_both_sides_log_a_rejected_handshake_with_rate_limiting(other, rea
 
 
 async def test_newer_protocol_version_is_reported_despite_unknown_fields(listening):
-    """Regression: one field more, and all that the other side heard was "not a hello"."""
+    """Regression: with one extra field, the peer's only error was "not a hello"."""
     stranger = await listening.connect()
     hello = handshake_of("a1", dialer=True).hello()
     later = PROTOCOL_VERSION + 1
@@ -530,7 +530,7 @@ async def test_newer_protocol_version_is_reported_despite_unknown_fields(listeni
 
 
 async def test_unknown_node_is_rejected_before_its_requests_run(listening):
-    """Regression: requests that came in the same bytes as its proof were still carried out."""
+    """Regression: requests that arrived together with its proof were still executed."""
     peer = listening.peer
     request = encode_frame([[Op.MERGE, 1, 1000, bytes(16), b"", None]])
     stranger = await listening.introduce("z9", then=request)
@@ -580,7 +580,7 @@ async def test_handshake_rejection_is_classified_by_its_text_only_if_it_has_no_c
 
 
 async def test_document_service_connection_is_served_but_not_counted_as_a_peer(listening):
-    """A document service asks; nobody sends it copies, or counts it as up."""
+    """A document service only sends requests. It must not be sent replicas or counted as up."""
     peer = listening.peer
     peer.answer = echo
     client = await listening.introduce("client/1234")
@@ -589,11 +589,11 @@ async def test_document_service_connection_is_served_but_not_counted_as_a_peer(l
     assert peer.changes == []
 
 
-# Coming and going
+# Connecting and disconnecting
 
 
 async def test_a_newer_connection_of_a_peer_replaces_the_older_one(listening):
-    """The older is a ghost of a restart: requests on it would wait for nobody."""
+    """The older connection is left over from a restart, so requests on it would get no response."""
     peer = listening.peer
     ghost = await listening.introduce("a1")
     await peer.until(lambda: peer.transport.connected(A1))
@@ -622,7 +622,7 @@ async def test_node_with_the_smaller_id_opens_the_connection():
 
 
 async def test_idle_connection_sends_heartbeats_and_closes_if_none_arrive(listening, monkeypatch):
-    """Empty frames. So a blackholed link is noticed without a request on it."""
+    """Heartbeats are empty frames. They detect a blackholed link that carries no requests."""
     monkeypatch.setattr(liveness, "HEARTBEAT_INTERVAL_S", 0.01)
     monkeypatch.setattr(liveness, "HEARTBEAT_TIMEOUT_S", 0.2)
     peer = listening.peer
@@ -634,7 +634,7 @@ async def test_idle_connection_sends_heartbeats_and_closes_if_none_arrive(listen
 
 
 async def test_closing_does_not_wait_for_a_dial_that_hangs(monkeypatch):
-    """Regression: a node next to a blackholed address never ended."""
+    """Regression: a node that was dialling a blackholed address never exited."""
     dialling = asyncio.Event()
 
     async def never(*_, **__):
@@ -657,7 +657,7 @@ async def test_closing_does_not_wait_for_a_dial_that_hangs(monkeypatch):
     ],
 )
 async def test_hostname_is_resolved_on_every_dial(unknown, monkeypatch):
-    """A host that got another address is found again, and a name that nobody knows is reported.
+    """So a host is found after its address changes, and an unresolvable name is reported.
 
     Regression: after a name such as ``a..b`` the node was not dialled again at its new address.
     """
@@ -682,7 +682,7 @@ async def test_hostname_is_resolved_on_every_dial(unknown, monkeypatch):
 
 
 async def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch):
-    """Of those whom nobody knows yet the oldest goes: a peer is known within a moment."""
+    """The oldest unauthenticated connection is evicted, because real peers authenticate quickly."""
     monkeypatch.setattr(transport_module, "UNAUTHENTICATED_MAX", 3)
     acceptor = Peer("a2")
     address = await acceptor.listen()
@@ -691,7 +691,7 @@ async def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch):
     dialler.transport.dial_all()
     await acceptor.until(lambda: ("a1", True, "connected") in acceptor.changes)
     for reader, _ in strangers[:7]:
-        with suppress(ConnectionError):  # it was cut off
+        with suppress(ConnectionError):  # it was evicted
             await reader.read()
     for _, writer in strangers:
         writer.close()

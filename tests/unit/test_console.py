@@ -1,4 +1,4 @@
-"""What the console makes of nodes' answers: states, words, HTML; and who may use it."""
+"""The web console: node states, messages, HTML rendering and access control."""
 
 import asyncio
 import json
@@ -63,7 +63,7 @@ def snapshot_of(status):
 
 
 def look(views):
-    """What the console shows when nodes say this; one without a status is not heard."""
+    """Return the console's view of these statuses. A node without a status is unreachable."""
     poller = Poller(SETTINGS.node)
     for name, view in views.items():
         if view.status:
@@ -100,7 +100,7 @@ class Page(HTMLParser):
 
 
 def test_shows_the_state_and_reason_of_each_node():
-    """In the same words as on the command line; the others are not blamed for it."""
+    """The wording matches the command line, and healthy nodes are not blamed."""
     well = look(sound())
     assert ([one.view.state for one in well.regions["a"]], well.findings) == (
         [NodeState.READY] * 3,
@@ -133,16 +133,16 @@ def test_counts_partitions_by_their_live_replicas():
         assert f"256 with 3 copies each{counts}" in shown
 
 
-#: Texts that are near to being HTML.
+#: Strings that resemble HTML.
 HOSTILE = st.text(st.sampled_from("<>&\"'`/=!; ab\n"), max_size=12) | st.text()
 
 
 @given(HOSTILE, HOSTILE, st.dictionaries(HOSTILE, HOSTILE, max_size=3))
 def test_escapes_untrusted_text(name, node, fields):
-    """A log's line can hold what a client sent."""
+    """A log line can contain client input."""
 
     def words(text):
-        # An HTML parser knows one kind of line end, and what is to be typed loses its backquotes.
+        # An HTML parser normalises line endings, and rendered commands lose their backquotes.
         return " ".join(text.replace("`", "").split())
 
     texts = [name, node, *(f"{key}={value}" for key, value in fields.items())]
@@ -159,7 +159,7 @@ def test_escapes_untrusted_text(name, node, fields):
 
 @given(st.lists(st.one_of(st.none(), st.floats(0, 1e9)), max_size=20), st.floats(0.001, 1e6))
 def test_curves_stay_within_the_plot_area(values, least):
-    """Whatever was measured, the top of the scale is above it, and not ten times as high."""
+    """The top of the scale is above every value, but less than ten times as high."""
     curves = {"p50": [(float(at), value) for at, value in enumerate(values)]}
     top = plots.y_axis_max(curves, least)
     highest = max([value for value in values if value is not None] + [least])
@@ -170,7 +170,7 @@ def test_curves_stay_within_the_plot_area(values, least):
     heights = [float(one) for one in drawn if one and one[0] not in "ML"]
     assert all(-0.2 <= y <= 100 for y in heights)
     assert len(heights) == sum(value is not None for value in values)
-    # It is interrupted where nothing was measured.
+    # The curve has a gap where there are no samples.
     gap = {"lag": [(10, 0.5), (20, 0.5), (70, 0.5), (80, 0.5)]}
     svg = plots.render_svg(gap, now_s=100.0, span_s=100.0, top=1.0)
     assert svg.split('class="line lag"')[1].count("M") == 2
@@ -203,7 +203,7 @@ def test_inspection_shows_replicas_and_events():
 
 
 def test_screen_reader_text_changes_only_with_the_findings():
-    """Not each minute, with the time for which it lasts."""
+    """It must not change every minute just because a finding's duration grows."""
     shown = []
     for for_s in (400.0, 500.0):
         views = sound()
@@ -226,8 +226,8 @@ def test_screen_reader_text_changes_only_with_the_findings():
 
 @asynccontextmanager
 async def listening():
-    """The console of a1, where no node answers, and a client."""
-    # Nobody listens at the ports for operators.
+    """Start the console of a1 and a client. No node responds to the console."""
+    # Nothing listens on the operations ports.
     elsewhere = tuple(replace(one, ops_port=1) for one in SETTINGS.node)
     node = SimpleNamespace(
         settings=replace(SETTINGS, node=elsewhere),
@@ -251,7 +251,7 @@ async def listening():
 
 
 async def test_page_is_fully_rendered_with_a_strict_csp():
-    """With the state in it, before any script has run."""
+    """The page shows the cluster's state before any script has run."""
     async with listening() as client:
         answer = await client.get("/")
         assert answer.url.path == "/ui"
@@ -271,23 +271,23 @@ async def test_page_is_fully_rendered_with_a_strict_csp():
         assert "<!-- " not in html, "a section without its place, or a place without its section"
         assert " style=" not in html, "the policy forbids it"
         assert (await client.get("/ui/page.html")).status == 404
-        # On an operator's own machine other nodes may have the ports that a tunnel has here.
+        # On an operator's machine, a local cluster may use the same ports as a tunnel.
         own = SETTINGS.cluster_id[:8]
         assert f'data-cluster="{own}"' in await (await client.get(f"/ui?cluster={own}")).text()
         answer = await client.get("/ui?cluster=<b>")
         assert (answer.status, "different cluster" in await answer.text()) == (409, True)
-        # A console gets the steps that it lacks, and none if it asks for none.
+        # A console gets the history steps that it lacks, and none unless it requests them.
         for query, told in (("?step=0", True), ("", False), ("?step=-1", False)):
             assert ("steps" in await (await client.get(f"/ui/glance{query}")).json()) == told
         assert (await client.get(f"/ui/glance?step={'9' * 5000}")).status == 200
-        # An id that is none is not even echoed.
+        # An invalid id is not echoed.
         answer = await client.get("/ui/inspect/%3Cscript%3E")
         assert (answer.status, "script" in await answer.text()) == (400, False)
         assert (await client.get(f"/ui/inspect/{ID.upper()}")).status == 200
 
 
 async def test_update_stream_sends_only_changed_sections():
-    """A page that is open all day should not cost more than what happens."""
+    """A page that stays open all day should cause traffic only when something changes."""
 
     async def read(stream):
         line, _ = (await stream.content.readuntil(b"\n\n")).decode().split("\n", 1)
@@ -296,14 +296,14 @@ async def test_update_stream_sends_only_changed_sections():
     async with listening() as client, client.get("/ui/live") as stream, asyncio.timeout(30):
         assert await read(stream) == {}, "nothing is known yet"
         assert {"verdict", "nodes", "partitions", "events"} <= (await read(stream)).keys()
-        # Nobody answers, so nothing changes; but the page hears that this is so. A machine that
-        # stands still for a second may take that for another kind of silence, once.
+        # No node responds, so nothing changes, but the page still gets empty updates. If the test
+        # machine stalls for a second, the reported reason for the failure may change once.
         while await read(stream):
             pass
 
 
 async def test_history_is_limited_to_an_hour():
-    """One that was held up tells of a longer step, and seems no busier for it."""
+    """A node that was delayed reports a longer step, which must not inflate its rates."""
     history, late = NodeHistory(), NodeHistory()
     for number in range(2 * STEPS_KEPT + 1):
         asked = 50.0 * (number + 1)
@@ -329,7 +329,7 @@ async def test_history_is_limited_to_an_hour():
 
 
 async def test_plots_show_history_as_soon_as_the_page_opens():
-    """Nobody had looked: they began empty, and were of no use to whoever was woken by an alert."""
+    """Regression: plots started empty, which was useless to an operator woken by an alert."""
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
     steps = [step(now - ago) for ago in range(STEPS_KEPT - 1, 0, -1)]
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
@@ -346,7 +346,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
 
 
 def test_poller_follows_membership_and_address_changes():
-    """A console that is open meanwhile knows it from no file."""
+    """A console that is already open cannot learn of these changes from the cluster file."""
     rings, book = rings_of(SETTINGS).copy(), AccessRegistry()
     watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.with_current_address)
     before = dict(watch._poller.nodes)
@@ -368,7 +368,7 @@ def test_poller_follows_membership_and_address_changes():
 async def test_invalid_address_or_response_affects_only_that_node(
     monkeypatch,
 ):
-    """Regression: either ended the polling of all nodes, and open pages stood still."""
+    """Regression: either fault stopped the polling of all nodes, and open pages froze."""
     watch = ClusterMonitor(
         SETTINGS, RINGS, SystemClock(), locate=lambda node: replace(node, host="a..b")
     )
@@ -392,12 +392,12 @@ MANY = plan_cluster(cluster_id="ab" * 16, nodes=150, regions=2, port_base=8000, 
 
 
 def crowd():
-    """The poller of a node among three hundred, of which none was asked yet."""
+    """Return the monitor of a 300-node cluster in which no node has been polled yet."""
     return ClusterMonitor(MANY, rings_of(MANY), SystemClock())
 
 
 def test_large_cluster_is_polled_in_rotation():
-    """Those that are ill more often, so that it is soon seen whether they have recovered."""
+    """Unhealthy nodes are polled more often, so that their recovery shows quickly."""
     watch, asked = crowd(), Counter()
     doubts = replace(SNAPSHOT.status, members=[nodes.MemberView("b7", "dead", zone="z1")])
     for second in range(1, 13):
@@ -414,7 +414,7 @@ def test_large_cluster_is_polled_in_rotation():
 
 
 def test_large_cluster_view_shows_tiles_only_for_unhealthy_nodes():
-    """The others have their names, and a page may go on at some of them."""
+    """Healthy nodes are only listed by name, and some serve as the page's failover targets."""
     watch = crowd()
     watch._poller.nodes["a7"].failure = make_finding("down", "a7")
     watch._update_overview()
@@ -432,7 +432,7 @@ def test_large_cluster_view_shows_tiles_only_for_unhealthy_nodes():
 
 
 async def test_rates_of_sampled_nodes_are_extrapolated_to_the_whole_cluster():
-    """Though only some have told theirs."""
+    """Only some of the nodes have reported their rates."""
     watch = crowd()
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
     for one in watch._poller.choose_nodes_to_poll(1.0):

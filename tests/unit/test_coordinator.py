@@ -1,7 +1,8 @@
-"""Single reads and writes over five nodes, whatever becomes of the requests to each of them.
+"""Single reads and writes on five nodes, with any fault on the request to each node.
 
-In virtual time. Histories of whole clusters judge what clients see in the end; here each promise
-about one request is exact: who has to have what, who is asked, and how long that may take.
+The tests run in virtual time. Cluster simulations check what clients finally see. These tests check
+the exact guarantees of one request: which nodes store what, which are queried, and how long it may
+take.
 """
 
 import asyncio
@@ -57,26 +58,26 @@ from tests.support.rings import rings_with
 
 A1, A2, A3, A4, A5 = NODES = [NodeId(f"a{number}") for number in range(1, 6)]
 OWNERS = (A1, A2, A3)
-#: The owners of each; the documents are in the first.
+#: The replicas of each partition. The test documents are in the first partition.
 PARTITIONS = [OWNERS, (A3, A4, A5)]
 LIVE = Record(Create(b"x", 5, 0, b"c" * 32, b"f" * 16))
-#: Another body under the same key, which came first.
+#: An earlier create with the same key and different content.
 FIRST = Record(Create(b"y", 4, 0, b"d" * 32, b"g" * 16))
-#: One that came later, and so gives way to the others.
+#: A later create, which loses to the others.
 LATER = Record(Create(b"z", 6, 0, b"e" * 32, b"h" * 16))
 DELETED = Record(LIVE.create, Tombstone(7, 10**12))
 #: What a delete writes.
 GONE = Record(tombstone=Tombstone(7, 10**12))
 DEADLINE_S = 2.0
-#: Far less than the deadline: a request that takes longer has waited for a node that hangs.
+#: Far below the deadline: a request that takes longer has waited for a hung node.
 SOON_S = 0.3
-#: What a request takes at most that waits for nodes that hang, and could do without them.
+#: The longest time for a request that waits for hung nodes but can succeed without them.
 PATIENT_S = PROBE_TIMEOUT_S + 0.06
 CASES = 300
 
 
 class Line(Wire):
-    """Also notes for which copies somebody waits."""
+    """A wire that also records which writes are sent as urgent."""
 
     def request(self, node, op, deadline_s, fields, *more):
         if op is Op.MERGE:
@@ -85,7 +86,7 @@ class Line(Wire):
 
 
 class Region:
-    """Five nodes of which the first three own all documents, and a coordinator on one of them."""
+    """Five nodes, one of which coordinates. The first three are the documents' replicas."""
 
     def __init__(self, here, **more):
         self.here = here
@@ -116,7 +117,7 @@ class Region:
         self.begin()
 
     def begin(self, **fates):
-        """Go on with another document. Nodes without a fate answer, as does this one."""
+        """Switch to a new document. The coordinator and nodes without a fate respond normally."""
         self._last += 1
         self.id = DocumentId(self._last.to_bytes(14, "big") + bytes(2))
         self.wire.fates = {**fates, self.here: Fate.ANSWERS}
@@ -131,7 +132,7 @@ class Region:
         await asyncio.sleep(0.1)
 
     async def settled(self):
-        """Wait until nothing more comes of any request."""
+        """Wait until all background work of earlier requests has finished."""
         await asyncio.sleep(3 * DEADLINE_S)
         assert not self.context.write_timers, "nothing is watched for ever"
         assert not self.context.hedge_timers
@@ -141,7 +142,7 @@ class Region:
         return {one for one in OWNERS if self.wire.fates.get(one, Fate.ANSWERS) in fates}
 
     def having(self, record):
-        """The nodes that have all of a record on disk."""
+        """Return the nodes whose stored record includes all of this record."""
         return {
             node
             for node, one in self.nodes.items()
@@ -149,11 +150,11 @@ class Region:
         }
 
     def owed(self):
-        """The owners for which some node has a hint on disk."""
+        """Return the replicas for which some node has a hint on disk."""
         return {owner for owner in OWNERS if self.hinting(owner)}
 
     def hinting(self, *owners):
-        """The nodes that have a hint for one of these owners on disk."""
+        """Return the nodes that have a hint on disk for one of these replicas."""
         keys = [hint_key(owner, self.id) for owner in owners]
         return {
             node for node, one in self.nodes.items() if any(key in one.disk.values for key in keys)
@@ -193,13 +194,14 @@ heres = pytest.mark.parametrize("here", [A1, A4])
 
 
 def many(check):
-    """Check many documents, one after the other, while any node may have any fate."""
+    """Run a check on many documents in turn, with a random fate for each node."""
 
     @virtually
     async def run(here):
         region, random = Region(here), Random(1)
         for _ in range(CASES):
-            # What fails at once can be made up for; that is exact only if nothing else happens.
+            # Fallbacks replace nodes that fail at once. The result is exact only without other
+            # faults.
             kinds = random.choice([[*Fate], [Fate.DOWN, Fate.GONE]])
             fates = {
                 node: Fate.ANSWERS if random.random() < 0.4 else random.choice(kinds)
@@ -219,7 +221,7 @@ def many(check):
 @heres
 @many
 async def test_write_result_counts_only_replicas_and_hints_that_stored_the_record(region, random):
-    """Who has it when the answer comes; and in the end every owner has it, or somebody owes it."""
+    """The count must be true at response time. Eventually each replica has the record or a hint."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     stored, failed, took_s = await region.create(quorum, sloppy=sloppy)
     able = region.owners(Fate.ANSWERS)
@@ -252,7 +254,7 @@ async def test_write_result_counts_only_replicas_and_hints_that_stored_the_recor
 @pytest.mark.parametrize("here", [A1])
 @many
 async def test_batched_creates_behave_like_single_creates(region, random):
-    """Each has its own result: one owner may hold something else of one of them, or refuse it."""
+    """Each create has its own result, because a replica may reject one or hold another version."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     ids = [region.id[:15] + bytes([number]) for number in range(random.randint(1, 4))]
     held = {one: random.choice([None, None, FIRST]) for one in ids}
@@ -283,7 +285,7 @@ async def test_batched_creates_behave_like_single_creates(region, random):
 @pytest.mark.parametrize("here", [A1])
 @many
 async def test_batched_keyed_creates_behave_like_single_creates(region, random):
-    """One of them may be refused, because an owner has another body under its key."""
+    """One create may be rejected because a replica has different content under its key."""
     ids = [region.id[:15] + bytes([number]) for number in range(random.randint(2, 4))]
     held = {one: random.choice([None, None, LIVE, FIRST, LATER]) for one in ids}
     at = {one: random.choice(OWNERS) for one in ids}
@@ -309,7 +311,7 @@ async def test_batched_keyed_creates_behave_like_single_creates(region, random):
 
 @virtually
 async def test_batch_across_partitions_stores_each_key_on_its_own_replicas():
-    """Each document is with its own owners, and only there."""
+    """No other node gets a copy."""
     region = Region(A3)
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
     options, records = WriteOptions(1, sloppy=False, keyed=True), [(one, LIVE) for one in ids]
@@ -322,7 +324,10 @@ async def test_batch_across_partitions_stores_each_key_on_its_own_replicas():
 
 @virtually
 async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
-    """Unless one is of the same document or has less time. Each client has its own answer."""
+    """A delete for the same document or with an earlier deadline is not batched.
+
+    Each client gets its own response.
+    """
     monkeypatch.setattr(batching, "_QUEUES_MAX", 3)
     region, sizes = Region(A1), []
     write = region.coordinator.writes.start
@@ -351,7 +356,7 @@ async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
 
 @virtually
 async def test_error_in_a_delete_batch_reaches_every_caller():
-    """Whatever was wrong, no client waits for an answer that never comes."""
+    """Otherwise a client would wait for a response that never comes."""
     region = Region(A1)
     region.coordinator.writes.start = lambda *_: 1 / 0
 
@@ -368,7 +373,7 @@ async def test_error_in_a_delete_batch_reaches_every_caller():
 @heres
 @many
 async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region, random):
-    """And absence only if a majority says so. What it has shown, a quorum has on disk."""
+    """It reports a document as absent only if a majority of the replicas lack it."""
     quorum = random.randint(1, 3)
     holding = random.choices([None, LIVE, FIRST, DELETED], [4, 4, 2, 1], k=3)
     await region.hold(*holding)
@@ -406,7 +411,7 @@ async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region,
     assert failed is not None or 1 <= found.answered <= len(able & asked)
     shown = [record for owner in able & asked if (record := held[owner]) is not None]
     if shown:
-        # A replica that responds during a write-back may know more. Anti-entropy spreads that.
+        # A replica that responds during a write-back may have newer data. Anti-entropy spreads it.
         wrote_back = failed is None and quorum > 1 and found.record is not None
         spread = found.record if wrote_back else reduce(merge, shown)
         assert region.having(spread) >= region.owners(Fate.ANSWERS) & asked
@@ -415,7 +420,7 @@ async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region,
 @heres
 @virtually
 async def test_read_finds_a_document_held_only_by_a_slow_replica(here):
-    """A majority has nothing, and says so first, perhaps after a while."""
+    """A majority lacks the document and responds first, in some cases after a delay."""
     region = Region(here)
     first_s = [0.001] if here in OWNERS else [0.001, PROBE_TIMEOUT_S + 0.1]
     for slow, others_s in product(OWNERS, first_s):
@@ -431,7 +436,7 @@ async def test_read_finds_a_document_held_only_by_a_slow_replica(here):
 @heres
 @many
 async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, random):
-    """Whatever level was asked for. One that hangs costs no more than a well one's time."""
+    """This holds at any write level. A hung replica adds only a healthy one's response time."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     region.wire.under_way_s = {node: random.choice([0.001, 0.2]) for node in NODES}
     await region.hold(*random.choices([None, LIVE], k=3))
@@ -447,7 +452,7 @@ async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, 
 async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_replica_has_it(
     region, random
 ):
-    """If one owner has it, that one is found; less is shown only when all owners have answered."""
+    """An older version is returned only after all replicas have responded."""
     assert LIVE.create is not None
     seen = SeenCreate(
         LIVE.create.created_at_ms, LIVE.create.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
@@ -470,7 +475,7 @@ async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_repl
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
 async def test_sloppy_read_counts_a_fallback_node_only_if_it_has_the_document(here, down, quorum):
-    """But not what they lack: they are no owners."""
+    """A fallback node is not a replica, so its lack of a document proves nothing."""
     region = Region(here)
     random = Random(down)
     for _ in range(20):
@@ -505,7 +510,7 @@ async def test_sloppy_read_counts_a_fallback_node_only_if_it_has_the_document(he
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
 async def test_a_write_for_other_regions_is_in_the_outbox_before_it_is_acknowledged(here, quorum):
-    """This node's disk is the slowest. A write that was refused is not there."""
+    """The coordinator's disk is the slowest here. A rejected write must not be in the outbox."""
     region = Region(here, regions=["b"])
     outbox = region.nodes[here].replica.outbox
     region.nodes[here].commit_s = 0.05
@@ -536,7 +541,7 @@ async def test_a_write_for_other_regions_is_in_the_outbox_before_it_is_acknowled
 @pytest.mark.parametrize("gone", [0, 1, 2])
 @virtually
 async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
-    """Without fallback nodes, and it is not sent back."""
+    """It uses no fallback nodes, and is not sent back to the other region."""
     region = Region(here, regions=["b"])
     region.begin(**dict.fromkeys([A2, A3][:gone], Fate.GONE))
     taken = region.coordinator.store_from_other_region(
@@ -569,7 +574,7 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
 @pytest.mark.parametrize(("copies", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
 @virtually
 async def test_write_from_another_region_requires_more_than_half_of_the_replicas(copies, majority):
-    """Of two copies, both: else a quorum here could miss what another region was told is here."""
+    """With two replicas it needs both, or a local quorum read could miss an acknowledged write."""
     region = Region(A1)
     region.context.copies = copies
     taking = Coordinator(region.context, SystemEntropy())
@@ -582,7 +587,7 @@ async def test_write_from_another_region_requires_more_than_half_of_the_replicas
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
 async def test_request_meets_its_deadline_despite_a_stalled_local_disk(quorum):
-    """Peers are lost by then, and this node's own disk may hang."""
+    """Requests to peers time out by then, but the coordinator's own disk may hang too."""
     region = Region(A1)
     await region.hold(FIRST, LIVE, FIRST)
     region.nodes[A1].commit_s = 100.0
@@ -616,7 +621,7 @@ async def test_request_meets_its_deadline_despite_a_stalled_local_disk(quorum):
 async def test_write_fails_as_unavailable_only_if_nothing_was_stored(
     sloppy, room_bytes, regions, error, commit_s
 ):
-    """No owner takes it. There may be room for the first hint, or another region that gets it."""
+    """No replica accepts the write, but it may still be stored as a hint or in the outbox."""
     region = Region(A4, hints=HintSettings(total_bytes_max=room_bytes), regions=regions)
     region.begin(a1=Fate.GONE, a5=Fate.GONE)
     region.nodes[A4].commit_s = commit_s
@@ -629,7 +634,7 @@ async def test_write_fails_as_unavailable_only_if_nothing_was_stored(
 
 @virtually
 async def test_coordinator_stores_a_hint_if_a_replica_times_out_after_the_write_was_acknowledged():
-    """The client waits no more, so no fallback node is asked to keep it."""
+    """The client is no longer waiting, so no fallback node is needed."""
     region = Region(A1)
     region.begin(a3=Fate.HANGS, a5=Fate.DOWN)
     _, failed, took_s = await region.create(2, sloppy=True)
@@ -641,7 +646,7 @@ async def test_coordinator_stores_a_hint_if_a_replica_times_out_after_the_write_
 @pytest.mark.parametrize("fate", [Fate.ANSWERS, Fate.DOWN, Fate.GONE, Fate.HANGS])
 @virtually
 async def test_finished_requests_leave_no_reference_cycles(fate):
-    """It would hold up other requests for a tenth of a second when a node has been down."""
+    """Collecting the cycles would stall other requests for 100 ms after a node outage."""
     region = Region(A1)
     gc.disable()
     # Hide the objects of earlier tests: the traceback of a failed one keeps its requests alive.
@@ -662,7 +667,7 @@ async def test_finished_requests_leave_no_reference_cycles(fate):
 
 @virtually
 async def test_rebuilding_replica_does_not_count_towards_the_quorum():
-    """It may lack what was there before."""
+    """It may still lack earlier writes."""
     region = Region(A4)
     for gone, in_time in ((A5, True), (A2, False)):
         region.begin(**{gone: Fate.GONE})
@@ -681,7 +686,7 @@ async def test_rebuilding_replica_does_not_count_towards_the_quorum():
 
 @virtually
 async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum():
-    """The next owner is asked. A write is not on that disk, as far as anybody knows."""
+    """A read queries the next replica. A write does not count as stored on that replica."""
     region = Region(A4)
     await region.hold(LIVE, LIVE, LIVE)
 
@@ -714,7 +719,7 @@ async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum()
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
 async def test_write_is_sent_as_urgent_only_to_the_replicas_that_the_client_waits_for(here, quorum):
-    """The others' disks may wait for more. All have been sent it when the client is answered."""
+    """The others may batch their commits. All are sent the write before the client's response."""
     region, others = Region(here), {*OWNERS} - {here}
     needed = quorum - (here in OWNERS)
     for request, waits_for in [(region.delete, len(others)), (region.create, needed)] * 2:
@@ -736,7 +741,7 @@ async def test_write_is_sent_as_urgent_only_to_the_replicas_that_the_client_wait
 
 @virtually
 async def test_healthy_requests_take_the_fast_path(monkeypatch):
-    """This node answers alone if one replica is enough."""
+    """If one replica is enough, the coordinator responds from its own copy."""
     monkeypatch.setattr(coordinator, "Read", None)
     monkeypatch.setattr(write, "DocumentWrite", None)
     region = Region(A1)
@@ -761,7 +766,7 @@ async def test_healthy_requests_take_the_fast_path(monkeypatch):
 @heres
 @many
 async def test_write_continues_after_the_client_cancels(region, random):
-    """At whatever moment: each owner has it in the end, or is owed it."""
+    """Whenever it is cancelled, each replica eventually has the record or a hint for it."""
     create = asyncio.ensure_future(region.create(random.randint(1, 3), sloppy=False))
     await asyncio.sleep(random.choice([0.0, 0.0005, 0.0015, 0.5, 3.0]))
     create.cancel()
@@ -773,7 +778,7 @@ async def test_write_continues_after_the_client_cancels(region, random):
 @heres
 @many
 async def test_cancelled_read_sends_no_further_fetches(region, random):
-    """Neither when a replica is slow, nor when one has to be repaired first."""
+    """This covers both hedging for a slow replica and read repair."""
     await region.hold(*random.choices([None, LIVE, FIRST], k=3))
     read = asyncio.ensure_future(region.read(random.randint(1, 3), sloppy=True))
     await asyncio.sleep(random.choice([0.0, 0.0005, 0.0015, 0.5, 3.0]))
@@ -785,7 +790,7 @@ async def test_cancelled_read_sends_no_further_fetches(region, random):
 
 @virtually
 async def test_read_is_hedged_when_a_replica_is_slow():
-    """After its usual time another one is asked, which is counted."""
+    """After the replica's usual latency a second replica is queried, and the hedge is counted."""
     region = Region(A4)
     for node in (A2, A3):
         for _ in range(30):
@@ -822,7 +827,7 @@ async def test_read_is_hedged_when_a_replica_is_slow():
 
 @virtually
 async def test_a_stale_replica_is_repaired_once():
-    """The read has counted one stale replica, and nobody else gets the document again."""
+    """The read counts one stale replica, and no other replica is sent the document again."""
     region = Region(A4)
     await region.hold(FIRST, LIVE, FIRST)
     await region.read(2, sloppy=True)
@@ -841,7 +846,6 @@ async def test_a_stale_replica_is_repaired_once():
 @pytest.mark.parametrize("quorum", [1, 2])
 @virtually
 async def test_quorum_read_during_rebalancing_writes_its_result_to_the_replicas(quorum, held):
-    """While a partition moves."""
     region = Region(A4)
     moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: MoveRoles(OWNERS, ())})
     region.placement.adopt(moving, dict.fromkeys(NODES, "z"))
@@ -854,7 +858,7 @@ async def test_quorum_read_during_rebalancing_writes_its_result_to_the_replicas(
 @heres
 @virtually
 async def test_read_tries_another_replica_when_read_repair_fails(here):
-    """It may have the document, so that a quorum has it when it is shown."""
+    """The other replica may have the document, which completes the quorum for the response."""
     region = Region(here)
     for full in OWNERS:
         region.begin()
@@ -868,7 +872,7 @@ async def test_read_tries_another_replica_when_read_repair_fails(here):
 
 @virtually
 async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the_quorum():
-    """It is low on space: the next read finds the difference again, and no read waits for it."""
+    """The read does not wait for that replica, and the next read finds the difference again."""
     region = Region(A1)
     await region.hold(None, LIVE, None)
     region.nodes[A1].replica.disk_low = True
@@ -888,7 +892,7 @@ async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
 async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(here, quorum):
-    """Repeated, it is the same document; another body is refused. Only a quorum needs votes."""
+    """Only creates at a quorum level need votes."""
     other = Record(Create(b"z", 4, 0, b"e" * 32, b"h" * 16))
     region = Region(here)
     counts = region.context.counts
@@ -915,7 +919,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     assert await create(LIVE) is KeyDeleted
     assert (counts.replays, counts.key_conflicts) == (1, 1)
 
-    # Owners have voted for this body, and its coordinator has died.
+    # Replicas have voted for this content, and its coordinator has died.
     region.begin()
     for owner in OWNERS:
         replica = region.nodes[owner].replica
@@ -934,7 +938,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
 async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_is_taken(
     here, held, refusal, quorum, is_sure
 ):
-    """Their answers come before this disk is done; or too late, but this node asks them first."""
+    """They respond before the local commit, or a node without a lease queries them first."""
     region = Region(A1)
     await region.hold(here, held, held)
     for slow in OWNERS[:1] if is_sure else OWNERS[1:]:
@@ -947,7 +951,7 @@ async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_
 
 @virtually
 async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypatch):
-    """It says why, and another one may take them."""
+    """The error gives the reason, and another coordinator may accept the write."""
     monkeypatch.setattr(writes, "WRITES_IN_FLIGHT_MAX", 2)
     region = Region(A1)
 
@@ -987,7 +991,7 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
 
 @virtually
 async def test_new_ids_are_spread_over_all_local_partitions():
-    """Also when there are many; a node without any leaves it to chance."""
+    """This must hold for many partitions too. A node without partitions chooses none."""
     region = Region(A1)
     numbers = iter(range(1 << 16))
     region.coordinator._entropy = SimpleNamespace(
@@ -1020,7 +1024,7 @@ async def test_delete_batch_is_split_when_its_replicas_change():
 @pytest.mark.parametrize("here", NODES)
 @virtually
 async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_lease(here):
-    """The native core asks this before it answers."""
+    """The native core makes this check before it serves a read."""
     region = Region(here)
     replica = region.nodes[here].replica
     for sure in (True, False):
@@ -1038,7 +1042,7 @@ async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_le
 async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_yet(
     here, there, regions_that_may_have_created, seen, regions
 ):
-    """None, if all of them were given up."""
+    """No region is queried if all others were declared gone."""
     region = Region(A4)
     await region.hold(here, here, here)
     asked = []

@@ -1,6 +1,6 @@
-"""Requests that ask other regions, for whatever each region has and does.
+"""Requests that involve other regions, for every combination of their data and faults.
 
-What a region says is taken from a table, and what comes of it is compared with the rules.
+Each region's response comes from a table, and the result is checked against the rules.
 """
 
 import asyncio
@@ -27,16 +27,16 @@ A1 = NodeId("a1")
 RINGS = rings_with({region: [tuple(NodeId(f"{region}{n}") for n in (1, 2, 3))] for region in "abc"})
 ID = uuid7(1000, bytes(10))
 NEW = Record(Create(b"x", 5, 0, b"c" * 32))
-#: Another body under the same key. It is older, so it replaces the new one.
+#: Different content under the same key. It is older, so it replaces the new record.
 OLD = Record(Create(b"y", 4, 0, b"d" * 32))
 DELETED = Record(tombstone=Tombstone(7, 10**12))
 SEEN = SeenCreate(4, b"ddd", region_tag("b"))
-#: What a region may answer, beside a record or None.
+#: A region's possible responses other than a record or None.
 SILENT, GONE, REFUSES, LATE = "silent", "gone", "refuses", "late"
 UNABLE = (SILENT, GONE, REFUSES, LATE)
 DEADLINE_S = 10.0
-#: How many replicas answer for a region that is able, how many of them are required, and how many
-#: copies it has. All differ, so that none can pass for another.
+#: For a healthy region: the replicas that respond, the number required, and the replication factor.
+#: The numbers all differ, so that a mix-up is detected.
 ACKED, REQUIRED, COPIES = COUNTS = 4, 2, 5
 
 
@@ -100,7 +100,7 @@ class World:
 
 
 def in_each_case(*says):
-    """Makes a test of a coroutine that gets the world, and what each of its regions says."""
+    """Turn a coroutine that takes the world and each region's response into a test."""
 
     def decorate(check):
         @virtually
@@ -130,7 +130,7 @@ async def result_of(request):
 
 @in_each_case((None,), *[(None, NEW, OLD, *UNABLE)] * 2)
 async def test_document_missing_locally_is_read_from_any_region_that_has_it(world, case):
-    """Rule 5. Without one, each region has to say that it lacks it."""
+    """Rule 5. The document counts as absent only if every region reports that it lacks it."""
     _, *others = case
     before = world.others.read_count, world.others.found_count
     request = world.others.read(["b", "c"], ID, 2, world.deadline_s)
@@ -141,7 +141,7 @@ async def test_document_missing_locally_is_read_from_any_region_that_has_it(worl
         assert found.record == having[0], "the first that answers is enough"
         assert (found.answered, found.required, found.copies) == COUNTS
     elif unable:
-        # Of several errors the first one is told.
+        # The first of several errors is reported.
         timed_out = min(unable, key={GONE: 0, REFUSES: 1, LATE: 1, SILENT: 2}.get) in {
             SILENT,
             LATE,
@@ -158,7 +158,7 @@ async def test_document_missing_locally_is_read_from_any_region_that_has_it(worl
     (None, NEW, OLD, REFUSES, LATE), *[(None, NEW, OLD, DELETED, SILENT, GONE, REFUSES)] * 2
 )
 async def test_session_read_searches_regions_for_the_state_the_client_has_seen(world, case):
-    """Rule 7: here, there, and everywhere; less is shown only if all regions have answered."""
+    """Rule 7: an older state is returned only after all regions have responded."""
     before = world.others.read_count, world.others.found_count
     options = ReadOptions(2, sloppy=False, seen=SEEN)
     found, failed = await result_of(
@@ -187,7 +187,7 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
 
 @in_each_case((NEW, REFUSES), *[(None, OLD, DELETED, *UNABLE)] * 2)
 async def test_write_at_level_each_quorum_combines_the_results_of_all_regions(world, case):
-    """Rules 8 and 9: if some region can't be reached, no other one has it either."""
+    """Rules 8 and 9: if a region is known to be unreachable, no region is sent the write."""
     stored, failed = await result_of(world.each.write(ID, world.write_here, world.deadline_s))
     here, *others = case
     if GONE in others:
@@ -214,7 +214,7 @@ async def test_write_at_level_each_quorum_combines_the_results_of_all_regions(wo
 
 @in_each_case((None, NEW, DELETED, REFUSES, LATE), *[(None, NEW, OLD, DELETED, *UNABLE)] * 2)
 async def test_read_at_level_each_quorum_merges_the_records_of_all_regions(world, case):
-    """Rule 10: a deletion in any of them is enough, and otherwise all have to answer."""
+    """Rule 10: a tombstone in any region is enough. Otherwise all regions must respond."""
     options = ReadOptions(2, sloppy=True, each_region=True)
     found, failed = await result_of(
         world.each.read(ID, options, world.read_in_this_region, world.deadline_s)
@@ -233,9 +233,9 @@ async def test_read_at_level_each_quorum_merges_the_records_of_all_regions(world
 
 
 def counted(case):
-    """How many replicas have answered, and how many are required, in all regions together.
+    """Return the numbers of responding and required replicas, summed over all regions.
 
-    A region of which nothing is known requires a majority.
+    A region that has not responded counts as requiring a majority.
     """
     told = {SILENT: (0, 2), GONE: (0, 2), REFUSES: (1, 3), LATE: (1, 2)}
     here, *others = case
@@ -248,7 +248,7 @@ def counted(case):
 @pytest.mark.parametrize("before_ms", [0, 1])
 @virtually
 async def test_remote_region_is_queried_only_if_the_id_is_newer_than_its_watermark(before_ms):
-    """Rule 4. An id without a time says nothing of it."""
+    """Rule 4. An id without a timestamp cannot be compared with the watermark."""
     world = World()
     for node in ("b1", "b2", "b3"):
         world.watermarks.update_node(NodeId(node), 1000 + 10 + 1 - before_ms)
@@ -258,7 +258,7 @@ async def test_remote_region_is_queried_only_if_the_id_is_newer_than_its_waterma
 
 @virtually
 async def test_nodes_of_a_region_are_tried_until_one_responds():
-    """Rule 1: whoever hangs gets a part of the time, and whoever refuses speaks for the region."""
+    """Rule 1: a hung node gets part of the deadline, and a rejection is final for its region."""
     world = World()
     for says, times in ((SILENT, 3), (REFUSES, 1), (None, 1)):
         world.begin(None, says, None)

@@ -1,4 +1,4 @@
-"""The disk of a node: its ballast, copies of its files, and disks in the wrong place."""
+"""A node's disk: the ballast file, detection of copied databases, and misplaced disks."""
 
 import ctypes
 import errno
@@ -25,7 +25,7 @@ UNIT = 4096
 
 
 class SmallDisk(DiskGuard):
-    """A guard whose file system has a size, and other users; the ballast is a real file."""
+    """A disk guard on a fake file system of fixed size with other users. The ballast is real."""
 
     def __init__(self, directory, capacity_bytes, *, ballast_bytes, low_bytes):
         super().__init__(directory, ballast_bytes=ballast_bytes, low_bytes=low_bytes)
@@ -66,7 +66,7 @@ def test_ballast_invariants_hold_as_the_disk_fills_and_empties(ballast, low, usa
 @given(ballast=units, low=units, others=units)
 @settings(max_examples=60, deadline=None)
 def test_ballast_is_stable_while_disk_usage_is_constant(ballast, low, others):
-    """Regression: with a low mark below half of the ballast it was taken and released in turns."""
+    """Regression: the ballast flapped if the low mark was less than half its size."""
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
         disk.others_bytes = others
@@ -78,7 +78,7 @@ def test_ballast_is_stable_while_disk_usage_is_constant(ballast, low, others):
 
 
 def test_ballast_release_is_immediate_and_idempotent(tmp_path):
-    """The next check may be a second away; and there may be none left to give."""
+    """The next periodic check may be a second away, and the ballast may already be released."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
     disk.check()
     disk.release()
@@ -87,7 +87,7 @@ def test_ballast_release_is_immediate_and_idempotent(tmp_path):
 
 
 def test_releasing_the_ballast_frees_space_for_deletes(tmp_path):
-    """What it is there for: others fill the disk to the last byte, and tombstones still fit."""
+    """This is the ballast's purpose: tombstones still fit after other programs fill the disk."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
     disk.check()
     assert disk.ballast_held_bytes == 2 * UNIT
@@ -101,7 +101,7 @@ def test_releasing_the_ballast_frees_space_for_deletes(tmp_path):
 
 
 def test_ballast_file_is_not_sparse(tmp_path):
-    """A sparse file would give back nothing."""
+    """Deleting a sparse file would free no space."""
     guard = DiskGuard(tmp_path, ballast_bytes=64 * UNIT, low_bytes=0)
     guard.check()
     assert (tmp_path / BALLAST_NAME).stat().st_blocks * 512 >= 64 * UNIT
@@ -110,7 +110,7 @@ def test_ballast_file_is_not_sparse(tmp_path):
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG])
 def test_ballast_is_skipped_when_allocation_fails(tmp_path, monkeypatch, number):
-    """Not only disks are full: quotas are, and no file may be larger than its process's limit."""
+    """Besides a full disk, a quota or the process's file size limit can make it fail."""
 
     def refuse(*_):
         raise OSError(number, os.strerror(number))
@@ -133,13 +133,13 @@ def test_disk_over_its_quota_counts_as_low_on_space_and_gets_no_ballast(tmp_path
 
 
 def test_ballast_size_of_zero_creates_no_file(tmp_path):
-    """An empty file would look like one."""
+    """An empty file could be mistaken for a ballast."""
     DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).check()
     assert list(tmp_path.iterdir()) == []
 
 
 def test_missing_directory_raises_a_clear_error(tmp_path):
-    """Somebody unmounted the disk: the node must not go on as if all were well."""
+    """If the disk was unmounted, the node must not continue as if it were healthy."""
     with pytest.raises(CannotStart, match="cannot check the free space"):
         DiskGuard(tmp_path / "gone", ballast_bytes=UNIT, low_bytes=0).check()
 

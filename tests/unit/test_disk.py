@@ -145,7 +145,7 @@ def test_missing_directory_raises_a_clear_error(tmp_path):
 
 
 def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
-    """A copy in the same place too, whose files often get the numbers of those that were there."""
+    """This includes a copy to the same path, whose files often reuse the old inode numbers."""
     node, backup = tmp_path / "a1", tmp_path / "backup"
     create_database(node, {})
     place = file_identity_of(node)
@@ -165,7 +165,7 @@ def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
 
 
 def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_path):
-    """``rsync`` leaves files alone whose size and time are those of the backup."""
+    """``rsync`` skips files whose size and mtime match those in the backup."""
     create_database(tmp_path, {})
     lock = tmp_path / "LOCK"
     os.utime(lock, (1, 1))
@@ -175,7 +175,7 @@ def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_pat
 
 
 def test_file_identity_is_empty_when_statx_is_forbidden(tmp_path, monkeypatch):
-    """Containers of older versions of Docker do; a node that ran there must go on to run."""
+    """Older versions of Docker forbid statx, and a node must keep running in their containers."""
     create_database(tmp_path, {})
 
     def refuse(*_):
@@ -191,7 +191,7 @@ INCARNATION_ID = b"an id..."
 
 
 class NotYetDurable:
-    """An engine of an identity whose commits a test carries out."""
+    """An engine that holds a disk identity and commits only when the test tells it to."""
 
     def __init__(self, stored):
         self.stored = stored
@@ -213,13 +213,13 @@ class NotYetDurable:
 
 
 def test_rejects_a_database_without_an_identity():
-    """Somebody else's LevelDB, or a half-made one."""
+    """It may be another program's LevelDB, or a partly created one."""
     with pytest.raises(CannotStart, match=r"not created by 'python -m kvnode\.storage'"):
         decode_identity(None)
 
 
 def test_newer_disk_format_gives_a_version_error_even_with_unknown_fields():
-    """An old build on a new disk must say so, not fail on the first unknown field."""
+    """An old build must report the newer format, not fail on the first unknown field."""
     stored = msgpack.packb([NEWEST_FORMAT + 1, {"more": True}])
     with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, this build reads 4 to"):
         decode_identity(stored)
@@ -243,7 +243,7 @@ def test_rejects_a_disk_from_another_cluster_node_or_layout(field, value, messag
 
 
 def test_incarnation_number_is_durable_before_it_is_announced():
-    """Two lives with one incarnation would be one to their peers."""
+    """Peers could not tell apart two runs with the same incarnation number."""
     engine = NotYetDurable(IDENTITY.encode())
     announced = []
     expected = msgspec.structs.replace(IDENTITY, incarnation=0)

@@ -1,4 +1,4 @@
-"""Refused handshakes: when they are told, and when they end a node."""
+"""Rejected handshakes: when they are logged, and when they make a node exit."""
 
 from itertools import pairwise
 from math import inf
@@ -19,7 +19,7 @@ from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, cla
 from tests.support.context import context_of
 from tests.support.rings import member, rings_with
 
-#: There is at most one line in this time.
+#: At most one line is logged per this interval.
 _LINES_S = 1.0
 
 
@@ -46,7 +46,7 @@ def test_handshake_rejection_is_logged_at_first_and_then_once_a_minute(tries):
 
 
 def test_rejecting_many_different_node_names_uses_bounded_memory_and_log_volume():
-    """A scanner, or a program that has the wrong port."""
+    """Such names come from a port scanner, or from a program that uses the wrong port."""
     refusals = RecentRejections()
     lines = sum(
         refusals.note(f"n{number}", refusal("not a hello"), number / 1000) for number in range(9999)
@@ -99,7 +99,7 @@ class Node:
     ],
 )
 def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
-    """What it hears meanwhile puts that off no further, unless it is back."""
+    """Later registry changes do not extend the period, unless they restore the node's address."""
     node = Node(reason, linked=linked, issued_at_s=5)
     there = Address("10.0.0.9", 1, 2, 3)
     for at in (there, replace(there, host="10.0.0.1"), there):
@@ -115,7 +115,10 @@ def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
 
 @pytest.mark.parametrize("reason", [f"a1 {UNKNOWN_NODE_SUFFIX}", f"a1 {NAME_IN_USE_SUFFIX}"])
 def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
-    """It was forgotten, or runs twice. It acknowledged what nobody could find."""
+    """It was removed, or runs twice.
+
+    Otherwise it would acknowledge writes that no read can find.
+    """
     node = Node(reason)
     node.look_at(0.0)
     node.look_at(ISOLATION_TIMEOUT_S - 0.1)
@@ -126,7 +129,7 @@ def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
 
 
 def test_node_does_not_exit_while_it_has_a_peer_or_is_rejected_for_other_reasons():
-    """Or that is yet to become a member, whom the others need not know."""
+    """A node that is still joining does not exit either, because peers may not know it yet."""
     for node in (
         Node(f"a1 {UNKNOWN_NODE_SUFFIX}", linked=("a3",)),
         Node(f"a1 {UNKNOWN_NODE_SUFFIX}", is_member=False),
@@ -140,7 +143,7 @@ def test_node_does_not_exit_while_it_has_a_peer_or_is_rejected_for_other_reasons
 
 
 def test_successful_connection_resets_the_exit_timer():
-    """After a power cut, peers may believe for a while in links with the process before."""
+    """After a power cut, peers may keep connections to the node's previous process for a while."""
     node = Node(f"a1 {NAME_IN_USE_SUFFIX}")
     node.look_at(0.0)
     node.linked = ["a2"]

@@ -1,4 +1,4 @@
-"""Requests from the wire: right ones are answered, wrong ones end the connection, none crashes."""
+"""RPC dispatch: valid requests get responses, invalid ones close the connection, none crash."""
 
 import asyncio
 from itertools import product
@@ -60,7 +60,7 @@ DELETED = Record(tombstone=Tombstone(1, 2))
 TOMBSTONE = encode(ID, DELETED)
 FINGERPRINT = b"f" * 16
 A1, A2 = NodeId("a1"), NodeId("a2")
-#: Two regions, so that what travels between them can be asked as well.
+#: Two regions, so that cross-region operations can be tested too.
 ERASURE = encode(ID, Record(tombstone=Tombstone(1, 2, erased=True)))
 RINGS = rings_with({"a": [(A1,)], "b": [(A2,)]})
 
@@ -69,7 +69,7 @@ class Answers:
     def __init__(self):
         self.sent = []
         self.aborted = []
-        #: Of requests that would have ended the connection within the call, why.
+        #: The errors of requests that would have closed the connection during the call.
         self.ended = []
 
     def reply(self, request_id, fields, size_bytes):
@@ -118,7 +118,7 @@ class StubCoordinator:
 
 
 def _ignore(*_, **__):
-    """Nobody is linked."""
+    """Do nothing, because no peer is connected."""
 
 
 TRANSPORT = SimpleNamespace(
@@ -222,7 +222,7 @@ _operations = st.sampled_from([*(int(op) for op in Op if op > Op.PULSE), 5, 99])
 @example(int(Op.CREATE), [ID, ENCODED, True, "2", True])
 @settings(max_examples=300, deadline=None)
 def test_request_with_arbitrary_fields_is_answered_or_closes_the_connection(operation, fields):
-    """Rule 1. Regression: no fields at all, or an infinite quorum, ended in a traceback."""
+    """Rule 1. Regression: an empty request or an infinite quorum caused a traceback."""
     answers = serve([operation, 7, 1000, *fields])
     assert len(answers.sent) + len(answers.aborted) + len(answers.ended) == 1
     assert all(sent[1] == 7 for sent in answers.sent)
@@ -233,7 +233,7 @@ def test_request_with_arbitrary_fields_is_answered_or_closes_the_connection(oper
     "header", [[Op.FETCH], [Op.FETCH, 1], [Op.FETCH, "1", 1000], [Op.FETCH, 1, None], [77, 1, 1]]
 )
 def test_request_without_a_header_closes_the_connection(header):
-    """There is nobody to answer to."""
+    """Without a request id, no response can be sent."""
     assert len(serve(header).ended) == 1
 
 
@@ -245,8 +245,8 @@ NOW_MS = 1_700_000_000_000
 VERSIONS = [list(version) for version in RINGS.versions]
 MEMBERS = [["a1", 1, 0, 0], ["a2", 0, 0, 0]]
 SUMMARY = bytes.fromhex("93048bdbccf91be1")
-#: For each operation, the fields of a request and those of its answer. Nodes of other releases send
-#: and expect exactly these (``kvnode/rpc/PROTOCOL.md``).
+#: The request and response fields of each operation. Nodes of other releases send and expect
+#: exactly these (``kvnode/rpc/PROTOCOL.md``).
 RECORDED = {
     Op.MERGE: ([None, False, None, [ID, TOMBSTONE]], [None]),
     Op.FETCH: ([ID, None], [2, None]),
@@ -304,8 +304,8 @@ def test_responses_are_byte_identical_to_those_recorded_from_other_releases(op, 
     assert encode_frame([answer]) == encode_frame([[Op.REPLY, 7, *answered]])
 
 
-#: Requests whose fields are checked one by one, with those fields that may have another type too:
-#: flags, headers that are only compared, and what may be missing.
+#: Requests whose fields are checked one by one, each with the fields that may have another type:
+#: flags, headers that are only compared, and optional fields.
 CHECKED = {
     Op.MERGE: {0: (str,), 1: (object,), 2: (int,)},
     Op.FETCH: {1: (object,)},
@@ -325,7 +325,7 @@ CHECKED = {
 
 
 def with_another(field):
-    """Something of another type, or of another length if it is an id; here, or within a list."""
+    """Vary a value, or an item in a list, by changing its type or, for an id, its length."""
     if isinstance(field, bytes) and len(field) in {8, 16}:
         for other in (field[1:], field + b"x"):
             yield other, other
@@ -339,7 +339,7 @@ def with_another(field):
 
 @pytest.mark.parametrize("op", CHECKED, ids=lambda op: op.name)
 def test_field_of_the_wrong_type_is_rejected(op):
-    """Whoever sends it has a bug. It must not end in a database, nor in an answer to a client."""
+    """The sender has a bug. The value must not reach a database or a client."""
     fields, _ = RECORDED[op]
     for at, field in enumerate(fields):
         for changed, other in with_another(field):
@@ -350,7 +350,7 @@ def test_field_of_the_wrong_type_is_rejected(op):
 
 
 def with_another_number(field):
-    """A number that no node has, in the place of each one; here, or within a list."""
+    """Vary a value, or an item in a list, by replacing each number with an invalid one."""
     if type(field) is int:
         yield from (-1, (1 << 64) - 1, 0.5, inf)
     for at, inner in enumerate(field if isinstance(field, list) else ()):
@@ -368,7 +368,7 @@ STORED_NUMBERS = {
 
 @pytest.mark.parametrize("op", RECORDED, ids=lambda op: op.name)
 def test_out_of_range_numbers_are_rejected_without_crashing(op):
-    """Regression: a bucket that was no whole number ended in a ``struct.error``."""
+    """Regression: a bucket number that was not an integer raised ``struct.error``."""
     compare = [Op.COMPARE, 8, 1000, *RECORDED[Op.COMPARE][0]]
     for asked in (RECORDED[op][0], STORED_NUMBERS.get(op, [])):
         for fields in with_another_number(asked):
@@ -389,14 +389,14 @@ def test_client_parses_responses_of_other_releases():
             stored_from_wire(ID, fields)
 
 
-#: Fields of answers that may be nil.
+#: Response fields that may be nil.
 OPTIONAL = {Op.FETCH: [1], Op.VOTE: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
 OPTIONAL |= {Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 
 @pytest.mark.parametrize("op", RESPONSE_TYPES, ids=lambda op: op.name)
 def test_response_with_wrong_fields_fails_validation(op):
-    """Those who asked would fail by it, and a service that fails ends its node."""
+    """Otherwise the caller would raise, and an exception in a service stops the node."""
     _, answer = RECORDED[op]
     assert not validate_response(op, answer)
     wrong = [answer[:-1], [*answer, 0], []]
@@ -419,7 +419,7 @@ def test_inspect_request_returns_the_durable_state_without_waiting_for_commits()
 
 
 def test_hints_are_acknowledged_or_rejected_individually():
-    """The coordinator of the one counts it, that of the other does not."""
+    """The coordinator counts an accepted hint towards its write, but not a rejected one."""
     hints = merge(1, "a3", ID, ENCODED, OTHER_ID, encode(OTHER_ID, RECORD))
     assert serve(hints).sent == [[Op.REPLY, 1, None]]
     (answer,) = serve(hints, hint_bytes_max=len(ENCODED) + 8).sent
@@ -427,7 +427,7 @@ def test_hints_are_acknowledged_or_rejected_individually():
 
 
 def test_corrupt_record_is_rejected_and_the_rest_of_its_batch_is_stored():
-    """What the wire's CRC let through was damaged before it was sent: its sender drops it."""
+    """The frame's CRC was valid, so the record was corrupt before sending. Its sender drops it."""
     batch = merge(1, None, ID, ENCODED[:-1] + b"y", OTHER_ID, encode(OTHER_ID, RECORD))
     again = merge(2, None, ID, TOMBSTONE, OTHER_ID, encode(OTHER_ID, DELETED), sender_purged=0)
     first, second = serve(batch, again).sent
@@ -439,14 +439,14 @@ def test_corrupt_record_is_rejected_and_the_rest_of_its_batch_is_stored():
 
 
 def test_batch_with_a_malformed_field_stores_nothing():
-    """Whoever sent it has a bug; what else it says is not to be trusted either."""
+    """The sender has a bug, so the rest of its batch cannot be trusted either."""
     answers = serve(merge(1, None, ID, ENCODED, ID[:15], ENCODED), merge(2, None, ID, TOMBSTONE))
     assert len(answers.ended) == 1
     assert answers.sent == [[Op.REPLY, 2, None]], "the tombstone found no create"
 
 
 def test_response_to_the_largest_merge_fits_in_a_frame():
-    """Regression: a thousand deletes in one tick were answered with a thousand whole documents."""
+    """Regression: the response to a thousand deletes in one tick held a thousand full documents."""
     whole = Record(Create(bytes(V1_CONTENT_BYTES_MAX), 1, 0, b"c" * 32))
     ids = [number.to_bytes(16, "big") for number in range(MERGE_RECORDS_MAX + 1)]
     creates = [merge(1, None, one, encode(one, whole)) for one in ids]
@@ -467,7 +467,7 @@ def test_error_response_carries_the_coordinators_code_and_ack_counts():
 
 @pytest.mark.parametrize("flags", [*product((False, True), repeat=3)])
 def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
-    """Three flags of one type are easily mistaken for each other."""
+    """Three boolean flags are easily mixed up."""
     asked = []
     monkeypatch.setattr(StubCoordinator, "_fail", lambda _, options: asked.append(options))
     keyed, sloppy, each_region = flags
@@ -488,7 +488,7 @@ def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
 
 @pytest.mark.parametrize("fates", [*product(("stored", "refused", "lost"), repeat=3)])
 async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
-    """All its records are tried, and waited for; if one fails, the batch comes again."""
+    """Every record is tried and awaited. If one fails, the sender retries the batch."""
     results = {
         "stored": Stored(RECORD, 2, 2, 3, 0),
         "refused": Overloaded("refused"),
@@ -517,7 +517,7 @@ async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
 
 
 def test_fenced_replica_accepts_a_record_only_if_the_sender_has_the_same_purge_progress():
-    """Later the document may have been purged. A replica that is behind takes nothing at all."""
+    """Otherwise the document may have been purged. A replica that is behind accepts no records."""
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)
     replica = new_replica(engine, loop)

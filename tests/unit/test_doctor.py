@@ -1,4 +1,4 @@
-"""What is found in a cluster: nothing in a sound one, and each fault once, by its code."""
+"""``stele doctor`` finds nothing in a healthy cluster, and reports each fault once by code."""
 
 import re
 from types import SimpleNamespace
@@ -32,7 +32,7 @@ CRITICAL, WARNING, NOTE = Severity
 
 
 def sound(settings=SETTINGS):
-    """All nodes of a cluster, of which nothing is to be said."""
+    """Return the views of all nodes of a healthy cluster."""
     views = {}
     for node in settings.node:
         nodes = settings.region_nodes(node.region)
@@ -76,22 +76,22 @@ def codes(views, settings=SETTINGS):
 
 
 def test_healthy_cluster_has_no_findings():
-    """A doctor that always finds something is not listened to."""
+    """Operators ignore a doctor that always finds something."""
     assert findings(sound()) == findings(sound(TWO), TWO) == []
 
 
-#: Nothing is wrong with it.
+#: A healthy link to another region.
 SEEN = RegionLinkView(["b1", "b2", "b3"], 0.3, "b1", 0, 0, watermark_ms=1_767_225_600_000)
 CUT = replace(SEEN, connected=[], queued_writes=400, lag_s=99.0, cut_off_since_ms=1_767_225_600_000)
 
 
 def of_b(seen, *names):
-    """Have nodes of region a say something of region b."""
+    """Set what the nodes of region a report about region b."""
     return lambda views: says(views, *names, regions={"b": seen})
 
 
 def lost(seen):
-    """Have no node of region b answer, of which those of region a say this."""
+    """Make region b unresponsive, and set what the nodes of region a report about it."""
 
     def change(views):
         silent(views, "b1", "b2", "b3")
@@ -115,7 +115,7 @@ ALL = ("a1", "a2", "a3")
         (unready("draining", drain_state=DrainState.DRAINING), WARNING, "draining", "a2", {}),
         (unready("drained", drain_state=DrainState.DRAINED), WARNING, "drained", "a2", {}),
         (
-            # What an operator asked for excuses nothing else.
+            # A state that an operator requested does not hide other problems.
             lambda views: says(
                 views,
                 "a2",
@@ -177,7 +177,7 @@ def test_each_fault_produces_exactly_one_finding(fault, severity, code, about, v
     ids=["older releases", "none", "in time", "old"],
 )
 def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
-    """It ceased, and nobody knew. A cluster on one host is for trying things out."""
+    """Regression: backups stopped unnoticed. A single-host cluster is only for experiments."""
     views = sound()
     for name, age_s in zip(views, ages_s, strict=True):
         says(views, name, backup_age_s=age_s, documents_estimate=5)
@@ -186,7 +186,7 @@ def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
 
 
 def test_blocked_rpc_ports_are_reported_before_their_symptoms():
-    """All nodes run, and none reaches any other."""
+    """All nodes are running, but none can reach another."""
     views = sound()
     for name in ALL:
         others = dict.fromkeys([one for one in ALL if one != name], 60.0)
@@ -198,7 +198,7 @@ def test_blocked_rpc_ports_are_reported_before_their_symptoms():
 
 
 def test_node_rejected_by_all_peers_is_reported_once():
-    """And nobody is sent to look at the network."""
+    """The finding names the cause, and does not send the operator to check the network."""
     views = sound()
     why = "cluster secret differs"
     says(views, "a1", "a2", handshake_failures={"a3": why}, disconnected_s_by_peer={"a3": 60.0})
@@ -222,7 +222,7 @@ def test_advice_for_a_handshake_rejection_depends_on_its_code_and_not_its_text()
 
 
 def test_partition_fenced_on_all_replicas_produces_a_single_finding():
-    """It needs a decision, and nothing else helps: each node said that it would recover."""
+    """Only an operator's decision helps. Regression: each node reported that it would recover."""
     views = sound()
     says(views, *ALL, fenced_partitions=[7], ready=False, reasons=["1 partitions are fenced"])
     says(views, "a2", documents_estimate=9)
@@ -232,7 +232,7 @@ def test_partition_fenced_on_all_replicas_produces_a_single_finding():
 
 
 def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
-    """It was critical for ever, and told to start what there is no more."""
+    """Regression: it stayed critical forever, with advice to start nodes that no longer exist."""
     views = sound(TWO)
     silent(views, "b1", "b2", "b3")
     says(views, "a1", gone_regions=["b"])
@@ -241,7 +241,7 @@ def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
     assert note.values["names"] == ["b1", "b2", "b3"]
     says(views, "a1", outdated_nodes=["a3"])
     assert codes(views, TWO) == [("region-gone-unheard", "region b")]
-    # Once it was taken out, nothing is left to say.
+    # Once the region is removed, there is no finding.
     left = sound()
     says(left, "a1", gone_regions=["b"])
     assert findings(left) == []
@@ -261,7 +261,7 @@ def changing(views, **changes):
 
 
 def test_layout_change_is_a_note_while_it_progresses_and_a_warning_when_it_stalls():
-    """Once for the region; who holds it up is named."""
+    """There is one finding per region, and it names the nodes that block the change."""
     views = sound()
     changing(views)
     (note,) = findings(views)
@@ -288,7 +288,7 @@ def test_node_outside_the_layout_produces_only_a_note_even_if_it_is_disconnected
     assert (note.severity, note.code, note.nodes) == (NOTE, "outside", ["a3"])
 
 
-#: What nodes say that the doctor must see together, or that they are silent; and all that is found.
+#: Node reports (or missing reports) that the doctor must combine, and all expected findings.
 ALL_PARTITIONS = list(range(PARTITIONS))
 PURGE = {"kind": "unreachable"}
 OLD = {"findings": UNSET, "disconnected_s_by_peer": UNSET, "warnings": ["is low on disk"]}
@@ -379,7 +379,7 @@ def test_reports_of_several_nodes_are_combined_into_the_expected_findings(story)
 
 
 def test_joining_node_is_not_reported_as_rebuilding():
-    """It is fenced for what it has yet to get; beyond that, a fence is a fence."""
+    """It is fenced for partitions that it has yet to receive. Any other fence is still reported."""
     views = sound()
     changing(views, total=2, done=0)
     for fenced, also in (([1, 2], []), ([1, 2, 3], [("rebuild", "a1")])):
@@ -398,14 +398,14 @@ def tables(settings):
 
 
 def test_reports_a_node_without_the_identity_provider_settings():
-    """Its users got 401 at every third request, and nothing was found."""
+    """Regression: users got 401 on every third request, and the doctor found nothing."""
     told = {"a1": tables(WHOLE), "a2": tables(WHOLE), "a3": tables(SETTINGS)}
     (one,) = settings_findings(told)
     assert (one.nodes, one.values["others"]) == (["a3"], ["a1", "a2"])
     assert one.values["keys"] == [
         *("[auth] audience", "[auth] issuer", "[auth] jwks", "[tls] certificate", "[tls] key")
     ]
-    # What depends on the machine may differ. So may the place of a file.
+    # Machine-specific settings and file paths may differ between nodes.
     elsewhere = replace(AUTH, jwks="/etc/keys.json")
     other = replace(WHOLE, auth=elsewhere, http=HttpSettings(connections_max=9))
     assert list(settings_findings({"a1": tables(WHOLE), "a2": tables(other)})) == []
@@ -479,7 +479,7 @@ def test_cluster_state_is_derived_from_the_findings(changes, expected):
     [("links", {"disconnected_s_by_peer": {"b1": 60.0}}), ("rebuild", {"fenced_partitions": [0]})],
 )
 def test_warnings_about_differences_between_nodes_do_not_degrade_the_cluster_state(code, changes):
-    """Scripts depend on the exit code of `stele status`, which was 0 for these when released."""
+    """Scripts depend on the exit code of `stele status`, which earlier releases set to 0 here."""
     views = sound(TWO)
     says(views, "a1", **changes)
     assert [(found.code, found.severity) for found in findings(views, TWO)] == [(code, WARNING)]

@@ -1,4 +1,4 @@
-"""The use cases without HTTP: ids, keys, expiry, tombstones and how many replicas are asked."""
+"""The document service without HTTP: ids, keys, expiry, tombstones and quorum sizes."""
 
 import asyncio
 import hashlib
@@ -96,7 +96,7 @@ def test_document_id_of_a_keyed_create_depends_only_on_the_key():
 
 @given(texts, ttls_s)
 def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
-    """Byte for byte; a time to live becomes one absolute time, fixed now."""
+    """The content is stored byte for byte, and the TTL becomes an absolute expiry time."""
     created = World().create(content, ttl_s=ttl_s)
     assert created.create == Create(
         content=content.encode(),
@@ -113,7 +113,7 @@ def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
 def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(
     content, ttl_s, other, other_ttl_s
 ):
-    """The body is content and time to live; a retry may differ in neither."""
+    """A retry must have the same content and the same TTL."""
     world = World()
     first = world.create(content, ttl_s=ttl_s, key="k")
     world.clock.now_ms += 1
@@ -127,7 +127,7 @@ def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(
 
 
 def test_retried_create_returns_the_earliest_stored_version():
-    """Two nodes took the same retry at once: the earlier create is the document, for both."""
+    """If two nodes accept the same retry at once, both return the earlier create."""
     world = World()
     first = world.create("x", key="k")
     earlier = msgspec.structs.replace(first.create, created_at_ms=NOW_MS - 7)
@@ -139,7 +139,7 @@ def test_retried_create_returns_the_earliest_stored_version():
 @pytest.mark.parametrize("content", ["x", "other"])
 @pytest.mark.parametrize("create_is_known", [True, False])
 def test_create_with_the_key_of_a_deleted_document_is_rejected(content, create_is_known):
-    """The same answer from a replica that knows only the tombstone."""
+    """A replica that has only the tombstone gives the same response."""
     world = World()
     document_id = world.create("x", key="k").document_id
     tombstone = world.delete(document_id)
@@ -153,11 +153,11 @@ def test_create_with_the_key_of_a_deleted_document_is_rejected(content, create_i
 
 @given(st.integers(1, TTL_SECONDS_MAX), st.integers(-2, 2))
 def test_document_and_key_expire_at_the_exact_millisecond(ttl_s, late_ms):
-    """Whatever a sweep has done. Before it, a retry is a replay; from then on the key is spent."""
+    """This does not depend on a sweep. A retry is a replay before expiry, and is rejected after."""
     world = World()
     document_id = world.create("x", ttl_s=ttl_s, key="k").document_id
     world.clock.now_ms += ttl_s * 1000 + late_ms
-    # The retry's own create, made now, would expire later; the first one counts.
+    # The retry would get a later expiry time, but that of the first create applies.
     if late_ms < 0:
         assert world.create("x", ttl_s=ttl_s, key="k").replayed
         assert world.read(document_id).content == b"x"
@@ -173,9 +173,9 @@ def test_document_and_key_expire_at_the_exact_millisecond(ttl_s, late_ms):
     st.none() | st.integers(0, PARTITIONS - 1),
 )
 def test_batched_creates_share_one_partition(wanted, partition):
-    """That which the store names, so that the first durable copy needs no network hop.
+    """The store picks the partition, so that the first durable copy needs no network hop.
 
-    Their ids are UUIDv7, which say when they were made (RFC 9562, section 5.7).
+    The ids are UUIDv7, which contain their creation time (RFC 9562, section 5.7).
     """
     world, session = World(partition=partition), Session()
     results = world.create_all([NewDocument(*one) for one in wanted], session)
@@ -201,7 +201,7 @@ def test_each_document_in_a_batch_gets_its_own_result():
 
 @pytest.mark.parametrize(("quorum", "asked"), [(1, 2), (3, 3)])
 def test_conditional_delete_reads_from_at_least_a_majority(quorum, asked):
-    """One replica may lack the document, and who asks for all gets all."""
+    """A single replica may lack the document. A larger requested quorum is respected."""
     world = World()
     document_id, quorums = world.create("text").document_id, world.service.default_quorums
     wanted = msgspec.structs.replace(quorums.read, quorum=quorum)
@@ -232,7 +232,7 @@ def answer(tenant, document_id, session=None):
 
 @given(pairs, st.none() | st.just("key"))
 def test_no_tenant_can_read_or_delete_a_document_of_another(names, key):
-    """Its owner reads it before and after, and the other one hears that there is no such id."""
+    """The other tenant gets "not found", and the owner can still read the document afterwards."""
     world = World(partition=7)
     owner, other = (Tenant(world, name) for name in names)
     created = owner.create("theirs", key=key)
@@ -245,7 +245,7 @@ def test_no_tenant_can_read_or_delete_a_document_of_another(names, key):
 
 
 def test_stored_id_of_a_tenant_document_is_in_the_same_partition_as_its_public_id():
-    """So a node that mints an id in a partition of its own still has the first copy."""
+    """So a node that generates an id in one of its own partitions still stores the first copy."""
     world = World(partition=7)
     created = Tenant(world, "shop").create("text")
     (stored,) = world.store.records
@@ -255,7 +255,7 @@ def test_stored_id_of_a_tenant_document_is_in_the_same_partition_as_its_public_i
 
 @pytest.mark.parametrize("deleted", [False, True])
 def test_session_token_of_one_tenant_does_not_affect_another(*, deleted):
-    """Clients may pass on all that they have seen, to whomever they talk to."""
+    """A client may send all of its session tokens with every request, whatever the tenant."""
     world = World()
     shop, bank, session = Tenant(world, "shop"), Tenant(world, "bank"), Session()
     seen = shop.create("shop's", key="k", session=session)
@@ -266,13 +266,13 @@ def test_session_token_of_one_tenant_does_not_affect_another(*, deleted):
     assert answer(bank, created.document_id, sent) == "bank's"
     bank.delete(created.document_id, sent)
     assert answer(bank, created.document_id, sent) == "deleted"
-    # What the client has seen elsewhere can't be shown here, whatever it is told instead.
+    # The other tenant's document is never returned, though the error may vary.
     assert answer(bank, seen.document_id, sent) in ("deleted", "session-unreachable")
     assert answer(shop, seen.document_id, sent) == ("deleted" if deleted else "shop's")
 
 
 def test_per_tenant_service_cache_is_bounded(monkeypatch):
-    """Names come from tokens, of which there may be any number."""
+    """Tenant names come from tokens, so their number is unlimited."""
     monkeypatch.setattr("docservice.documents._CACHED_TENANTS_MAX", 2)
     world = World()
     shop = world.service.for_tenant("shop")

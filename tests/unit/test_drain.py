@@ -1,4 +1,4 @@
-"""Long work that operators watch, and a drain: clients have left, and all that could go is gone."""
+"""Long-running jobs, and drains, which finish once clients have left and queues are empty."""
 
 from types import SimpleNamespace
 
@@ -22,7 +22,7 @@ def never():
 
 
 def test_job_eta_is_estimated_from_progress():
-    """Unknown before the first step, and nothing when it has ended. More digits would be noise."""
+    """The ETA is unknown before the first step and zero at the end. It is rounded to hide noise."""
     now_s = [100.0]
     jobs = Jobs(SimpleNamespace(monotonic_s=lambda: now_s[0]))
     job = jobs.begin("repair", 10, never)
@@ -37,7 +37,7 @@ def test_job_eta_is_estimated_from_progress():
 
 
 def test_job_cancellation_is_idempotent_and_history_is_bounded():
-    """DELETE may be repeated. Memory is bounded, however often a script asks for a repair."""
+    """DELETE may be repeated, and a script may request any number of repairs."""
     called, ended = [], []
     jobs = Jobs(SimpleNamespace(monotonic_s=lambda: 0.0))
     job = jobs.begin("repair", 1, lambda: called.append(True))
@@ -64,7 +64,7 @@ class Node:
         self.hints = {A2: 2, A3: 4}
         self.waiting = 3
         self.up = {A2, B1}
-        #: Answered, and under way.
+        #: The numbers of completed and in-flight requests.
         self.requests = (10, 0)
         self.events = []
         replica = SimpleNamespace(
@@ -96,7 +96,7 @@ class Node:
 
 
 async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
-    """When clients have been away for long enough, and what can be handed on is gone."""
+    """Idle means that no client has sent a request for a while and all deliverable data is sent."""
     node = Node()
     assert await node.after(1.0) is DrainState.SERVING
     job = node.drain.begin()
@@ -122,7 +122,7 @@ async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
 
 
 async def test_drain_lists_clients_that_still_send_requests():
-    """Otherwise it would go on for ever, and nobody knew why."""
+    """Otherwise the drain would never finish, and the operator would not know why."""
     node = Node()
     node.drain.recent_clients = lambda within_s: ["10.0.0.7"] if within_s == QUIET_S else []
     job = node.drain.begin()
@@ -134,7 +134,7 @@ async def test_drain_lists_clients_that_still_send_requests():
 
 
 async def test_drain_can_be_cancelled_at_any_time():
-    """The next one begins anew: clients may have come back."""
+    """The next drain starts from scratch, because clients may have returned."""
     node = Node()
     node.drain.end()
     assert node.events == []
@@ -152,7 +152,7 @@ async def test_drain_can_be_cancelled_at_any_time():
 
 
 async def test_writes_arriving_during_a_drain_are_added_to_its_progress_total():
-    """Otherwise more would be done than there was. What no node of a region can take does not."""
+    """Otherwise progress would exceed the total. Writes for an unreachable region are left out."""
     node = Node()
     node.up.discard(B1)
     assert node.drain.begin().total == 2

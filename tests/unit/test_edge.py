@@ -1,4 +1,4 @@
-"""The edge's configuration, for clusters of any shape: who is asked, in which order, how often."""
+"""Load balancer configuration for clusters of any shape: backends, priorities and retries."""
 
 import io
 import json
@@ -33,7 +33,7 @@ EXAMPLE = Path(__file__).parents[2] / "deploy" / "haproxy.cfg"
 
 
 def planned(regions, http=None):
-    """As many nodes in each region; ports as ``make up`` gives them."""
+    """Return settings with these node counts per region, and the ports that ``make up`` uses."""
     nodes = [
         NodeSettings(
             id=f"{region}{number}",
@@ -66,10 +66,10 @@ clusters = st.builds(
 
 @given(clusters)
 def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
-    """A node that is missing would be idle; one at the wrong place would pay an ocean.
+    """A missing node would sit idle, and a misplaced one would add cross-region latency.
 
-    Nodes from a file are the same. The one is for a balancer that somebody else runs, the other for
-    nodes that come and go.
+    The static list and the list in a file must be equal. The first is for a load balancer that
+    someone else runs, and the second for clusters whose nodes change.
     """
     files = {region: f"/run/{region}.json" for region in settings.region_names}
     named = envoy_configuration(settings)["static_resources"]
@@ -82,7 +82,7 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
     for region, cluster, dynamic in clusters:
         assert cluster["name"] == policy.backend_name(region)
         (for_each,) = cluster["circuit_breakers"]["per_host_thresholds"]
-        # A node would close more, and a create without a key on its way there can be lost.
+        # A node closes excess connections, which can lose an in-flight create without a key.
         assert for_each["max_connections"] <= settings.http.connections_max
         assignment = cluster.pop("load_assignment")
         known = {
@@ -98,22 +98,22 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
             node.id: (int(node.region != region), node.http_port, node.ops_port)
             for node in settings.node
         }
-        # One node of a region that is up must count as a whole region.
+        # A single healthy node must be enough to keep all traffic in its region.
         spare = assignment["policy"]["overprovisioning_factor"] / 100
         assert spare / len(settings.region_nodes(region)) >= 1
         source = dynamic.pop("eds_cluster_config")["eds_config"]["path_config_source"]
         assert source == {"path": files[region]}
         assert (dynamic.pop("type"), cluster.pop("type")) == ("EDS", "STATIC")
         assert dynamic == cluster
-        (of_file,) = envoy_nodes(settings, region)["resources"]  # Envoy refuses several
+        (of_file,) = envoy_nodes(settings, region)["resources"]  # Envoy rejects several
         assert of_file.pop("@type").endswith("ClusterLoadAssignment")
         assert of_file == assignment
-    # Or a create without a key could be sent into one that is just being closed, and be lost.
+    # Otherwise a create without a key could be sent on a closing connection and be lost.
     assert policy.upstream_idle_timeout_s(settings) < settings.http.idle_timeout_s
 
 
 def test_envoy_node_list_is_replaced_atomically(tmp_path):
-    """Envoy looks when another file takes the place of the last; half a file would be refused."""
+    """Envoy reloads when the file is replaced, and would reject a partly written one."""
     var = ClusterDirectory(tmp_path)
     balancer.update_edge(var, planned({"a": 3, "b": 1}))
     assert not any(tmp_path.iterdir()), "no edge was ever started"
@@ -141,7 +141,7 @@ def sections_of(text):
 
 
 def test_node_hostnames_are_resolved_periodically():
-    """They move; and a name that is unknown for a while keeps neither balancer from the others."""
+    """Addresses change, and one unresolvable name must not keep a balancer from other nodes."""
     settings = planned({"a": 2, "b": 1})
     first, *others = settings.node
     named = replace(settings, node=(replace(first, host="node1.example"), *others))
@@ -158,9 +158,10 @@ def test_node_hostnames_are_resolved_periodically():
 
 
 def test_haproxy_example_matches_the_generated_config():
-    """And what it says can be quoted: it stands in single quotes, and is a log format in one place.
+    """Error texts must also be safe to use in single quotes and in a log format.
 
-    From 3.3 on HAProxy would send the host of the client's request as SNI, and expect that.
+    SNI is set explicitly, because HAProxy 3.3 and later would send and verify the host of the
+    client's request.
     """
     assert EXAMPLE.read_text(encoding="utf-8") == haproxy_configuration(planned({"a": 3, "b": 3}))
     for problem in haproxy._ERROR_RESPONSES:
@@ -182,7 +183,7 @@ def test_haproxy_example_matches_the_generated_config():
 def test_cluster_starts_without_a_load_balancer_if_envoy_is_missing(
     monkeypatch, envoy, port, started, said
 ):
-    """It must not keep anyone from a first cluster; and nothing is said where none was wanted."""
+    """A missing Envoy must not block a first cluster, and is not mentioned if none was wanted."""
     monkeypatch.setattr(balancer, "find_envoy", lambda: envoy)
     settings = replace(planned({"a": 1}), edge=EdgeSettings(port=port))
     lines = io.StringIO()
@@ -194,7 +195,7 @@ def test_cluster_starts_without_a_load_balancer_if_envoy_is_missing(
 @pytest.mark.parametrize("state", list(NodeState))
 @pytest.mark.parametrize("regions", [{"a": 1}, {"b": 1, "a": 1, "c": 1}])
 def test_load_balancer_url_is_shown_only_when_it_is_ready(state, regions):
-    """The first URL that is printed is the first that is tried. Several regions have one each."""
+    """Users try the first URL that is printed. With several regions, each has its own URL."""
     lines = io.StringIO()
     view = EdgeView("http://127.0.0.1:8080", state)
     show(Console(file=lines), *describe_endpoints(planned(regions), view))

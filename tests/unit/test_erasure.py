@@ -1,4 +1,4 @@
-"""The parts of erasure: marks of dropped content, steps of a pass, and rows that hint at it."""
+"""Erasure: marks for dropped content, the steps of a pass, and rows that reveal content."""
 
 import asyncio
 from itertools import pairwise
@@ -97,7 +97,7 @@ class Node:
         return progress
 
     def holds(self, trace):
-        """The prefixes of the keys whose values, current or old, contain some bytes."""
+        """Return the prefixes of the keys whose current or old values contain these bytes."""
         old = [(key, value) for key, values in self.disk.old_values.items() for value in values]
         pairs = [*self.disk.values.items(), *old]
         return "".join(sorted({key[:1].decode() for key, value in pairs if trace in value}))

@@ -1,4 +1,4 @@
-"""What a node finds of itself, and how findings are said."""
+"""The problems that a node detects in itself, and how findings are worded and grouped."""
 
 import re
 import time
@@ -117,7 +117,7 @@ def test_healthy_node_has_no_findings():
     ],
 )
 def test_each_fault_produces_the_expected_finding_code(changes, code, severity, values):
-    """A clock that differs from one of two others is right."""
+    """A clock that disagrees with only one of two peers counts as correct."""
     its = node()
     for path, value in changes.items():
         *way, last = path.split(".")
@@ -129,7 +129,7 @@ def test_each_fault_produces_the_expected_finding_code(changes, code, severity, 
 
 
 def test_node_that_blocks_the_purge_of_many_partitions_produces_a_single_finding():
-    """A node that is away holds up every partition's purge: one finding, not 256."""
+    """A node that is down blocks the purge of every partition, which must not give 256 findings."""
     its, long_ms = node(), 1000 * int(PURGE_STUCK_AFTER_S)
     its.background.purge.vetoes = {
         partition: Fake(node="a3", reason="hints", since_ms=NOW_MS - long_ms - partition)
@@ -142,7 +142,7 @@ def test_node_that_blocks_the_purge_of_many_partitions_produces_a_single_finding
 
 
 def test_overdue_repair_is_reported_only_for_connected_peers():
-    """One that is down is another finding."""
+    """A peer that is down gets a different finding."""
     its = node()
     for peer in ("a2", "a3"):
         its.background.antientropy.rounds[peer].last_complete_round_start_ms = 0
@@ -187,7 +187,7 @@ def test_every_finding_renders_a_symptom_and_advice(code):
 
 
 def test_merges_the_same_finding_of_many_nodes():
-    """Of few it is said of each, unless not even a number differs."""
+    """Findings of a few nodes are listed separately, unless they are otherwise identical."""
     lacking = [
         make_finding("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)
     ]
@@ -219,7 +219,7 @@ def test_does_not_merge_different_findings():
 
 
 def test_describes_an_unknown_finding_from_another_release():
-    """Without a table that knows it, or with other values."""
+    """Its code may be unknown to this release, or it may have different values."""
     newer = Finding("tides", Severity.WARNING, ["a1"], {"height_m": 3})
     assert describe(newer).symptom == "reports tides (height_m=3)"
     assert describe(Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})).symptom.startswith(
@@ -228,7 +228,7 @@ def test_describes_an_unknown_finding_from_another_release():
 
 
 def test_commands_in_advice_name_the_selected_cluster():
-    """Those that name one, and those of other programs, stay as they are."""
+    """Commands that already name a cluster, and commands of other programs, are left unchanged."""
     said = describe(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.advice
     assert said.command == "stele restore BACKUP --var prod"
@@ -239,7 +239,7 @@ def test_commands_in_advice_name_the_selected_cluster():
 
 @given(st.text("`stele up\n"))
 def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text):
-    """Messages hold what others have written."""
+    """Messages can contain text from other sources."""
     assert adapt_commands(text, OfProd()).replace(" --var prod", "").split() == text.split()
 
 
@@ -263,14 +263,14 @@ def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text)
     ],
 )
 def test_each_handshake_rejection_has_specific_advice(reason, helps):
-    """It was said that a node without any peer "should pass by itself"."""
+    """Regression: a node without any peer got the advice that this "should pass by itself"."""
     assert helps in remedy(reason)
     said = describe(make_finding("hellos", "a3", others=["a1", "a2"], why=reason))
     assert said == Message("a3", f"cannot connect to a1, a2: {reason}", remedy(reason))
 
 
 def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
-    """The name of its host tells which of them runs a node."""
+    """The node's hostname shows whether Kubernetes or systemd runs it."""
     hosts = {"shop-0": "shop-0.shop-nodes.corp.svc", "a1": "a1.shop.example"}
     nodes = [
         NodeSettings(id=name, region="a", zone="z", host=host, http_port=1, rpc_port=2, ops_port=3)
@@ -286,7 +286,7 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
 
 
 def test_expiry_advice_depends_on_the_kind_of_certificate():
-    """Whoever reads it on a Sunday has to do nothing but paste."""
+    """The on-call operator should only have to paste the command."""
     for of, has_ended, severity, do in (
         ("node", False, Severity.WARNING, "stele renew a1"),
         ("authority", False, Severity.WARNING, "a new cluster"),
@@ -299,7 +299,7 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
 
 
 def test_warns_before_the_operator_file_expires(tmp_path):
-    """Then no node could tell."""
+    """No node can report this, so the command checks the file itself."""
     settings, hosts = plan("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
     create(tmp_path / "prod", settings, hosts, "cd" * 32)
     files, day_s = ClusterFiles(ClusterDirectory(tmp_path / "prod")), 86_400

@@ -1,4 +1,4 @@
-"""Nodes that gossip know the same, ask around about silent ones, and tell what has changed."""
+"""Gossip: membership converges, unresponsive nodes are probed, and changes are announced."""
 
 from collections import Counter
 from functools import partial
@@ -27,18 +27,18 @@ from tests.support.rings import member, rings_with
 A1, A2, A3 = (NodeId(name) for name in ("a1", "a2", "a3"))
 _LATENCY_S = 0.001
 _DOUBTED_S = HEARTBEAT_INTERVAL_S + PROBE_TIMEOUT_S
-#: Enough for everybody to have compared with somebody.
+#: Long enough for every node to complete one gossip exchange.
 ROUNDS_S = 5
 
 
 class World:
-    """Nodes, and the links between them. What is sent on a link that fails gets lost."""
+    """Nodes and their links. Messages sent on a failed link are lost."""
 
     def __init__(self, nodes, other_region=0, *, loss=0.0):
         self.clock = HandCrankedLoop()
         self.random = Random(1)
         self.loss = loss
-        #: Pairs between which nothing gets through, and nodes that hang.
+        #: Pairs of nodes whose link is cut, and nodes that hang.
         self.cut = set()
         self.hung = set()
         names = {
@@ -91,7 +91,7 @@ class World:
 
 
 class Node:
-    #: All links stay.
+    #: No link is closed for being idle.
     idle_peers = SimpleNamespace(set_persistent_peers=lambda nodes: None)
 
     def __init__(self, world, name, incarnation):
@@ -118,7 +118,7 @@ class Node:
             log=log,
         )
         self.clocks = ClockWatch(context, watermarks=None)
-        # The simulation tests probes.
+        # Probes are disabled here, because the simulation tests them.
         self.clocks._filter_connected = lambda _: ()
         self.gossip = Gossip(context, self._on_change, self.clocks.observe)
 
@@ -194,7 +194,7 @@ class Node:
 
 @pytest.mark.parametrize("size", [3, 9, 40])
 async def test_idle_node_sends_only_one_membership_hash_per_second(size):
-    """However many there are. Nothing else is sent, and all know the same."""
+    """This holds for any cluster size, once all nodes agree."""
     world = World(size)
     await world.run(ROUNDS_S)
     for node in world.nodes.values():
@@ -208,7 +208,7 @@ async def test_idle_node_sends_only_one_membership_hash_per_second(size):
     assert len(known) == 1
     assert {(one.heartbeat, one.ring_epoch) for one in next(iter(known))} == {(1, 1)}
     assert not world.events()
-    # The peer that is asked hears what it lacks; what all must know each of them passes on.
+    # A gossip round updates one peer, but every node forwards an urgent update.
     for epoch, knowing in ((1, 2), (2, size)):
         node.gossip.membership.increment_heartbeat(epoch)
         await node.gossip.run_once() if epoch == 1 else node.gossip._spread_urgent_updates()
@@ -233,7 +233,7 @@ async def test_each_status_change_is_logged_once():
 
 @pytest.mark.parametrize(("size", "other"), [(2, 0), (3, 3), (9, 0), (20, 10)])
 async def test_hung_node_is_declared_dead_by_all_at_about_the_same_time(size, other):
-    """Also in other regions, though few nodes watch it. Nobody else is doubted for it."""
+    """This includes other regions, where few nodes monitor it. No other node is suspected."""
     world = World(size, other)
     await world.run(ROUNDS_S)
     world.hung.add(A1)
@@ -272,7 +272,7 @@ async def test_failure_detection_stays_accurate_under_message_loss(size):
 
 
 async def test_suspected_node_sends_its_refutation_to_all_neighbours():
-    """Whoever has asked may be gone by then."""
+    """The node that raised the suspicion may be gone by then."""
     world = World(3)
     await world.run(1.0)
     node = world.nodes[A1]
@@ -328,7 +328,7 @@ async def test_logged_times_are_rounded_to_milliseconds():
     assert node.gossip.neighbours.needs_refresh
     assert len(node.gossip.membership.up) == 4
     assert [(peer, op) for peer, op, _ in node.sent] == [(A2, Op.NEWS), (A3, Op.NEWS)]
-    node.clocks.observe(A3, node.wall_ms() + 1, 0)  # Its own clock was set back meanwhile.
+    node.clocks.observe(A3, node.wall_ms() + 1, 0)  # The local clock was set back.
     node.gossip._on_gossip_response(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 934)
     assert (node.fields["ahead_s"], node.fields["error_s"]) == (0.934, 0.002)
 

@@ -1,4 +1,4 @@
-"""Frames arrive whole or not at all, and two sides prove that they know the secret."""
+"""Frames are decoded completely or not at all, and both sides prove that they know the secret."""
 
 import struct
 import tracemalloc
@@ -51,7 +51,7 @@ def decoded(stream, *, cap_bytes=FRAME_BYTES_MAX):
 
 
 def refused(payload):
-    """Whether a frame with this payload, correct in every other way, ends a connection."""
+    """Return whether an otherwise valid frame with this payload closes the connection."""
     try:
         decoded(frame_of(payload))
     except ProtocolError:
@@ -61,7 +61,7 @@ def refused(payload):
 
 @given(st.lists(batches, max_size=4), st.data())
 def test_frames_decode_the_same_for_any_chunking(sent, data):
-    """The network cuts where it likes, also within the length."""
+    """TCP may split the stream anywhere, even inside the length field."""
     stream = b"".join(map(encode_frame, sent))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=8)))
     decoder = FrameDecoder(FRAME_BYTES_MAX)
@@ -75,7 +75,7 @@ def test_frames_decode_the_same_for_any_chunking(sent, data):
 @given(batches)
 @settings(max_examples=25, deadline=None)
 def test_frame_with_a_flipped_bit_is_never_decoded(sent):
-    """It is refused, or, where it made the length greater, more bytes are waited for."""
+    """The frame is rejected or, if the flip increased its length, the decoder waits for more."""
     frame = bytearray(encode_frame(sent))
     for bit in range(8 * len(frame)):
         frame[bit >> 3] ^= 1 << (bit & 7)
@@ -88,7 +88,7 @@ def test_frame_with_a_flipped_bit_is_never_decoded(sent):
 @example(HELLO_BYTES_MAX)
 @example(HELLO_BYTES_MAX + 1)
 def test_oversized_frame_is_rejected_from_its_header_alone(size):
-    """Not one byte of the payload has come, so nothing can have been allocated for it."""
+    """No payload has arrived yet, so no memory can have been allocated for it."""
     decoder = FrameDecoder()
     decoder.feed(struct.pack(">II", size, 0))
     if size > HELLO_BYTES_MAX:
@@ -101,7 +101,7 @@ def test_oversized_frame_is_rejected_from_its_header_alone(size):
 
 
 def test_frame_size_limit_can_be_raised_between_frames():
-    """What follows the handshake may stand in the same bytes as its end."""
+    """The first frame after the handshake may arrive in the same read as the handshake's end."""
     small, large = encode_frame([[3]]), encode_frame([[16, b"x" * (2 * HELLO_BYTES_MAX)]])
     decoder = FrameDecoder()
     decoder.feed(small + large)
@@ -110,7 +110,7 @@ def test_frame_size_limit_can_be_raised_between_frames():
     assert decoder.next_frame() == [[16, b"x" * (2 * HELLO_BYTES_MAX)]]
 
 
-#: In any field of a message, and what it would do.
+#: Invalid values for any field of a message, keyed by the harm that they would do.
 FIELDS = {
     "map: keys of equal hash cost as much as a thousand": b"\x81\x01\x01",
     "map that claims more than it has": b"\xdf\xff\xff\xff\xff",
@@ -122,7 +122,7 @@ FIELDS = {
 REFUSED = {
     "nothing": b"",
     "two readings of one frame": msgpack.packb([[5]]) + b"\x90",
-    # One frame is one stretch of the event loop.
+    # A frame is processed without yielding to the event loop.
     "too many messages": b"\xdd"
     + struct.pack(">I", MESSAGES_MAX + 1)
     + b"\x91\x05" * (MESSAGES_MAX + 1),
@@ -136,7 +136,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("case", REFUSED)
 def test_rejects_malformed_payloads(case):
-    """An operation is looked up by a number: nothing else may arrive there."""
+    """Operations are looked up by number, so no other type may reach that lookup."""
     assert refused(REFUSED[case])
 
 
@@ -144,7 +144,7 @@ def test_rejects_malformed_payloads(case):
     "bomb", [b"\xdc\xff\xff" * 341, b"\xdd\x00\x00\xff\xff" * 204, b"\xdd\xff\xff\xff\xff"]
 )
 def test_oversized_array_header_causes_no_large_allocation(bomb):
-    """Regression: a hello of 1 KiB made a stranger's claims cost tens of megabytes."""
+    """Regression: a 1 KiB hello from an unauthenticated peer allocated tens of megabytes."""
     assert len(bomb) <= HELLO_BYTES_MAX
     tracemalloc.start()
     try:
@@ -160,7 +160,7 @@ GOOD = {"secret": b"s" * 32, "cluster_id": CLUSTER, "layouts": [("a", 1, b"diges
 
 
 def side(name, nonce, *, dialer, more=(), **changed):
-    """One side, as a test wants it to differ. ``more`` are the fields of a later release."""
+    """Return one side of a handshake, with overrides. ``more`` holds a later release's fields."""
     fields = GOOD | {"nonce": nonce.to_bytes(NONCE_BYTES, "big")} | changed
     one = Handshake(name=name, dialer=dialer, **fields)
     one._own_fields += more
@@ -184,7 +184,7 @@ def proof_of(one, other_hello):
 
 
 def introduce(dialer, acceptor):
-    """All four messages; the names that each side has proved to the other."""
+    """Exchange all four messages, and return the name that each side has proved to the other."""
     proof_of_dialer = proof_of(dialer, hello_of(acceptor))
     proof_of_acceptor = proof_of(acceptor, hello_of(dialer))
     return acceptor.receive_proof(proof_of_dialer), dialer.receive_proof(proof_of_acceptor)
@@ -195,7 +195,7 @@ names = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1, 
 
 @given(names, names, st.integers(1, 9), st.integers(1, 9))
 def test_peers_with_the_same_secret_authenticate_each_other(one, other, one_epoch, other_epoch):
-    """Also while one of them has a newer ring: gossip brings the other up to date."""
+    """This also works if one has a newer layout, because gossip updates the other later."""
     dialer = dialing(one, layouts=[("a", one_epoch, bytes([one_epoch]))])
     acceptor = accepting(other, layouts=[("a", other_epoch, bytes([other_epoch]))])
     assert introduce(dialer, acceptor) == (one, other)
@@ -211,7 +211,7 @@ releases = st.sampled_from(["", "1.4.0"])
 
 @given(releases, releases, st.lists(_anything, max_size=3), st.lists(_anything, max_size=3))
 def test_handshake_works_between_older_and_newer_releases(one, other, one_more, other_more):
-    """What a later release adds is ignored. It can only stand behind what this one says."""
+    """A later release may only append fields, which older releases ignore."""
     dialer = dialing(release=one, process=b"x" if one_more else b"", more=one_more if one else [])
     acceptor = accepting(release=other, process=b"y", more=other_more if other else [])
     assert introduce(dialer, acceptor) == ("a1", "a2")
@@ -221,7 +221,7 @@ def test_handshake_works_between_older_and_newer_releases(one, other, one_more, 
 
 
 def test_wrong_secret_is_rejected_by_both_sides():
-    """Each for itself: a side that lies about having checked gains nothing."""
+    """Each side checks the proof itself, so a peer gains nothing by skipping the check."""
     dialer, acceptor = dialing(secret=b"x" * 32), accepting()
     proofs = proof_of(dialer, hello_of(acceptor)), proof_of(acceptor, hello_of(dialer))
     for checks, proof in ((acceptor, proofs[0]), (dialer, proofs[1])):
@@ -231,7 +231,7 @@ def test_wrong_secret_is_rejected_by_both_sides():
 
 @given(st.integers(3, 1 << 64), st.binary(max_size=40))
 def test_authentication_proof_cannot_be_replayed_or_used_with_a_modified_hello(fresh, made_up):
-    """Whoever is between two sides can neither use it again nor change what they say."""
+    """This defeats a man in the middle."""
     dialer, acceptor = dialing(release="1.4.0", more=["new"]), accepting(release="1.4.0")
     hello, proof = hello_of(dialer), proof_of(dialer, hello_of(acceptor))
     renamed = [*hello[:3], "a3", *hello[4:]]
@@ -266,7 +266,7 @@ def test_authentication_proof_cannot_be_replayed_or_used_with_a_modified_hello(f
     ],
 )
 def test_protocol_version_mismatch_is_rejected_with_upgrade_advice(own, theirs, reason):
-    """A later version may have changed all but the places of version, name and release."""
+    """A later protocol may change everything but the positions of version, name and release."""
     with pytest.raises(ProtocolError) as refused:
         accepting(release=own).receive_hello([Op.HELLO, *theirs])
     assert str(refused.value) == f"protocol version differs: {reason}; upgrade release by release"
@@ -276,7 +276,7 @@ def test_protocol_version_mismatch_is_rejected_with_upgrade_advice(own, theirs, 
     ("changed", "reason"),
     [
         ({"cluster_id": "f" * 32}, "cluster id differs"),
-        # Each side would look where the other never wrote.
+        # The two sides would read from different replicas than the other one writes to.
         ({"layouts": [("a", 1, b"digest 2")]}, "layouts of region a differ at epoch 1"),
         ({"name": "ä" * 33}, "the name in HELLO must have 1 to 64 bytes"),
     ],
@@ -297,7 +297,7 @@ def test_rejects_handshake_messages_out_of_order():
 
 
 def test_protocol_doc_example_matches_the_encoder():
-    """Whoever reads a capture with the page in hand must not be misled."""
+    """People use that page to read packet captures."""
     same = {"cluster_id": "0" * 31 + "1", "layouts": [("a", 1, bytes(range(8)))]}
     dialer, acceptor = dialing(**same), accepting(**same)
     document_id = parse_document_id("019b76da-a800-7abc-9def-0123456789ab")

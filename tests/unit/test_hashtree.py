@@ -1,4 +1,4 @@
-"""The hash trees of a node, against the set of records in them, and their leaves on the disk."""
+"""A node's Merkle trees, checked against their records, and the persistence of their leaves."""
 
 from array import array
 from functools import reduce
@@ -29,7 +29,7 @@ from tests.support.records import creates, tombstones
 
 PARTITIONS = 4
 WIDTH = LEAVES // PARTITIONS
-#: Records end in these buckets: 0 to 2.
+#: Records expire in buckets 0 to 2.
 BUCKET_MS = 1
 #: The first and the last leaf of partitions, and neighbours.
 TAILS = [0, 1, WIDTH - 1, WIDTH, 2 * WIDTH - 1, LEAVES - 1]
@@ -61,7 +61,7 @@ def forest_of(told):
     return forest
 
 
-#: What can be asked of a forest that was just told of records.
+#: The queries to run on a forest right after records were added.
 QUESTIONS = [
     lambda forest: forest.total,
     lambda forest: forest.root(0, 0, 0),
@@ -76,7 +76,7 @@ QUESTIONS = [
 @given(st.lists(st.tuples(ids, records), max_size=12))
 @settings(max_examples=30, deadline=None)
 def test_merkle_tree_digests_match_the_stored_records(told):
-    """Each record that is told twice is gone again."""
+    """Digests are combined with XOR, so adding a record twice removes it."""
     forest = forest_of(told)
     digests = {}
     changed = set()
@@ -136,14 +136,14 @@ def test_merkle_tree_digests_match_the_stored_records(told):
         digests_from_bytes(packed[1:])
 
 
-#: As where the native core was not built.
+#: Used when the native core is not built.
 test_forest_digests_match_without_the_native_core = patch.object(
     hashtree, "add_leaves", hashtree._add_leaves
 )(test_merkle_tree_digests_match_the_stored_records)
 
 
 def test_large_batch_is_hashed_in_chunks(monkeypatch):
-    """Its records would all wait in memory, and then hold everything up."""
+    """Otherwise all its records would wait in memory, and hashing them would block the loop."""
     monkeypatch.setattr(hashtree, "_PENDING_HEADERS_MAX", 3)
     forest = HashForest(PARTITIONS, BUCKET_MS)
     waiting = []
@@ -191,7 +191,7 @@ class Rows(dict[bytes, bytes]):
 @settings(max_examples=30)
 @given(lives=st.lists(_batches, min_size=1, max_size=4))
 def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
-    """Slots are used again and again, also across starts; no old change may win."""
+    """Change log slots are reused, even across restarts, and an old change must never win."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(hashtree, "CHANGE_LOG_SLOTS", _SLOTS)
         rows, model = Rows(), dict[int, int]()
@@ -213,7 +213,7 @@ def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
 def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
     slots, counts, restarts, monkeypatch
 ):
-    """A start reads all changes, so they must not take more time than the leaves themselves."""
+    """Startup replays the whole log, which must not take longer than loading the leaves."""
     monkeypatch.setattr(hashtree, "CHANGE_LOG_SLOTS", slots)
     monkeypatch.setattr(hashtree, "LEAVES", 4096)
     rows, written = Rows(), []

@@ -1,4 +1,4 @@
-"""Hints reach their targets, or whoever owns the document now, and are never dropped too early."""
+"""Hints reach their target or the document's current replicas, and are never dropped early."""
 
 import asyncio
 from random import Random
@@ -25,11 +25,11 @@ from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
 
 A1, A2, A3, A4 = NODES = [NodeId(f"a{number}") for number in range(1, 5)]
-#: The owners of each: a1 has the hints, and owns only the second.
+#: The replicas of each partition. a1 holds the hints, and owns only the second partition.
 PARTITIONS = [(A2, A3), (A1, A3), (A4,)]
 FIRST, SECOND = b"\x00\x00", b"\x40\x00"
 MISSED = Record(Create(b"x" * 100, 1, 0, b"c" * 32, b"f" * 16))
-#: Three nodes, and the tail of a document that each of them owns.
+#: Three nodes, each with the id suffix of a document that it owns.
 SHARES = {A2: FIRST, A3: SECOND, A4: b"\x80\x00"}
 
 
@@ -119,7 +119,7 @@ async def test_unresponsive_target_is_retried_with_growing_backoff():
 @pytest.mark.parametrize("owner_is_up", [True, False])
 @virtually
 async def test_expired_hint_is_kept_until_some_replica_has_the_document(owner_is_up):
-    """It may be all that is left of an acknowledged write."""
+    """The hint may be the only remaining copy of an acknowledged write."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN, A3: Fate.ANSWERS if owner_is_up else Fate.DOWN}
     ids = await region.miss(A2, 3)
@@ -142,7 +142,7 @@ async def test_expired_hint_is_kept_until_some_replica_has_the_document(owner_is
 
 @virtually
 async def test_hint_age_is_not_reset_when_the_target_briefly_returns():
-    """Those that did not reach it then expire by their own age."""
+    """Hints that were not delivered in that time still expire by their original age."""
     region = Region(rate_bytes_per_s=2000)
     region.wire.fates = {A2: Fate.DOWN}
     window_s = HintSettings().window_s
@@ -163,7 +163,7 @@ async def test_hint_age_is_not_reset_when_the_target_briefly_returns():
 
 @virtually
 async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeypatch):
-    """Also if that is this node itself, which needs no message then, unless it lacks a document."""
+    """If this node is a replica and already has the document, no message is needed."""
     monkeypatch.setattr(handoff, "HINTS_PER_BATCH", 1)
     region = Region()
     moved = await region.miss(A4, 3)
@@ -185,7 +185,7 @@ async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeyp
 )
 @virtually
 async def test_corrupt_hint_is_dropped_and_the_others_are_delivered(target, is_old):
-    """No owner takes it, so it would stay for ever, and hold up every purge of its partition."""
+    """No replica would accept it, so it would stay forever and block its partition's purges."""
     region = Region()
     region.wire.fates = {target: Fate.DOWN} if is_old else {}
     ids = await region.miss(target, 5)
@@ -205,7 +205,7 @@ async def test_corrupt_hint_is_dropped_and_the_others_are_delivered(target, is_o
 @pytest.mark.parametrize(("rate", "batch"), [(2000, 128), (1 << 40, 5)])
 @virtually
 async def test_rejected_hints_do_not_block_the_others(rate, batch, monkeypatch):
-    """However small the budget is, which ends a batch after few of them."""
+    """This must hold even if a tiny budget limits each batch to a few hints."""
     monkeypatch.setattr(handoff, "HINTS_PER_BATCH", batch)
     region = Region(rate_bytes_per_s=rate)
     refused = await region.miss(A2, 5)
@@ -219,7 +219,7 @@ async def test_rejected_hints_do_not_block_the_others(rate, batch, monkeypatch):
 
 @virtually
 async def test_hint_counts_as_delivered_when_the_target_quarantines_it():
-    """The copy is durable there, in quarantine."""
+    """A quarantined copy is durable on the target."""
     region = Region()
     target = region.nodes[A2].replica
     target.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7))
@@ -242,7 +242,7 @@ async def test_delivery_respects_the_rate_limit():
 
 @virtually
 async def test_shutdown_delivers_hints_until_its_deadline():
-    """What hangs stays on its disk."""
+    """Hints for a hung target stay on disk."""
     region = Region()
     stuck, others = await region.miss(A2, 3), await region.miss(A3, 3)
     region.wire.fates = {A2: Fate.HANGS}
@@ -265,7 +265,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
 @pytest.mark.parametrize("seed", range(3))
 @virtually
 async def test_all_hints_are_eventually_removed_without_losing_a_document(seed, batch, monkeypatch):
-    """Whoever is down, whatever expires, and whoever owns the documents by then."""
+    """This holds for any mix of outages, expired hints and layout changes."""
     monkeypatch.setattr(handoff, "HINTS_PER_BATCH", batch)
     random = Random(seed)
     region = Region(random.choice([1000, 1 << 40]))
@@ -310,7 +310,7 @@ async def test_all_hints_are_eventually_removed_without_losing_a_document(seed, 
 
 @virtually
 async def test_layout_change_redirects_hints_of_a_down_node():
-    """They are looked through once more, though nothing of them has expired."""
+    """The hints are scanned again, although none of them has expired."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN}
     ids = await region.miss(A2, 3)
@@ -334,7 +334,7 @@ async def test_hint_targets_share_the_rate_limit_fairly():
 @pytest.mark.parametrize("count", [127, 128, 129, 256])
 @virtually
 async def test_every_hint_is_delivered_to_its_target(count):
-    """In batches of a bounded size; and a round ends with the last hint."""
+    """Batches have a limited size, and a round ends with the last hint."""
     region = Region()
     to_a2, to_a3 = await region.miss(A2, count), await region.miss(A3, 5)
     await region.handoff.flush(60.0)
@@ -350,7 +350,7 @@ async def test_every_hint_is_delivered_to_its_target(count):
 
 @virtually
 async def test_delivery_at_shutdown_respects_the_rate_limit():
-    """It waits for it, within the time that it has."""
+    """Delivery waits for the rate limiter, but only until the shutdown deadline."""
     region = Region(rate_bytes_per_s=2000)
     ids = await region.miss(A2, 100)
     await region.handoff.flush(2.0)
@@ -378,7 +378,7 @@ DELETED = Record(CREATE, Tombstone(2, 10**9))
 async def test_hint_is_redundant_only_if_an_unfenced_local_replica_has_an_intact_copy(
     held, hinted, is_here
 ):
-    """Unless it is no owner, or in doubt about what it has: the hint may be the last sound one."""
+    """On a fenced node, or one that is not a replica, the hint may be the last good copy."""
     region, document_id = Region(), DocumentId(bytes(14) + SECOND)
     hint = encode(document_id, hinted)
     if held is not None:
@@ -395,7 +395,7 @@ async def test_hint_is_redundant_only_if_an_unfenced_local_replica_has_an_intact
 
 @virtually
 async def test_expired_hints_are_dropped_once_another_replica_accepts_them():
-    """Each is told, and one that is refused holds up no others."""
+    """Dropped and kept hints are both logged, and a rejected hint does not block the others."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN}
     ids = await region.miss(A2, 6)
@@ -413,7 +413,7 @@ async def test_expired_hints_are_dropped_once_another_replica_accepts_them():
 
 @virtually
 async def test_unexpected_error_in_delivery_crashes_the_node():
-    """Otherwise it would go on, and never deliver anything."""
+    """Otherwise the node would keep running without ever delivering a hint."""
     region = Region()
     await region.miss(A2, 1)
 
@@ -443,7 +443,7 @@ async def test_redirected_hints_back_off_while_no_replica_is_available():
 
 @virtually
 async def test_hints_for_a_removed_node_go_to_the_current_replicas():
-    """Also those that came after all hints had been looked through."""
+    """This includes hints that were stored after the last full scan."""
     region, left = Region(), NodeId("a9")
     region.wire.fates = {left: Fate.DOWN}
     for count in (2, 3, 1):
@@ -458,7 +458,7 @@ async def test_hints_for_a_removed_node_go_to_the_current_replicas():
 @pytest.mark.parametrize("fate", [Fate.DOWN, Fate.GONE])
 @virtually
 async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
-    """Its new owner may be up soon, while nobody can take the others."""
+    """Its new replica may be up soon, while no node can accept the expired hints."""
     region = Region()
     region.wire.fates = dict.fromkeys([A2, A3, A4], fate)
     await region.miss(A2, 1)

@@ -1,4 +1,4 @@
-"""No hint vanishes unaccounted, whatever happens in whatever order; for each lost one, a debt."""
+"""The hint store accounts for every hint, and records a pending repair for each lost one."""
 
 from functools import reduce
 
@@ -61,7 +61,7 @@ class Disk:
         self.loop.run_all()
 
     def hold(self, target, document_id, record=LIVE):
-        """What ``done`` was called with, once everything is durable."""
+        """Store a hint, commit, and return the values that ``done`` was called with."""
         calls = []
         self.store.store_hint(target, document_id, encode(document_id, record), calls.append)
         self.loop.run_all()
@@ -79,7 +79,7 @@ class Disk:
 
 
 def test_corrupt_hint_is_counted_as_dropped_once_when_a_new_hint_replaces_it():
-    """Regression: a node ended with a count below zero, or a leaving one never finished."""
+    """Regression: a node crashed on a negative count, or a leaving node never finished."""
     disk, key = Disk(), hint_key(A2, document(0))
     disk.hold(A2, document(0))
     disk.disk.values[key] = disk.disk.values[key][:-1] + b"?"
@@ -108,7 +108,7 @@ def test_paging_returns_each_hint_once_in_order(tails, limit):
 
 @pytest.mark.parametrize("loss", ["expired", "corrupt"])
 def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
-    """Rule 3: a crash between the two would lose the hint and the knowledge of it."""
+    """Rule 3: a crash between the two writes would lose the hint without a trace."""
     disk = Disk()
     disk.hold(A2, document(0))
     ((document_id, value),) = disk.store.page_for_target(A2, b"", 10)
@@ -129,7 +129,7 @@ def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
 
 
 def test_pending_repair_survives_restarts_until_completed():
-    """It may take longer than this process lives until its target can be compared with."""
+    """The target may stay unreachable for longer than this process runs."""
     disk = Disk(hint_bytes_max=10)
     assert disk.hold(A2, document(65_535)) == [False]
     assert disk.hold(A3, document(0)) == [False]
@@ -142,7 +142,7 @@ def test_pending_repair_survives_restarts_until_completed():
 
 
 def test_finishing_a_repair_keeps_a_pending_repair_that_was_recorded_after_it_started():
-    """Repaying the older one must not take away the row of the newer."""
+    """Completing the older repair must not delete the row of the newer one."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
     (debt,) = disk.store.pending_repairs()
@@ -156,7 +156,7 @@ def test_finishing_a_repair_keeps_a_pending_repair_that_was_recorded_after_it_st
 
 
 def test_delivered_hint_leaves_no_pending_repair():
-    """Its target has it, unless more was held in the meantime."""
+    """The target has the record. A hint that was updated during delivery is not removed."""
     disk = Disk()
     disk.hold(A2, document(0))
     ((document_id, before),) = disk.store.page_for_target(A2, b"", 10)
@@ -170,7 +170,7 @@ def test_delivered_hint_leaves_no_pending_repair():
 
 
 def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
-    """A damaged block must neither end the node nor hold up the others, at a start or later."""
+    """A corrupt block must not crash the node or block other hints, at startup or later."""
     disk = Disk()
     for tail in (0, 1, 40_000):
         disk.hold(A2, document(tail))
@@ -208,7 +208,7 @@ def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
 
 
 def test_updating_an_unreadable_hint_fails_and_records_a_pending_repair():
-    """The write goes on; what its target missed is left to anti-entropy."""
+    """The write continues, and anti-entropy later repairs the target."""
     disk = Disk()
     disk.hold(A2, document(0))
     disk.disk.damaged.add(hint_key(A2, document(0)))
@@ -254,7 +254,7 @@ def test_hint_counters_match_the_disk(happens):
 
 
 def test_per_target_size_limit_leaves_space_for_hints_to_other_targets():
-    """A node that is down for long must not cost the others their hints."""
+    """A node that is down for a long time must not use up the space for other nodes' hints."""
     size_bytes = len(encode_hint(0, encode(document(0), LIVE)))
     disk = Disk(2 * size_bytes, 3 * size_bytes)
     kept = [disk.hold(target, document(tail))[0] for target in (A2, A3) for tail in range(3)]
@@ -274,7 +274,7 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
         True,
         False,
     ]
-    # A sixteenth of the window later than it may be.
+    # The age check may be late by a sixteenth of the hint window.
     ((_, told),) = store.targets()
     due_ms = told.oldest_ms + 10_626
     assert [store.is_age_check_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
@@ -311,7 +311,10 @@ def test_range_of_hint_keys_maps_to_a_range_of_ids_that_includes_all_those_hints
 
 
 def test_dropped_hint_records_a_pending_repair_only_if_this_node_owns_the_partition():
-    """It has nothing to compare, so the debt would stand for ever; the loss is counted."""
+    """Otherwise it has no data to repair from, and the repair would stay pending forever.
+
+    The loss is still counted.
+    """
     disk = Disk(hint_bytes_max=10, owned=lambda partition: partition == 1)
     for tail in (0, 65_535):
         assert disk.hold(A2, document(tail)) == [False]

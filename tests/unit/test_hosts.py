@@ -1,4 +1,4 @@
-"""Clusters on several hosts: what is typed, which files follow from it, and what a host runs."""
+"""Multi-host clusters: the commands, the files that they generate, and what each host runs."""
 
 import json
 from types import SimpleNamespace
@@ -47,7 +47,7 @@ THREE = [parse_host_spec(f"a{number}=10.0.0.{number}") for number in (1, 2, 3)]
     ("typed", "place"),
     [
         ("a1=10.0.0.1", HostSpec("a1", "10.0.0.1")),
-        # On its own host such a name often means 127.0.1.1.
+        # On its own host, such a name often resolves to 127.0.1.1.
         ("a1=node1.example", HostSpec("a1", "node1.example", "0.0.0.0")),
         ("a1=[fd00::1],zone=z2,region=eu", HostSpec("a1", "fd00::1", "", "eu", "z2")),
         ("a1=0.0.0.0,advertise=203.0.113.7", HostSpec("a1", "203.0.113.7", "0.0.0.0")),
@@ -85,7 +85,7 @@ def test_invalid_host_spec_is_rejected_with_a_fix(typed, why):
     regions=st.sampled_from([("",), ("a", "b")]),
 )
 def test_every_host_has_the_same_ports(hosts, per_host, regions):
-    """So one rule of a firewall is enough for all, and no two nodes of a host share a port."""
+    """So one firewall rule covers all hosts. Nodes on the same host never share a port."""
     places = [
         HostSpec(f"n{number}{region}", f"10.{far}.0.{number}", region=region)
         for number in range(hosts)
@@ -101,7 +101,7 @@ def test_every_host_has_the_same_ports(hosts, per_host, regions):
 
 
 def test_plan_rejects_invalid_names_and_out_of_range_numbers():
-    """A mistyped number makes no files, nor does a name that no node can have."""
+    """No files are created for a mistyped number or an invalid node name."""
     with pytest.raises(ConfigError, match="id must be 1 to 32 lower-case letters"):
         plan(ID, [parse_host_spec("A1=10.0.0.1")])
     for wrong in ({"per_host": 0}, {"per_host": NODES_PER_HOST_MAX + 1}, {"port_base": 65_000}):
@@ -117,7 +117,7 @@ def prod(tmp_path):
 
 
 def test_each_host_gets_its_own_node_file(prod):
-    """With the cluster, its secret, and one certificate; and only its owner may read it."""
+    """The file holds the settings, the secret and one certificate. Only its owner may read it."""
     for name in ("a1", "a2", "a3"):
         path = prod.root / f"{name}.stele"
         trust = read_trust_bundle(path)
@@ -128,7 +128,10 @@ def test_each_host_gets_its_own_node_file(prod):
 
 
 def test_operator_file_grants_access_without_the_cluster_secret(prod):
-    """Its loss doesn't cost the documents. The directory and the file name the same cluster."""
+    """So a leaked operator file does not expose the documents.
+
+    The directory and the file identify the same cluster.
+    """
     trust = read_trust_bundle(prod.cluster_file)
     assert (trust.secret, trust.credentials[0].kind) == ("", "operator")
     assert all(map(api.is_secure, prod.settings().node))
@@ -140,7 +143,7 @@ def test_operator_file_grants_access_without_the_cluster_secret(prod):
 
 
 def test_existing_cluster_is_not_overwritten_and_certificates_need_the_ca_key(prod):
-    """A second cluster of the same name would cost the key of the first."""
+    """Creating a second cluster with the same name would destroy the first one's key."""
     before = (prod.root / "ca.key").read_text()
     with pytest.raises(UsageError, match="already exists"):
         create(prod.root, prod.settings(), [], SECRET)
@@ -151,7 +154,7 @@ def test_existing_cluster_is_not_overwritten_and_certificates_need_the_ca_key(pr
 
 
 def test_node_certificates_include_the_cluster_hostnames(tmp_path):
-    """Such as that of a load balancer. Later certificates have them too, until others are given."""
+    """An example is a load balancer's name. Later certificates keep the names until they change."""
     settings, hosts = plan(ID, THREE)
     names = parse_certificate_names(["stele.example.", "*.stele.svc", "[fd00::9]"])
     create(tmp_path / "prod", settings, hosts, SECRET, names)
@@ -174,7 +177,7 @@ def test_node_certificates_include_the_cluster_hostnames(tmp_path):
 
 
 def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, capsys):
-    """A host that is added has to take the same tokens. What one host has of its own stays."""
+    """A new host must accept the same tokens. Host-specific settings are preserved."""
     a3 = prod.root / "a3.stele"
     a3.write_text(a3.read_text().replace("ballast_bytes = 167772160", "ballast_bytes = 7"))
     tables = json.loads(json.dumps(prod.settings().tables))
@@ -196,7 +199,7 @@ def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, caps
 
 
 def test_new_host_is_added_to_every_node_file(prod):
-    """A host that is set up anew later must know all others."""
+    """A host that is reinstalled later must know all the others."""
     files, host = ClusterFiles(prod), plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.4"))
     (node,) = host.nodes
     assert (node.joins, node.region, node.ports) == (True, "a", (8000, 9000, 10000))
@@ -210,7 +213,7 @@ def test_new_host_is_added_to_every_node_file(prod):
 
 
 def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
-    """With its id, secret, settings and names, or its databases would be refused."""
+    """It keeps its id, secret, settings and node names, or its databases would be rejected."""
     old = plan_cluster(cluster_id=ID, nodes=3, regions=2, port_base=8000, config=None)
     there, _ = plan_conversion(old, [])
     assert (there.cluster_id, there.replication, there.node) == (ID, old.replication, old.node)
@@ -225,7 +228,7 @@ def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
 
 
 def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):
-    """What it says fits 80 columns, and names the lines that are to be typed."""
+    """The output fits 80 columns and lists the commands to run next."""
     monkeypatch.chdir(tmp_path)
     hosts = [word for n in (1, 2, 3) for word in ("--node", f"a{n}=10.0.0.{n}")]
     out, _ = stele(capsys, "cluster", "new", "prod", *hosts)
@@ -243,7 +246,7 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
     assert "run same/a2.stele --directory var/nodes\n" in out
     found = read_trust_bundle(tmp_path / "same" / "a2.stele")
     assert found.secret_bytes == read_secret(var / "cluster.secret")
-    # A backup finds its documents again in clusters of other shapes, made one after the other.
+    # A backup can be restored into a chain of differently shaped clusters made with --like.
     for name, old_one in (("next", "var"), ("last", "next")):
         out, _ = stele(capsys, "cluster", "new", name, "--node", "x1=10.0.0.9", "--like", old_one)
         assert out.endswith(f"let clients in:\n\n  stele --cluster {name} restore BACKUP\n")
@@ -264,13 +267,13 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
 def test_commands_that_manage_processes_advise_systemd_for_a_remote_cluster(
     prod, capsys, typed, says
 ):
-    """A command that can't do it from here says how. ``--cluster`` may stand anywhere."""
+    """A command that cannot work remotely says what to run. ``--cluster`` may appear anywhere."""
     for words in ((*typed, "--cluster", str(prod.root)), ("--cluster", str(prod.root), *typed)):
         assert says in stele(capsys, *words, exit_code=2)[1]
 
 
 def test_run_command_rejects_an_operator_file(prod, tmp_path, capsys):
-    """An operator's file is refused before a directory is made."""
+    """The file is rejected before any directory is created."""
     disk = tmp_path / "disk"
     run = ("run", str(prod.cluster_file), "--directory", str(disk))
     assert "is not a node file" in stele(capsys, *run, exit_code=2)[1]
@@ -285,7 +288,7 @@ def test_generated_systemd_unit_matches_the_one_in_deploy(capsys):
 
 
 def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatch, capsys):
-    """Or it would fill the disk of the system with what it gets from other nodes."""
+    """Otherwise the node would fill the system disk with data from other nodes."""
     monkeypatch.setattr("cluster.commands.service.DATA_DIRECTORY", tmp_path)
     for name in ("a1-1", "a1-2"):
         (tmp_path / name).mkdir()
@@ -296,7 +299,7 @@ def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatc
 
 
 def test_host_name_selects_all_of_its_nodes(tmp_path):
-    """Whoever works on a host drains it as a whole."""
+    """An operator who services a host drains all of its nodes."""
     settings, hosts = plan(ID, THREE, per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
     var = ClusterDirectory(tmp_path / "prod")
@@ -333,7 +336,7 @@ def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster
 
 
 def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
-    """Behind NAT that is not where others reach them. A host may have several."""
+    """Behind NAT they differ from the advertised addresses, and a host may have several."""
     settings, hosts = plan(ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
     renewed = ClusterFiles(ClusterDirectory(tmp_path / "prod")).renew(settings.node)
@@ -344,7 +347,7 @@ def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
 
 
 def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
-    """Somebody who operates two clusters has both files in one directory."""
+    """An operator of two clusters may keep the files of both in one directory."""
     settings, hosts = plan("cd" * 16, THREE)
     create(tmp_path / "test", settings, hosts, SECRET)
     other = prod.root / "test.stele"
@@ -358,7 +361,7 @@ def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
 
 
 def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys):
-    """``stele status`` asks a node, and a second time there is nothing to say."""
+    """``stele status`` learns the changes from a node, and a second run changes nothing."""
     ports = {"http_port": 8000, "rpc_port": 9000, "ops_port": 10000}
     told = {"a2": Address("10.0.0.9", **ports), "a4": Address("10.0.0.4", **ports)}
     told["gone"] = told["a4"]
@@ -367,7 +370,7 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     told["b4"] = told["a4"]
     lost = RegionLayout("b", 2, "stable", "", 0, [MemberShare("b4", "z1", 1.0, 64, 64)])
     layout = SimpleNamespace(regions={"a": region, "b": lost})
-    # Region b was given up, and taken out of the file.
+    # Region b was declared gone and removed from the file.
     answer = layout, AccessView(addresses=told), ["b"]
     monkeypatch.setattr(members, "first_response", lambda *_: answer)
     monkeypatch.setattr(members, "_changed_settings", lambda *_: [])
@@ -382,7 +385,7 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
 def test_operator_can_be_created_and_revoked_and_invalid_names_are_rejected(
     prod, monkeypatch, capsys
 ):
-    """The name stands in a certificate, where it must not mean anybody else."""
+    """The name goes into a certificate, where it must not be mistaken for another identity."""
     there = ("--cluster", str(prod.root))
     for wrong in ("jörg", "../ann", "ann lee", ""):
         assert "is not a valid operator name" in stele(
@@ -398,7 +401,7 @@ def test_operator_can_be_created_and_revoked_and_invalid_names_are_rejected(
 
 
 def test_run_command_writes_settings_to_the_node_file_before_starting(prod, tmp_path, monkeypatch):
-    """What else the file has stays, and wrong settings change nothing."""
+    """The rest of the file is preserved, and invalid settings change nothing."""
     file, settings = prod.root / "a1.stele", prod.settings()
     trust, config = read_trust_bundle(file), tmp_path / "config.toml"
     monkeypatch.setattr(supervisor.subprocess, "call", lambda _: 7)

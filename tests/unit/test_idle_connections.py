@@ -1,4 +1,4 @@
-"""Peers without a connection: links are closed and made anew, and no request is lost for it."""
+"""Idle connections are closed and reopened on demand, without losing a request."""
 
 import asyncio
 from contextlib import closing
@@ -18,7 +18,7 @@ from tests.support.peers import CLUSTER, LAYOUTS, SECRET, echo
 
 A1, B1, B2 = NODES = [NodeId(name) for name in ("a1", "b1", "b2")]
 IDLE_CLOSE_AFTER_S, LOOK_S = 2.0, 0.5
-#: An unused link is closed by then.
+#: An unused connection is closed within this time.
 RESTED_S = IDLE_CLOSE_AFTER_S + 2 * LOOK_S
 
 
@@ -95,7 +95,7 @@ def _soon(monkeypatch):
 
 @pytest.mark.parametrize("asker", [0, 1], ids=["the one that dials", "the one that knocks"])
 def test_idle_connection_is_closed_and_reopened_on_demand(asker):
-    """To everybody else the peer stays connected all the time."""
+    """To the rest of the node, the peer appears connected throughout."""
 
     async def scenario(*peers):
         one, other = peers[asker], peers[1 - asker]
@@ -110,7 +110,7 @@ def test_idle_connection_is_closed_and_reopened_on_demand(asker):
 
 
 def ask_all_the_time(seed, monkeypatch):
-    """Both sides ask while the link is closed, is about to be, or is made by the other one."""
+    """Send requests from both sides while the connection is closed, closing or reopening."""
     monkeypatch.setattr(links, "IDLE_CLOSE_AFTER_S", 0.05)
     monkeypatch.setattr(links, "IDLE_CHECK_S", 0.03)
     random = Random(seed)
@@ -133,7 +133,7 @@ def ask_all_the_time(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
-    """Whoever asks need not know that there was no connection."""
+    """Callers need not know that the connection was closed."""
     ask_all_the_time(seed, monkeypatch)
 
 
@@ -144,7 +144,7 @@ def test_requests_are_lost_if_the_in_flight_check_before_closing_is_disabled(mon
 
 
 def test_connection_stays_open_while_in_use_or_marked_persistent_by_either_side():
-    """Either side may have its reasons."""
+    """Either side may need the connection to stay open."""
 
     async def scenario(one, other):
         one.waits_s = 3 * RESTED_S
@@ -166,7 +166,7 @@ def test_connection_stays_open_while_in_use_or_marked_persistent_by_either_side(
 
 
 def test_connections_closed_for_idleness_can_all_be_reopened_at_once():
-    """Such as an operator's word."""
+    """This is needed to broadcast an operator's command, for example."""
 
     async def scenario(one, other):
         await asyncio.sleep(RESTED_S)
@@ -216,7 +216,7 @@ def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
 
 
 def test_peer_without_a_connection_counts_as_up_while_other_nodes_can_reach_it():
-    """It need never have been linked."""
+    """This holds even if this node has never been connected to it."""
 
     async def scenario(one, _):
         assert not one.transport.connected(B2)

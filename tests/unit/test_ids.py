@@ -1,4 +1,4 @@
-"""Ids: what they carry, and that text and bytes are two forms of one thing."""
+"""Document ids: the fields that they contain, and conversion between text and bytes."""
 
 from collections import Counter
 from functools import reduce
@@ -34,7 +34,7 @@ keys = st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=2
 
 @pytest.mark.parametrize("partitions", [1, 2, 256, 4096])
 def test_id_suffixes_are_spread_evenly_over_partitions(partitions):
-    """Balance of partitions is balance of documents only if no partition is larger."""
+    """Balancing partitions balances documents only if all partitions are equally large."""
     head = bytes(14)
     shares = Counter(
         partition_of(head + tail.to_bytes(2, "big"), partitions) for tail in range(1 << 16)
@@ -52,7 +52,7 @@ def test_generated_id_is_a_uuid7_with_its_creation_time(wall_ms, random):
 
 @given(times_ms, randoms)
 def test_id_contains_74_random_bits(wall_ms, random):
-    """Each one less would double the chance that two nodes mint the same id."""
+    """Each bit fewer would double the chance that two nodes generate the same id."""
     number = int.from_bytes(random, "big")
     reaching = [
         bit
@@ -64,7 +64,7 @@ def test_id_contains_74_random_bits(wall_ms, random):
 
 @given(times_ms, randoms, counts, st.data())
 def test_id_can_be_generated_for_any_partition(wall_ms, random, partitions, data):
-    """A node that mints into its own partitions writes the first copy without a network hop."""
+    """A node that generates ids in its own partitions stores the first copy without a hop."""
     partition = PartitionId(data.draw(st.integers(0, partitions - 1)))
 
     document_id = uuid7(wall_ms, random, partition, partitions)
@@ -76,7 +76,7 @@ def test_id_can_be_generated_for_any_partition(wall_ms, random, partitions, data
 
 @pytest.mark.parametrize("partitions", [1, 2, 256, 4096])
 def test_ids_generated_for_a_partition_have_uniformly_random_suffixes(partitions):
-    """Every tail of the partition can come out, each for as many random bytes as any other."""
+    """Every suffix in the partition is possible, and all are equally likely."""
     shares = Counter(
         uuid7(0, bytes(8) + tail.to_bytes(2, "big"), PartitionId(0), partitions)
         for tail in range(1 << 16)
@@ -86,7 +86,7 @@ def test_ids_generated_for_a_partition_have_uniformly_random_suffixes(partitions
 
 
 def test_id_derived_from_a_key_is_stable_across_releases():
-    """The id of a key is a promise to clients: after an upgrade retries must still meet it."""
+    """Clients rely on this: a retry after an upgrade must find the same document."""
     document_id = uuid8_of_key(bytes(range(16)), "tenant", "key-1")
     assert format_document_id(document_id) == "1aba628b-302f-886d-ab4a-32c521c3f24b"
 
@@ -97,14 +97,14 @@ def test_id_derived_from_a_key_is_stable_across_releases():
 )
 @example((bytes(16), "ab", "c"), (bytes(16), "a", "bc"))
 def test_different_cluster_tenant_or_key_give_different_ids(a, b):
-    """Also where tenant and key run into one another: one tenant must not meet another's record."""
+    """This must hold even if tenant and key concatenate to the same text, to isolate tenants."""
     assume(a != b)
     assert uuid8_of_key(*a) != uuid8_of_key(*b)
 
 
 @given(document_ids)
 def test_document_id_round_trips_through_its_uuid_string(document_id):
-    """And the text is the one that every other UUID library writes."""
+    """The string is the same as any other UUID library would write."""
     text = format_document_id(document_id)
 
     assert parse_document_id(text) == parse_document_id(text.upper()) == document_id
@@ -113,7 +113,7 @@ def test_document_id_round_trips_through_its_uuid_string(document_id):
 
 @given(st.text(st.sampled_from("0123456789abcdefABCDEFg-_ {}\u0661\u0967\uff11"), max_size=40))
 def test_only_canonical_uuid_text_is_parsed(text):
-    """In any case (RFC 9562, section 4); what parses formats back to itself in lower case."""
+    """Upper and lower case are accepted (RFC 9562, section 4), and output is lower case."""
     document_id = parse_document_id(text)
     assert document_id is None or format_document_id(document_id) == text.lower()
 
@@ -145,7 +145,7 @@ CANONICAL = "0190a5e4-7b1c-7def-8a2b-0123456789ab"
     ],
 )
 def test_rejects_non_canonical_id_spellings(text):
-    """All of them are taken by some UUID parser, and none is what this API answers."""
+    """Some UUID parser accepts each of these, but this API never returns them."""
     assert parse_document_id(text) is None
 
 
@@ -153,7 +153,7 @@ def test_rejects_non_canonical_id_spellings(text):
 def test_tenant_mask_preserves_the_timestamp_version_and_partition_of_an_id(
     secret, tenant, other, document_id, partitions
 ):
-    """The time, version and variant, and the place; and the same mask gives the id back."""
+    """The variant is preserved too, and applying the mask again restores the id."""
     mask = mask_of_tenant(secret, tenant)
     stored = apply_tenant_mask(document_id, mask)
 
@@ -164,12 +164,12 @@ def test_tenant_mask_preserves_the_timestamp_version_and_partition_of_an_id(
     assert (apply_tenant_mask(document_id, mask_of_tenant(secret, other)) == stored) == (
         tenant == other
     )
-    # Whatever was stored before there were tenants stays where it is.
+    # Documents stored before tenants existed keep their ids.
     assert apply_tenant_mask(document_id, mask_of_tenant(secret, "")) == document_id
 
 
 def test_tenant_masks_cover_58_bits_and_depend_on_the_secret():
-    """All that is free in every id; whoever lacks the secret has to guess them together."""
+    """The mask covers every free bit of an id, so an attacker must guess all 58 at once."""
     masks = [mask_of_tenant(bytes([number]) * 32, "shop") for number in range(100)]
     assert len(set(masks)) == 100
     assert reduce(or_, masks).bit_count() == 58

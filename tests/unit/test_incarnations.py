@@ -1,6 +1,6 @@
-"""A disk that is not the one its node left is known by its peers, however often it was started.
+"""Peers detect a wiped or restored disk, however often its node has restarted since.
 
-The check-in is the production code, over disks that are lost, and answers that are lost.
+The tests run the production check-in code with lost disks and lost responses.
 """
 
 from functools import partial
@@ -38,14 +38,14 @@ PEERS = (NodeId("a1"), NodeId("a2"))
 RING = Ring(1, 1, 3, ((NODE, *PEERS),))
 EMPTY = {IDENTITY_KEY: Identity("0" * 32, NODE, 1).encode()}
 _WRITE = b"w"
-#: Messages of a check-in at which the peer remembers another incarnation.
+#: The number of check-in messages after which the peer has recorded the new incarnation.
 _WHOLE = 4
 
 peers = st.sampled_from(PEERS)
 
 
 class Disk:
-    """A disk, and a handle on it whose commits come when a test says so."""
+    """A disk, and an engine on it that commits only when the test says so."""
 
     def __init__(self, values):
         self.durable = MemoryDisk()
@@ -61,10 +61,10 @@ class Disk:
 
 
 class DisksThatAreLost(RuleBasedStateMachine):
-    """One node of three. Its disk is wiped, copied and put back; it dies again and again.
+    """One node of three, which crashes repeatedly and whose disk is wiped, copied and restored.
 
-    Beside it stands which writes its disk had in the incarnation that each peer confirmed last: an
-    trusting node that a peer confirms must still have those.
+    The model tracks the writes on the disk in the incarnation that each peer last confirmed. A node
+    that trusts its disk and is confirmed by a peer must still have those writes.
     """
 
     def __init__(self):
@@ -121,7 +121,10 @@ class DisksThatAreLost(RuleBasedStateMachine):
         commits=st.booleans(),
     )
     def starts_and_checks_in(self, starts, peer, messages, commits):
-        """With one peer, as far as the messages get; what the node puts may not be durable yet."""
+        """Check in with one peer until a message is lost.
+
+        The node's writes may not be durable yet.
+        """
         for _ in range(starts):
             self.start()
         self.messages_left, self.asked = messages, peer
@@ -130,14 +133,14 @@ class DisksThatAreLost(RuleBasedStateMachine):
             self.disk.loop.run_all()
 
     def request(self, peer, op, _, fields, __, heard):
-        """``Transport``: ask a peer, if the message arrives, and answer, if the answer does."""
+        """Implement ``Transport``: deliver the request and the response, unless they are lost."""
         assert op is Op.CHECKIN
         there = self.peers[peer]
         if not self._arrives():
             heard(Lost("timeout", "the request is lost", sent=True))
             return
         remembered = Incarnations(there.engine).check_in(NODE, fields[0], fields[1])
-        there.loop.run_all()  # durable before it answers
+        there.loop.run_all()  # durable before it responds
         if not remembered:
             if not self.replica.fenced[0]:
                 missing = self.seen[peer] - self.disk.writes()
@@ -150,7 +153,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
             heard(Lost("timeout", "the answer is lost", sent=True))
 
     def connected(self, peer):
-        """``Transport``: only the peer that is asked; of the other one nothing is known."""
+        """Implement ``Transport``: only the peer of the current check-in is connected."""
         return peer == self.asked
 
     def _arrives(self):
@@ -160,7 +163,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
     @precondition(lambda self: self.replica.is_readable(0))
     @rule()
     def is_written_to(self):
-        """Others have it as well, so it can be rebuilt."""
+        """Store a write that other nodes also have, so that it can be rebuilt."""
         key = _WRITE + next(self.numbers).to_bytes(8, "big")
         self.written.add(key)
         for peer in self.confirmed:
@@ -178,7 +181,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
 
     @rule()
     def is_copied(self):
-        """While it does not run: it starts anew afterwards, which is not in the copy."""
+        """Copy the disk while the node is stopped. The copy lacks the restart that follows."""
         self.disk.die()
         self.copies.append(dict(self.disk.durable.values))
         self.start()
@@ -219,7 +222,7 @@ def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
 
 
 def test_gossiped_incarnation_does_not_replace_one_that_was_seen_directly():
-    """It may be of a disk that is an old copy itself, and was believed by one who was away."""
+    """The gossip may describe an old copy of the disk, accepted by a peer that was offline."""
     disk = Disk({})
     incarnations = Incarnations(disk.engine)
     met, heard, older = (
@@ -243,7 +246,7 @@ def test_gossiped_incarnation_does_not_replace_one_that_was_seen_directly():
 
 
 def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_date():
-    """Rule 5, over several starts, and with a copy of the copy."""
+    """Rule 5, across several restarts, and with a copy of the copy."""
     disk = Disk({})
     known = [Incarnation(number, b"start%03d" % number) for number in range(7)]
 

@@ -1,4 +1,4 @@
-"""What a node shows of a document to operators: all that its disk has, and never the content."""
+"""Inspection shows operators everything that a node stores about a document but its content."""
 
 import pytest
 from hypothesis import given
@@ -47,7 +47,7 @@ async def test_a_record_is_shown_without_its_content():
 
 
 async def test_inspection_shows_hints_and_quarantined_copies():
-    """Also by one that is no owner: a fallback node."""
+    """A fallback node shows them too, although it is not a replica."""
     replica, _ = await replica_with(None, owner=False)
     replica.hints.store_hint(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
     replica.hints.store_hint(NodeId("a2"), OTHER, encode(ID, LIVE), lambda _: None)
@@ -64,7 +64,7 @@ async def test_inspection_shows_hints_and_quarantined_copies():
 
 
 async def test_inspection_shows_whether_the_replica_is_joining_fenced_or_corrupt():
-    """An operator asks because something is wrong."""
+    """Operators inspect a document when something is wrong, so these states must be visible."""
     replica, disk = await replica_with(LIVE)
     replica.leased_until_s[0] = float("-inf")
     assert inspect(replica, ID, 0).doubt == "joining"

@@ -1,4 +1,4 @@
-"""A key is free again when its document has ended, and never has two winners at a time."""
+"""A key can be reused after its document is gone, and never has two winners at a time."""
 
 import asyncio
 

@@ -24,7 +24,7 @@ from tests.unit import test_hinted_handoff, test_repair_exchange, test_scrub, te
 
 LATER_MS = 10**9
 CONTENT = Random(0).randbytes(CONTENT_BYTES_MAX)
-#: The most that one page of a scan may hold.
+#: The size limit of one page of a scan.
 PAGE_BYTES_MAX = PAGE_BYTES + RECORD_BYTES_MAX
 
 
@@ -115,7 +115,7 @@ async def test_total_size_of_requests_in_flight_is_limited():
 
 @virtually
 async def test_batch_delete_of_large_documents_is_split_into_several_commits():
-    """The peer vouches for the deletes, so the reply would also list every document."""
+    """The deletes come from a repairing peer, so the response would also list every document."""
     owner, commits = Owner(LoopClock(), 1), []
     for document_id in ids(12):
         owner.join(document_id, large())
@@ -141,7 +141,7 @@ async def test_batch_delete_of_large_documents_is_split_into_several_commits():
 @pytest.mark.parametrize("expires_at_ms", [0, LATER_MS])
 @virtually
 async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_ms, monkeypatch):
-    """All are in one leaf or bucket: the first only here, the next on both sides, then there."""
+    """All are in one leaf or bucket. Some are only local, some on both sides, some only remote."""
     record, batches = large(expires_at_ms), []
     sides = [(record, None)] * 7 + [(record, record)] * 2 + [(None, record)] * 14
     two = test_repair_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))

@@ -1,4 +1,4 @@
-"""From one ring to another: whichever way a change goes, neighbouring quorums meet."""
+"""Layout changes: in every change, the quorums of adjacent phases overlap."""
 
 from itertools import chain, combinations, pairwise
 from random import Random
@@ -27,7 +27,7 @@ from tests.support.rings import member
 
 @pytest.fixture(scope="module")
 def changes():
-    """They are made once, which takes longer than most tests."""
+    """Generate the changes once, because that takes longer than most of the tests."""
     return some_changes()
 
 
@@ -42,7 +42,7 @@ def _read(ring, partition, read):
 
 
 def test_layout_change_ends_at_the_planned_partition_assignment(changes):
-    """With the members that stay, each owner in a place of its own, and nothing left to move."""
+    """Only the remaining members own data, replicas are spread out, and no moves are left."""
     for before, *between, after in changes:
         assert after.is_stable
         assert after.moves_left() == 0
@@ -56,9 +56,9 @@ def test_layout_change_ends_at_the_planned_partition_assignment(changes):
 
 
 def test_read_and_write_quorums_of_adjacent_phases_overlap(changes):
-    """R + W > N stays the strong mode: requests of one phase and of the next are under way at once.
+    """R + W > N must hold while requests of two adjacent phases are in flight together.
 
-    What an older phase has written the new owners take over before they are asked.
+    New replicas copy the writes of older phases before they serve reads.
     """
     for through in changes:
         copies, rings = through[0].copies, [layout.ring() for layout in through]
@@ -71,7 +71,7 @@ def test_read_and_write_quorums_of_adjacent_phases_overlap(changes):
 
 
 def test_voting_majorities_of_adjacent_phases_overlap(changes):
-    """A majority of those that count in one meets a majority of those that count in the other."""
+    """Any majority of one phase's voters intersects any majority of the next phase's voters."""
     for one, other in (pair for through in changes for pair in pairwise(through)):
         ring, following = one.ring(), other.ring()
         for partition in map(PartitionId, range(PARTITIONS)):
@@ -82,7 +82,7 @@ def test_voting_majorities_of_adjacent_phases_overlap(changes):
 
 
 def test_each_step_moves_at_most_one_replica_per_partition(changes):
-    """N of them are believed at any time, and those that count are N or one more."""
+    """A partition always has N readers, and N or N + 1 voters."""
     for layout in chain(*changes):
         ring = layout.ring()
         for partition in map(PartitionId, range(PARTITIONS)):
@@ -95,7 +95,7 @@ def test_each_step_moves_at_most_one_replica_per_partition(changes):
 
 
 def test_available_and_under_replicated_partitions_are_counted_correctly(changes):
-    """A read needs as many readers as it asks for, or all that there are; repair needs each."""
+    """A read needs R readers, or all if there are fewer. Repair needs every replica."""
     random = Random(1)
     for ring in (layout.ring() for layout in chain(*changes)):
         nodes = {node for own in ring.owners for node in own}
@@ -111,7 +111,7 @@ def test_available_and_under_replicated_partitions_are_counted_correctly(changes
 
 
 def test_gained_and_lost_partitions_are_reported_per_member(changes):
-    """What a node must take over, and what it must give away."""
+    """These are the partitions that a node must receive and those that it must hand over."""
     for layout in chain(*changes):
         for node in layout.ids:
             before = {one for one, own in enumerate(layout.old) if node in own}
@@ -121,7 +121,7 @@ def test_gained_and_lost_partitions_are_reported_per_member(changes):
 
 
 def test_phase_does_not_advance_until_every_member_has_finished_it(changes):
-    """Also for those that leave: they may have what nobody else has."""
+    """This includes leaving members, which may hold the only copy of a write."""
     for layout in chain(*changes):
         if not layout.is_stable:
             for absent in layout.ids:
@@ -131,7 +131,7 @@ def test_phase_does_not_advance_until_every_member_has_finished_it(changes):
 
 
 def test_layout_round_trips_and_each_phase_has_a_distinct_epoch_and_digest(changes):
-    """It travels, and lies on disks; which one a peer knows is told by epoch and digest."""
+    """Layouts are sent and stored, and peers identify theirs by epoch and digest."""
     for through in changes:
         for layout in through:
             assert decode_layout(layout.encoded) == layout
@@ -139,7 +139,7 @@ def test_layout_round_trips_and_each_phase_has_a_distinct_epoch_and_digest(chang
 
 
 def test_rejects_a_replica_that_is_not_a_member():
-    """Owners travel as places in the list of members; this one is just behind its end."""
+    """Replicas are encoded as indexes into the member list. This index is just past its end."""
     first = first_layout("a", [member(f"a{n}", number=n) for n in (1, 2, 3)], 8, 3)
     assert (first.epoch, first.is_stable) == (1, True)
     plain = msgspec.msgpack.decode(first.encoded)
@@ -168,7 +168,7 @@ def test_impossible_change_is_rejected_with_a_reason(add, remove, why):
 
 
 def test_rejects_an_inconsistent_layout():
-    """Whoever sends one has a bug, and nobody may adopt it."""
+    """The sender has a bug, and no node may adopt such a layout."""
     stranger = (*THREE.new[:-1], ("b1", *THREE.new[-1][1:]))
     wrongs = [
         ({"members": (*THREE.members, THREE.members[0])}, "lists a member twice"),
@@ -214,7 +214,7 @@ def test_rejects_a_received_layout_that_replaces_two_replicas_in_one_step():
 def test_node_without_partitions_joins_and_leaves_without_a_data_transfer(
     monkeypatch,
 ):
-    """And one that joins and gets nothing is a member at once."""
+    """A node that joins and gets no partitions becomes a member at once."""
     monkeypatch.setattr("kvnode.topology.layout.NODES_MAX", 4)
     (joined,) = steps(
         start_layout_change(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
@@ -233,7 +233,7 @@ def test_changing_some_node_weights_leaves_the_others_unchanged():
 
 
 def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
-    """Beside what else a message says; otherwise a change could never be told to anybody."""
+    """It must fit with the rest of the message, or the change could never be sent to any node."""
     name, places = "n" * 27, range(NODES_MAX)
     members = tuple(
         replace(
@@ -252,7 +252,7 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
 
 
 def test_tied_vote_between_creates_stays_undecided_while_the_partition_is_rebalancing():
-    """Regression by design: who votes since it moves was not asked when the others were."""
+    """A replica that became a voter during the move was not asked when the others voted."""
     bodies = [b"x" * 16, b"y" * 16]
     assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING
     assert election_verdict(bodies[0], [*bodies, *bodies], 4, moving=True) is Verdict.PENDING

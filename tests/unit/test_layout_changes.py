@@ -1,4 +1,4 @@
-"""What operators may do to the owners of a region, and what is refused before it begins."""
+"""The layout changes that operators may request, and those that are rejected up front."""
 
 import asyncio
 from types import SimpleNamespace
@@ -68,7 +68,7 @@ class Changes:
         self.first_of = self.changes._initial_layout_of_change
         self.changes._initial_layout_of_change = self.planned
 
-    # What the changes ask of ``LayoutProtocol``.
+    # The parts of ``LayoutProtocol`` that layout changes use.
 
     @property
     def own(self):
@@ -119,7 +119,7 @@ def test_staging_rejects_a_node_that_cannot_join(node, refusal, why):
 
 
 def test_node_can_join_a_cluster_that_was_converted_from_one_host_to_several():
-    """Its layout has the loopback addresses of before, until owners change again."""
+    """Its layout keeps the old loopback addresses until the next layout change."""
     changes = Changes(host="10.0.0.1")
     changes.stage(newcomer(host="10.0.0.9"))
     assert changes.met == ["a9"]
@@ -174,7 +174,7 @@ def test_committing_starts_the_staged_change_only_if_all_nodes_are_up():
     ],
 )
 def test_rebuild_requires_enough_live_replicas(copies, down, can):
-    """Enough of them to answer for it, and one that has it all."""
+    """Enough replicas must be up to serve the partition, and one must have all of its data."""
     changes = Changes(copies)
     changes.up -= down
     if can:
@@ -206,7 +206,7 @@ async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
 
 
 def test_rebuild_is_rejected_during_a_layout_change_or_without_partitions():
-    """Its peers would not know whom to give what."""
+    """Its peers would not know which partitions to send to which node."""
     changes = Changes()
     stable, changes.layout = changes.layout, replace(changes.layout, phase=Phase.FILL)
     with pytest.raises(Refused, match="a layout change is in progress"):
@@ -218,7 +218,7 @@ def test_rebuild_is_rejected_during_a_layout_change_or_without_partitions():
 
 
 def test_leaving_node_coordinates_writes_until_the_change_completes():
-    """It must have handed on all that it keeps for others when the change ends."""
+    """By the end of the change it must have handed off everything that it holds for other nodes."""
     rings = rings_with({"a": [(A1, A2), (A3, A4)], "b": [(B1,), (B1,)]})
     layouts = LayoutProtocol(
         context_of(
@@ -294,7 +294,7 @@ async def test_stall_time_is_measured_from_the_last_progress():
     changes.layout, changes.now_s = replace(first, epoch=9), 60.0
     await changes.changes.run_once()
     assert changes.changes.stalled_s == 0
-    # Others will say so themselves, unless they are down.
+    # Other nodes report their own stalls, unless they are down.
     changes.now_s += 9.0
     changes.up.discard(A3)
     for waiting, still_s in (([], 0), ([A2], 0), ([A1, A2], 9), ([A2, A3], 9)):
@@ -303,7 +303,7 @@ async def test_stall_time_is_measured_from_the_last_progress():
 
 
 async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory():
-    """The one on the disk, as a rule; but never an older one than is known."""
+    """A node must never go back to an older layout than it already knows."""
     changes = Changes()
     loop = asyncio.get_running_loop()
     engine = memory_engine(loop, commit_s=0.0)

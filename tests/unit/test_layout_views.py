@@ -1,4 +1,4 @@
-"""Changes of owners in words and numbers, and what the nodes of all regions say."""
+"""Plans and progress of layout changes, and the replication status of all regions."""
 
 from collections import Counter
 from pathlib import Path
@@ -37,7 +37,7 @@ NAMES = [NodeId(f"a{number}") for number in range(1, 6)]
 
 
 def test_new_node_gets_free_ports_when_its_regions_port_range_is_full():
-    """The next ones belong to another region, so the node gets the next that are free."""
+    """The following ports belong to another region, so the node gets the next free ones."""
     settings = plan_cluster(cluster_id="0" * 32, nodes=99, regions=2, port_base=8000, config=None)
     for name, port in (("a100", 8200), ("a101", 8300)):
         node = plan_new_node(settings, name, region=None, zone=None, weight=1.0)
@@ -47,7 +47,7 @@ def test_new_node_gets_free_ports_when_its_regions_port_range_is_full():
 
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
 def test_plan_predicts_the_result_of_the_change(layouts):
-    """What nodes take is what others give; its steps are as many as there will be."""
+    """Partitions gained equal partitions lost, and the predicted number of steps is exact."""
     before, first, *_, last = [*layouts, layouts[-1]]
     plan = plan_change(before, first)
 
@@ -63,7 +63,7 @@ def test_plan_predicts_the_result_of_the_change(layouts):
 
 
 def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
-    """A fourth node in three zones: one had half as much to do, and two wondered why."""
+    """A fourth node in three zones halves one node's load and leaves the other two unchanged."""
     before = rings_of(SETTINGS).layouts["a"]
 
     def plan(**zones):
@@ -80,7 +80,7 @@ def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
 
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
 def test_progress_is_monotonic_and_reaches_the_total(layouts):
-    """A bar that goes back is believed by nobody."""
+    """Operators do not trust a progress bar that moves backwards."""
     total = plan_change(layouts[0], layouts[1]).moves
     told = [replicas_moved([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
 
@@ -94,7 +94,7 @@ def _view(layout, total, node):
 
 
 def test_progress_counts_replicas_already_copied_in_the_current_step():
-    """A step may take hours, and is one number until then."""
+    """A step may take hours, during which progress would otherwise stand still."""
     members = [member(f"a{number}", zone=f"z{number}", number=number) for number in (1, 2, 3)]
     first = start_layout_change(
         first_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)]
@@ -123,7 +123,7 @@ wishes = st.builds(
 
 @given(st.lists(wishes, max_size=4))
 def test_latest_staged_change_for_a_node_overrides_earlier_ones(said):
-    """Nobody both joins and leaves, and nothing is staged for one that leaves."""
+    """A node cannot both join and leave, and no other change is staged for a leaving node."""
     staged = StagedChanges()
     for wish in said:
         staged = staged.merge(wish)
@@ -141,7 +141,7 @@ def test_latest_staged_change_for_a_node_overrides_earlier_ones(said):
 
 @given(st.lists(st.sampled_from("ab"), max_size=6), st.data())
 def test_adding_or_removing_nodes_preserves_the_rest_of_the_cluster_file(regions, data):
-    """An operator's comments, and what is set, are none of a new node's business."""
+    """The operator's comments and settings must survive."""
     text = "# a word of mine\n" + render_cluster_file(SETTINGS)
     text = text.replace('id = "a1"\n', 'id = "a1"  # below the window\n')
     settings = SETTINGS
@@ -191,7 +191,7 @@ def test_rejects_a_new_node_with_ambiguous_placement(name, region, reason):
 
 
 def test_joining_node_owns_nothing_in_the_initial_layout():
-    """It would take what nobody has given it."""
+    """Otherwise it would own partitions whose data it has never received."""
     node = plan_new_node(SETTINGS, "a4", region=None, zone="z7", weight=1.0)
     settings = msgspec.structs.replace(SETTINGS, node=(*SETTINGS.node, node))
 
@@ -200,7 +200,7 @@ def test_joining_node_owns_nothing_in_the_initial_layout():
 
 
 def test_readded_node_gets_its_former_address():
-    """They remember where it was, and those that dial it would not find it elsewhere."""
+    """Peers remember its address, and those that dial it would not find it elsewhere."""
     four = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     gone = four.node[1]
     left = msgspec.structs.replace(four, node=tuple(node for node in four.node if node != gone))
@@ -214,7 +214,7 @@ NODES = {"a": ["a1", "a2"], "b": ["b1", "b2"]}
 
 
 def pairs(nodes, said):
-    """Of nodes that say this of other regions, or that don't answer."""
+    """Return the region pairs for these node reports. A node without a report is unresponsive."""
     views = []
     for region, node in [(region, node) for region, its in nodes.items() for node in its]:
         status = Fake(regions=said[node], gone_regions=[]) if node in said else None
@@ -240,7 +240,7 @@ seen = st.builds(
     st.dictionaries(st.sampled_from(NODES["b"]), seen),
 )
 def test_replication_status_between_regions_aggregates_all_responding_nodes(of_b, of_a):
-    """The latest watermark, all that waits, and cut off only if none gets through."""
+    """It has the latest watermark and the total backlog, and is cut off only if every node is."""
     said = {node: {"b": one} for node, one in of_b.items()}
     said |= {node: {"a": one} for node, one in of_a.items()}
 
@@ -249,7 +249,7 @@ def test_replication_status_between_regions_aggregates_all_responding_nodes(of_b
     assert (there.source, there.target, back.source, back.target) == ("a", "b", "b", "a")
     known = [one.watermark_ms for one in of_a.values() if one.watermark_ms is not None]
     assert there.watermark_ms == max(known, default=None)
-    # A node that has just started does not hide what others know.
+    # A node that has just started does not hide the other nodes' information.
     lags_s = [one.lag_s for one in of_a.values() if one.watermark_ms == there.watermark_ms]
     assert there.lag_s in (lags_s or [None])
     assert there.queued_writes == sum(one.queued_writes for one in of_b.values())

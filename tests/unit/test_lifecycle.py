@@ -1,4 +1,4 @@
-"""A deletion that comes when all owners have agreed that there is nothing left to come."""
+"""Purge progress, and records that arrive after the replicas have agreed on a purge."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -41,7 +41,7 @@ def _met(created_ms, tombstone):
 def test_late_tombstone_gets_a_later_purge_time_if_its_purge_was_already_agreed(
     later_ms, deleted_ms, delete_at_ms
 ):
-    """It would leave this disk at once, while the document lives on with the other owners."""
+    """Otherwise it would be purged here at once, while other replicas keep the live document."""
     created_ms = max(0, deleted_ms + SKEW_MS + later_ms)
     held, joined, made = _met(created_ms, Tombstone(deleted_ms, delete_at_ms))
     if delete_at_ms // BUCKET_MS >= PROMISED:
@@ -56,7 +56,7 @@ def test_late_tombstone_gets_a_later_purge_time_if_its_purge_was_already_agreed(
 
 
 def test_tombstone_arriving_after_its_purge_time_gets_a_new_retention_period():
-    """So that all owners have heard of it before it is purged."""
+    """This gives all replicas time to receive it before it is purged."""
     _, _, made = _met(5_000, Tombstone(6_000, 7_000))
     assert made.tombstone == Tombstone(6_000, int(NOW_S * 1000) + RETENTION_MS)
 
@@ -69,7 +69,7 @@ _states = st.builds(PurgeState, _few, _few, _few, st.booleans())
 def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
     state, bucket, newest_deleted_ms
 ):
-    """Rules 5 to 7, by what each number has to be afterwards."""
+    """Rules 5 to 7, checked by the resulting value of each field."""
     assert decode_purge_state(state.encode()) == state
     promised = state.promise(bucket)
     assert promised == PurgeState(
@@ -99,7 +99,10 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
 def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
     purges, family, ends_at_ms, after_ms, vouched
 ):
-    """Rules 1 and 2. A document is late up to the newest purged deletion, as clocks may differ."""
+    """Rules 1 and 2.
+
+    It may have been purged if it predates the last purged delete plus the skew.
+    """
     lifecycle = Lifecycle(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=3)
     for partition, state in enumerate(purges):
         lifecycle.set_purge_state(partition, state)
@@ -109,7 +112,7 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
     if family is Family.DELETED:
         over = ends_at_ms // BUCKET_MS < state.purged_up_to
     else:
-        # By every clock it is at least this late.
+        # Every node's clock shows at least this time.
         over = family is Family.EXPIRING and ends_at_ms < NOW_S * 1000 - SKEW_MS
     late = family is not Family.DELETED and after_ms <= 0 and not vouched
     expected = Admission.OBSOLETE if over else Admission.MAYBE_PURGED if late else Admission.STORE
@@ -120,7 +123,7 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
 
 
 def test_no_record_counts_as_possibly_purged_before_the_first_purge():
-    """Not even one that says that it was created in 1970."""
+    """This includes a record with a creation time in 1970."""
     assert _lifecycle().maybe_purged_before_ms < 0
 
 

@@ -1,8 +1,8 @@
-"""Three owners of a partition, and everything that can happen to copies on their way to them.
+"""A model test of three replicas of a partition, with any fault in the delivery of records.
 
-The replicas, their purges, trees and agreement are production code, on memory disks and a clock
-moved by hand; messages are values that arrive when, where and as often as hypothesis likes. An
-owner may be away for so long that the others purge without it.
+The replicas, purges, trees and agreement are production code, on in-memory disks with a manual
+clock. Hypothesis decides when, where and how often each message arrives. A replica may be offline
+for so long that the others purge without it.
 """
 
 import contextlib
@@ -39,12 +39,12 @@ from tests.support.replicas import memory_engine, new_replica
 from tests.support.rings import rings_with
 
 RETENTION_MS = 3000
-#: Of each of two clocks, half of the skew that is allowed for.
+#: Each clock's maximum error: half of the allowed skew between two clocks.
 CLOCK_ERROR_S = 1.0
 LIFE = LifecycleSettings(purge_bucket_s=1.0, clock_skew_max_s=2 * CLOCK_ERROR_S)
 IDS = [bytes(14) + bytes([0, tail]) for tail in range(5)]
 OWNERS = range(3)
-#: After so long a silence an owner is not asked any more.
+#: A replica that is unresponsive for this long is left out of purges.
 ABSENT_S = RETENTION_MS / 1000 + 2 * LIFE.clock_skew_max_s
 
 owners = st.sampled_from(OWNERS)
@@ -53,7 +53,7 @@ several = st.lists(owners, max_size=3, unique=True)
 
 
 class Clock:
-    """True time, and a bounded error."""
+    """True time plus a bounded error."""
 
     def __init__(self, loop):
         self._loop = loop
@@ -115,11 +115,11 @@ class Lives(RuleBasedStateMachine):
         self.created = {}
         #: Documents that the owners have agreed to purge.
         self.purged = {}
-        #: What each owner had on disk when that was last looked at.
+        #: Each replica's disk contents at the last check.
         self.held = [{} for _ in OWNERS]
-        #: When each owner was last heard of by the others.
+        #: When the others last heard from each replica.
         self.heard_s = [0.0 for _ in OWNERS]
-        #: Owners that the others have purged without, and which of them are still cut off.
+        #: Replicas that were left out of a purge, and those of them that are still cut off.
         self.left_out = {}
         self.away = {}
 
@@ -149,9 +149,10 @@ class Lives(RuleBasedStateMachine):
 
     @rule(data=st.data(), to=several, commits=st.booleans())
     def deliver(self, data, to, commits):
-        """A write, a hint, a repair or a copy from a backup: late, doubled, in any order.
+        """Deliver a write, hint, repair or restored copy: late, duplicated or out of order.
 
-        Tombstones come before their time is over: whoever holds one for another vetoes its purge.
+        Tombstones arrive before their purge time, because a node that holds one for another node
+        vetoes its purge.
         """
         now_ms = (10 + self.loop.now_s + 2 * CLOCK_ERROR_S) * 1000
         some = [
@@ -175,7 +176,7 @@ class Lives(RuleBasedStateMachine):
 
     @rule(one=owners, other=owners)
     def level(self, one, other):
-        """As ``kvnode.services.repair.exchange``, begun by each of the two."""
+        """Repair two replicas from both sides, like ``kvnode.services.repair.exchange``."""
         if one == other or one in self.away or other in self.away:
             return
         for here, there in ((one, other), (other, one)):
@@ -209,15 +210,15 @@ class Lives(RuleBasedStateMachine):
         for each in self.owners:  # their commits were among the timers
             each.start()
         present = [owner for one, owner in enumerate(self.owners) if one not in self.away]
-        for each in present:  # a node that starts checks in, as one that comes back does
+        for each in present:  # a node checks in after a restart, as after an outage
             for other in present:
                 each.learn_purge_of(other)
 
-    # The end ------------------------------------------------------------------------------
+    # Purge and removal --------------------------------------------------------------------
 
     @rule(proposer=owners, told=several, without=st.none() | owners)
     def purge(self, proposer, told, without):
-        """As ``kvnode.services.removal.purge``; whether all hear of the purge is chance."""
+        """Purge like ``kvnode.services.removal.purge``. Some replicas may not learn the outcome."""
         if without is not None and self.loop.now_s - self.heard_s[without] <= ABSENT_S:
             without = None
         asked = [one for one in OWNERS if one not in self.away and one != without]
@@ -252,7 +253,7 @@ class Lives(RuleBasedStateMachine):
 
     @rule(proposer=owners, told=several, without=st.none() | owners, levelled=st.booleans())
     def month(self, proposer, told, without, levelled):
-        """What makes a purge, in one step: by chance alone it seldom comes together."""
+        """Run all steps of a purge at once, because random steps rarely produce one."""
         self.wait(9.0)
         if levelled:
             self.level_all(without)
@@ -263,7 +264,7 @@ class Lives(RuleBasedStateMachine):
 
     @rule(data=st.data(), told=several, without=owners)
     def month_without(self, data, told, without):
-        """Dark data: a document is deleted and purged while one of its owners is away."""
+        """Delete and purge a document while one of its replicas is offline."""
         others = [one for one in OWNERS if one != without]
         self.delete(data, others[0], others)
         self.month(others[0], told, without, levelled=True)
@@ -271,7 +272,7 @@ class Lives(RuleBasedStateMachine):
     @precondition(lambda self: self.away)
     @rule()
     def come_back(self):
-        """Before anything else, a node that checks in hears of purges."""
+        """Bring replicas back. A node that checks in learns of purges before anything else."""
         for one in self.away:
             for other in OWNERS:
                 if other not in self.away:
@@ -281,7 +282,7 @@ class Lives(RuleBasedStateMachine):
     @precondition(lambda self: any(owner.is_fenced for owner in self.owners))
     @rule()
     def rebuild(self):
-        """As ``kvnode.services.repair.ledger``: from those that are trusted."""
+        """Rebuild fenced replicas from unfenced ones, like ``kvnode.services.repair.ledger``."""
         for one in OWNERS:
             sound = [other for other in OWNERS if not self.owners[other].is_fenced]
             sound = [other for other in sound if other not in self.away]
@@ -305,11 +306,11 @@ class Lives(RuleBasedStateMachine):
                 for document_id, _ in replica.records.entries_in_bucket(bucket, b"", len(IDS)):
                     replica.remove_obsolete(document_id, bucket, expiring=expiring, deleted=deleted)
 
-    # What always holds --------------------------------------------------------------------
+    # Invariants ---------------------------------------------------------------------------
 
     @invariant()
     def trees_are_those_of_the_records(self):
-        """Kept in step, they are what they would be if made anew; and tell records apart."""
+        """The incrementally updated trees equal freshly built ones, and distinguish records."""
         for owner in self.owners:
             forest = owner.replica.records.forest
             anew = HashForest(forest.partitions, forest.bucket_ms)
@@ -350,7 +351,7 @@ class Lives(RuleBasedStateMachine):
         assert all(one in self.left_out for one in fenced), f"{fenced}, not {self.left_out}"
 
     def teardown(self):
-        """Rebuilt, levelled and swept, all hold the same, at least what each had."""
+        """After rebuild, repair and sweep, all replicas are equal and have lost nothing."""
         self.loop.run_all()
         for owner in self.owners:
             owner.clock.ahead_s = 0.0
@@ -379,7 +380,7 @@ class Lives(RuleBasedStateMachine):
 
 
 def _exchange(here, there):
-    """What the first of two owners does, when it compares all places of the partition."""
+    """Run the first replica's side of a repair of the entire partition."""
     push, pull = not here.fenced[0], not there.fenced[0]
     if not (push or pull):
         return
@@ -434,7 +435,7 @@ def _undone(self, bucket, newest_deleted_ms):
 
 
 _ADD, _ADMIT, _ADVANCE = RecordDifferences.add, Lifecycle.admit, PurgeState.advance
-#: What is left out of the production code, without which the model finds a failure.
+#: Safeguards to disable in the production code. The model must fail without each of them.
 ABLATIONS = {
     "leaves not logged": {(LeafLog, "put"): lambda *_: None},
     "who was away for too long is believed": {(PurgeState, "merge_peer_purge"): _forgetful},
@@ -464,7 +465,7 @@ FIRST, *OTHERS = ABLATIONS
     "missing", [FIRST, *(pytest.param(one, marks=pytest.mark.long) for one in OTHERS)]
 )
 def test_model_test_finds_a_violation_when_a_safeguard_is_disabled(missing, monkeypatch):
-    """Within its budget of examples, and without looking for the smallest one."""
+    """It must do so within its normal number of examples. Shrinking is turned off."""
     for (owner, name), instead in ABLATIONS[missing].items():
         monkeypatch.setattr(owner, name, instead)
     hurried = settings(

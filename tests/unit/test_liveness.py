@@ -1,4 +1,4 @@
-"""When links are silent, when silence means that the other side is gone, and their timers."""
+"""Failure detection on connections: deadlines, heartbeats, probes and their timers."""
 
 from itertools import product
 
@@ -43,7 +43,7 @@ def new_sweep(*more):
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 5), st.booleans()), max_size=12))
 def test_each_deadline_fires_once_and_on_time_unless_cancelled(entries):
-    """Else an answer that comes with the deadline would make two outcomes."""
+    """Otherwise a response that arrives at the deadline would cause two outcomes."""
     loop, sweep = new_sweep()
     added = []
     for added_s, deadline_s, taken_out in sorted(entries):
@@ -66,7 +66,7 @@ def test_each_deadline_fires_once_and_on_time_unless_cancelled(entries):
 
 
 def test_all_deadlines_share_one_timer_that_stops_when_idle():
-    """A timer per request is what this is there to avoid, and an idle node sleeps."""
+    """This avoids a timer per request, and lets an idle node sleep."""
     loop, sweep = new_sweep()
     assert loop.timers == []
     sweep.pop(sweep.add(Entry(loop, 10.0)))
@@ -81,7 +81,7 @@ def test_all_deadlines_share_one_timer_that_stops_when_idle():
 
 
 def test_deadlines_are_scanned_only_once_per_timeout_if_no_response_is_late(monkeypatch):
-    """Thousands are, for each that is not; a look is at all that wait."""
+    """Nearly all responses are on time, and each scan visits every pending request."""
     looks, sweeps = [], DeadlineSweep._sweep
     monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
     loop, sweep = new_sweep()
@@ -92,7 +92,7 @@ def test_deadlines_are_scanned_only_once_per_timeout_if_no_response_is_late(monk
 
 
 def test_overdue_response_is_reported_as_slow_before_the_request_times_out():
-    """A peer that says nothing need not be given the whole time."""
+    """The caller need not wait the full timeout for an unresponsive peer."""
     told = []
     loop, sweep = new_sweep(lambda gave_up: told.append((loop.now_s, gave_up)), 2.0)
     sweep.pop(sweep.add(Entry(loop, 5.0)))
@@ -104,7 +104,7 @@ def test_overdue_response_is_reported_as_slow_before_the_request_times_out():
 
 
 def test_timeout_callback_may_add_and_cancel_deadlines():
-    """What a write that has timed out asks next has a deadline as well."""
+    """A write that has timed out sends further requests, which have deadlines too."""
     loop, sweep = new_sweep()
     later, victim = Entry(loop, 0.0), Entry(loop, 0.0)
     sweep.add(Entry(loop, 0.0, lambda: (sweep.pop(victim_number), sweep.add(later))))
@@ -116,7 +116,7 @@ def test_timeout_callback_may_add_and_cancel_deadlines():
 
 
 def test_draining_returns_pending_deadlines_in_order_without_firing_them():
-    """A connection that is gone tells each request why itself."""
+    """A closed connection reports its own reason to each request."""
     loop, sweep = new_sweep()
     entries = [Entry(loop, deadline_s) for deadline_s in (3.0, 1.0, 2.0)]
     for entry in entries:
@@ -129,7 +129,7 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
 
 @given(st.floats(0, COALESCING_INTERVAL_S), st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 100))
 def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
-    """A heartbeat is never late, and a service is as often early as late, but never at once."""
+    """A heartbeat is never late. A service may run early or late, but never without a pause."""
     coalescing = Coalescing(phase_s)
     assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down(now_s) <= now_s
     moved_s = coalescing.align_delay_s(now_s, pause_s)
@@ -144,7 +144,7 @@ LATENCY_S = 0.001
 
 
 class End:
-    """One side of a link without a network, with the transport and the owner of its connection."""
+    """One side of an in-memory link, acting as the transport and the owner of its connection."""
 
     def __init__(self, loop, name, features):
         self.loop = loop
@@ -167,7 +167,7 @@ class End:
             self.loop.call_later(LATENCY_S, self.other.arrive, sent)
 
     def arrive(self, sent):
-        """Read, or leave it in the kernel while the process hangs."""
+        """Receive data, or leave it in the kernel's buffer while the process hangs."""
         if self.hangs:
             self._held.append(sent)
         elif not self.closed_for:
@@ -206,7 +206,7 @@ class End:
 
 
 def ends(*features):
-    """Both ends of a link that is not made yet."""
+    """Return both ends of a link that is not connected yet."""
     loop = HandCrankedLoop()
     one, other = (
         End(loop, name, speaks)
@@ -226,10 +226,10 @@ def link(*features):
 
 
 def test_handshake_proof_is_sent_in_its_own_frame(monkeypatch):
-    """Regression: the other side reads frames of 1 KiB until it has checked the proof.
+    """Regression: the peer accepts only frames of up to 1 KiB until it has checked the proof.
 
-    A busy node finds its peer's hello and proof together, answers the one, trusts the other, and at
-    once sends what has been waiting for this peer.
+    A busy node reads its peer's hello and proof together. It sends its own proof, and then
+    immediately sends all messages that were queued for this peer.
     """
     answers = []
     monkeypatch.setattr(
@@ -265,7 +265,7 @@ def test_idle_connection_sends_nothing_and_has_no_timers():
 
 @pytest.mark.parametrize("watching", [(True, False), (False, True), (True, True)])
 def test_monitored_connection_sends_one_frame_per_second_each_way(watching):
-    """Also if both sides watch: the question of one is a sign of life for the other."""
+    """This holds if both sides monitor too, because one side's probe is the other's heartbeat."""
     loop, *ends = link()
     for end, watches in zip(ends, watching, strict=True):
         end.connection.watch(watches)
@@ -281,7 +281,7 @@ def test_monitored_connection_sends_one_frame_per_second_each_way(watching):
 
 @pytest.mark.parametrize("hangs_s", [1.0 + tenths / 10 for tenths in range(13)])
 def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
-    """In time for a region that is cut off to be known everywhere within five seconds."""
+    """It must be fast enough for all nodes to detect a cut-off region within five seconds."""
     loop, one, other = link()
     one.connection.watch(True)
     loop.run_until(hangs_s)
@@ -298,7 +298,7 @@ def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
 
 
 def test_pending_request_does_not_delay_reporting_a_hung_peer():
-    """Regression: the link was in doubt already, so nobody else heard that the peer hangs."""
+    """Regression: the link was already suspect, so the hang was never reported to other nodes."""
     loop, one, other = link()
     one.connection.watch(True)
     loop.run_until(10.0)
@@ -313,7 +313,7 @@ def test_pending_request_does_not_delay_reporting_a_hung_peer():
 
 
 def test_probe_closes_a_dead_connection_but_not_a_live_one():
-    """It is a question, and one answer is enough."""
+    """A single response to the probe is enough to keep the connection open."""
     loop, one, other = link()
     for _ in range(3):
         one.connection.suspect()
@@ -327,7 +327,7 @@ def test_probe_closes_a_dead_connection_but_not_a_live_one():
 
 
 def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
-    """An answered doubt is no reason to look away."""
+    """A successful probe must not suspend monitoring."""
     loop, one, other = link()
     one.connection.watch(True)
     for number in range(20):
@@ -341,7 +341,7 @@ def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
 
 
 def test_peer_can_be_probed_again_right_after_a_successful_probe():
-    """Somebody else may doubt a peer a moment after it has answered, and only once."""
+    """Another node may suspect the peer just after it has responded, and will report that once."""
     loop, one, other = link()
     one.connection.suspect()
     loop.run_until(1.5)
@@ -353,7 +353,7 @@ def test_peer_can_be_probed_again_right_after_a_successful_probe():
 
 @pytest.mark.parametrize(("deadline_s", "given_up_s"), [(0.5, 2.5), (5.0, 2.9), (60.0, 2.9)])
 def test_unanswered_request_triggers_a_probe(deadline_s, given_up_s):
-    """Nobody else may know that this link is dead."""
+    """No other node may know that this link is dead."""
     loop, one, other = link()
     loop.run_until(100.0)
     outcomes = []
@@ -365,7 +365,7 @@ def test_unanswered_request_triggers_a_probe(deadline_s, given_up_s):
 
 
 def test_slow_response_does_not_close_a_live_connection():
-    """And if none comes, a sign of life is enough."""
+    """Even if the response never comes, a sign of life keeps the connection open."""
     loop, one, other = link()
     outcomes = []
     other.answers = False
@@ -377,7 +377,7 @@ def test_slow_response_does_not_close_a_live_connection():
 @pytest.mark.parametrize("is_doubt", [False, True])
 @pytest.mark.parametrize("paused_s", [1.2, 2.4, 5.0, 600.0])
 def test_local_process_pause_does_not_cause_peers_to_be_suspected(paused_s, *, is_doubt):
-    """Its timers fire late, and before it has read the answer to its last question."""
+    """After a pause its timers fire late, before it has read the response to its last probe."""
     loop, one, _ = link()
     one.connection.watch(True)
     loop.run_until(5.5)
@@ -395,13 +395,13 @@ def test_local_process_pause_does_not_cause_peers_to_be_suspected(paused_s, *, i
 
 
 def endless(size):
-    """The beginning of a frame whose length was changed on its way."""
+    """Return the start of a frame whose length was corrupted in transit."""
     return (size).to_bytes(4, "big") + encode_frame([[Op.PULSE]])[4:]
 
 
 @pytest.mark.parametrize("later", ["a request", "nothing"])
 def test_frame_with_a_corrupt_length_times_out_only_if_more_data_arrives(later):
-    """As soon as something follows; until then nobody has lost anything."""
+    """Until more data follows, no message has been lost."""
     loop, one, other = link()
     one.write(endless(100_000))
     loop.run_until(2.0)
@@ -416,7 +416,7 @@ def test_frame_with_a_corrupt_length_times_out_only_if_more_data_arrives(later):
 
 @pytest.mark.parametrize(("one_speaks", "other_speaks"), [((), ()), (FEATURES, ()), ((), FEATURES)])
 def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, other_speaks):
-    """They close a link that says nothing, and never get a message that they do not know."""
+    """Such peers close a silent connection, and must never get a message that they do not know."""
     loop, one, other = link(one_speaks, other_speaks)
     seen = []
     arrive = other.arrive
@@ -439,7 +439,7 @@ def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, oth
 
 
 def test_heartbeats_are_skipped_only_if_both_sides_support_probes():
-    """A link is quiet only if both say that they can be asked."""
+    """A connection may be silent only if both sides announce that they respond to probes."""
     kinds = ((), FEATURES, FEATURES[:1], FEATURES[1:])
     for speaks in product(kinds, repeat=2):
         _, one, other = link(*speaks)

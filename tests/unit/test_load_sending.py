@@ -1,4 +1,4 @@
-"""What ``stele load`` and ``stele restore`` send to whom, and what they say of the rest."""
+"""What ``stele load`` and ``stele restore`` send to which node, and how they report failures."""
 
 import asyncio
 import gzip
@@ -42,7 +42,7 @@ def id_of(number):
 
 
 class Cluster:
-    """A client of a cluster. By the numbers of documents, what it does not take or give back."""
+    """A fake client that fails the creates or reads of documents with the given numbers."""
 
     def __init__(self, refused=None, read=None, ends=None):
         self.refused, self.read, self.ends = refused or {}, read or {}, ends or {}
@@ -106,7 +106,7 @@ def test_verification_failure_reports_the_input_line(monkeypatch):
 
 
 def test_verification_retries_a_temporarily_missing_document(monkeypatch):
-    """Its copies may be on a node that was killed, and is about to come back."""
+    """Its copies may be on a node that was killed and is about to restart."""
     monkeypatch.setattr(sending, "_RETRY_DELAY_S", 0.0)
     cluster = Cluster()
     cluster.read = SimpleNamespace(get={3: MISSING}.pop)
@@ -114,7 +114,7 @@ def test_verification_retries_a_temporarily_missing_document(monkeypatch):
 
 
 def test_document_expiring_during_a_load_is_not_reported_as_lost():
-    """Only what had a time to live that is over by now; a second run meets it as deleted."""
+    """Only documents whose TTL has passed count as expired. A second run sees them as deleted."""
     ends = {3: MADE, 4: datetime(2999, 1, 1, tzinfo=UTC)}
     loaded = load(Cluster(read=dict.fromkeys((3, 4, 5), GONE), ends=ends))
     assert (loaded.expired_count, loaded.read_back_failures.count, loaded.verified_count) == (
@@ -176,7 +176,7 @@ class Nodes:
     st.lists(st.sampled_from([None, RestoreResult(restored=1, failed=1)]), max_size=20),
 )
 def test_restore_delivers_each_document_once_despite_rejections(count, refusals):
-    """With the time until which the backup is sure of it, which its neighbours need not share."""
+    """Each document carries its own time up to which the backup is complete."""
     nodes, advanced = Nodes(refusals), []
     sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
     found = [RestoreItem(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
@@ -187,7 +187,7 @@ def test_restore_delivers_each_document_once_despite_rejections(count, refusals)
 
 
 def test_stalled_restore_fails_with_the_reason():
-    """Without space on the disk that is at once."""
+    """If a disk is full, the restore fails at once."""
     for is_full, patience_s in ((False, 0.0), (True, 60.0)):
         nodes = Nodes(
             [RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=is_full)] * 99
@@ -199,7 +199,7 @@ def test_stalled_restore_fails_with_the_reason():
 
 
 def test_restore_sends_live_documents_before_tombstones():
-    """A layer without some node vouches for nothing, and none vouches for a doubtful partition."""
+    """A layer that missed a node proves no completeness, and none does for a doubtful partition."""
     alive, deleted = lines_of(40), lines_of(5, seed=1, deleted_at_ms=2)
     layers = [
         Layer(complete_to_ms=10, finished_ms=11, doubtful=[3]),
@@ -219,7 +219,7 @@ def test_restore_sends_live_documents_before_tombstones():
 
 
 def test_restore_batch_never_exceeds_the_request_size_limit():
-    """With every character escaped, it has less than a mebibyte."""
+    """Even with every character escaped, a batch is smaller than 1 MiB."""
     import msgspec
 
     line = Line(format_document_id(bytes(16)), "\x01" * 2048, 1)
@@ -249,7 +249,7 @@ def test_backup_can_be_opened_from_a_directory(tmp_path):
 @pytest.mark.parametrize("name", [".", "stele", "/backup/stele"])
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd.compress, lzma.compress])
 def test_backup_can_be_opened_from_a_tar_file(tmp_path, monkeypatch, name, compress):
-    """However it was packed, and by Python 3.11.2, whose ``extractall`` knows no filter."""
+    """It must work however the file was packed, and on Python 3.11.2, which has no tar filters."""
     extract = tarfile.TarFile.extractall
     monkeypatch.setattr(
         tarfile.TarFile, "extractall", lambda members, path=".": extract(members, path)

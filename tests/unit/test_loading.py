@@ -1,4 +1,4 @@
-"""Reading documents from files: as they stand or refused, with file, line and cause."""
+"""The loader reads documents unchanged, or rejects them with the file, line and cause."""
 
 import gzip
 import hashlib
@@ -39,7 +39,7 @@ TABLE = 'content,ttl_seconds\n"Größe, in m",60\nzwei,\n'
 LINES = '{"content": "Größe, in m", "ttl_seconds": 60}\n{"content": "zwei"}\n'
 ARRAY = json.dumps([json.loads(line) for line in LINES.splitlines()], indent=2, ensure_ascii=False)
 FORTUNES = "Größe, in m\n%\nzwei\n%\n"
-#: The same two documents in each form, by the name of a file.
+#: The same two documents in each format, by file name.
 SAMPLES = {
     "a.jsonl": LINES,
     "a.json": ARRAY,
@@ -76,7 +76,7 @@ def _reason(items):
     return f"{item.position}: {item.reason}"
 
 
-# Files as people, Windows and spreadsheets save them
+# Encodings and dialects that editors, Windows and spreadsheets produce
 
 
 @pytest.mark.parametrize("name", SAMPLES)
@@ -99,10 +99,10 @@ def test_encoding_and_compression_do_not_change_the_documents(name):
         "zstd": zstd.compress(clean.encode()),
         "utf-16 in gzip": gzip.compress(clean.encode("utf-16")),
     }
-    if name != "fortunes":  # a text in any script may begin with anything
+    if name != "fortunes":  # a text in any script may start with any character
         variants["utf-16-le"] = clean.encode("utf-16-le")
         variants["utf-16-be"] = clean.encode("utf-16-be")
-    else:  # and may begin with a blank line, which is then a part of it
+    else:  # a leading blank line is part of the text
         del variants["blank lines first"]
     for variant, content in variants.items():
         assert _texts(_read(content, name)) == wanted, variant
@@ -112,7 +112,7 @@ def test_encoding_and_compression_do_not_change_the_documents(name):
 
 @pytest.mark.parametrize("name", SAMPLES)
 def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
-    """Any bytes are valid in Latin-1, as whatever text."""
+    """Any bytes are valid Latin-1, so a wrong guess would go unnoticed."""
     raw = SAMPLES[name].encode("cp1252")
 
     refused = [item for item in _read(raw, name) if isinstance(item, Rejection)]
@@ -141,17 +141,17 @@ def test_reads_csv_as_spreadsheets_write_it(content):
 @pytest.mark.parametrize(
     ("content", "texts"),
     [
-        # comments first, trailing commas, objects beside each other, files put together
+        # leading comments, trailing commas, adjacent objects, concatenated files
         ('# from the archive\n\n{"content": "a"},\n{"content": "b",},\n', ["a", "b"]),
         ('// from the archive\n[{"content": "a"}, {"content": "b"},]', ["a", "b"]),
         ('{"content": "a"} {"content": "b"}', ["a", "b"]),
         ('{\n "content": "a"\n}\n{\n "content": "b"\n}\n', ["a", "b"]),
         ('{"content": "a"}\n\ufeff{"content": "b"}\n', ["a", "b"]),
-        # blanks may follow a separator of fortunes; a text keeps its own carriage returns
+        # blanks may follow a fortune separator; a text keeps its own carriage returns
         ("one\r\ntwo\r\n% \r\nthree\r\n%\t\rfour", ["one\r\ntwo", "three", "four"]),
-        # an indented percent sign, as in the head of a column
+        # an indented percent sign, as in a column heading
         ("rate\n        %\n2019    5\n%\nnext\n", ["rate\n        %\n2019    5", "next"]),
-        # only above the names of the columns does a line of ``` come from a chat
+        # a line of ``` counts as a pasted code fence only above the header row
         ('content,ttl_seconds\n"Type:\n```\nmake up\n```",\n', ["Type:\n```\nmake up\n```"]),
     ],
 )
@@ -170,7 +170,7 @@ def test_unambiguous_format_is_detected(content, texts):
     ],
 )
 def test_percent_comments_are_not_mistaken_for_fortune_file_separators(name, content):
-    """Such a file would be cut into pieces."""
+    """Otherwise such a file would be split into pieces."""
     assert "--format fortune" in _reason(_read(content, name))
     assert len(_texts(_read(content, name, file_format=InputFormat.FORTUNE))) == 2
 
@@ -211,12 +211,12 @@ def test_percent_comments_are_not_mistaken_for_fortune_file_separators(name, con
     ],
 )
 def test_ambiguous_format_is_rejected_with_the_option_to_pass(name, content, said):
-    """No file ever becomes one document, and no text a name, by a guess."""
+    """The loader never guesses that a file is one document, or that a text is a column name."""
     assert said in _reason(_read(content, name))
 
 
 def test_truncated_file_is_reported_after_its_valid_documents():
-    """A download that broke off must not look like a whole file."""
+    """An interrupted download must not look like a complete file."""
     for content in ('[{"content": "a"},', '[{"content": "a"}, {"content": "b', '{"content": "a"}]'):
         first, last = _read(content, "a.json")
         assert isinstance(first, Document)
@@ -237,7 +237,7 @@ def test_plain_text_is_split_according_to_the_given_format(form, texts):
 
 
 def test_empty_file_yields_no_document():
-    """Not even where each file is one: that it is empty is an accident as a rule."""
+    """This holds even with one document per file, because an empty file is usually a mistake."""
     for content in ("", "\n \n", "\ufeff"):
         (item,) = _read(content, "a.jsonl")
         assert isinstance(item, Skipped)
@@ -248,13 +248,13 @@ def test_empty_file_yields_no_document():
 
 
 def _is_a_fortune(text):
-    """Whether the format can hold it: no line is the separator, and its end is no line break."""
+    """Return whether a text fits the format: no separator line, and no trailing line break."""
     separator = any(line.strip() == b"%" for line in text.encode().splitlines())
     is_text = bool(text.encode().strip()) and "\0" not in text
     return is_text and not separator and not text.endswith(("\r", "\n"))
 
 
-# Few characters, so that separators and line breaks meet.
+# A small alphabet makes separators and line breaks likely to be adjacent.
 fortunes = (
     st.text("%\n\r é", max_size=12) | contents.filter(lambda text: "\0" not in text)
 ).filter(_is_a_fortune)
@@ -262,7 +262,7 @@ fortunes = (
 
 @given(st.lists(fortunes, min_size=1, unique=True), st.booleans())
 def test_fortune_files_round_trip(texts, closed):
-    """A text keeps its own line breaks and spaces, and is found at the line that is named."""
+    """A text keeps its line breaks and spaces, and its reported line number is correct."""
     written = "\n%\n".join(texts) + ("\n%\n" if closed else "\n")
 
     items = _read(written, file_format=InputFormat.FORTUNE)
@@ -292,7 +292,7 @@ def test_fortune_files_round_trip(texts, closed):
 def test_repeated_key_is_skipped_if_the_content_is_equal_and_rejected_otherwise(
     written, ascii_only, indent
 ):
-    """First use of a key: a document. Again with the same body: a duplicate. Else: a refusal."""
+    """A key's first use is a document, an equal repeat a duplicate, and any other an error."""
     text = "\n\n".join(json.dumps(one, ensure_ascii=ascii_only, indent=indent) for one in written)
     items = _read(text, "docs.jsonl")
 
@@ -327,13 +327,13 @@ def test_content_limit_is_measured_in_utf8_bytes(length, character):
 
 
 def test_loader_limits_match_the_server_limits():
-    """What is refused here names the line; the server could only name the document."""
+    """The loader's error names the line, while the server could only name the document."""
     here = (InputOptions().content_bytes_max, limits.TTL_SECONDS_MAX)
     assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX)
 
 
 def test_default_key_is_derived_from_content_and_ttl():
-    """So a second run, another form and a later version meet the document and do not double it."""
+    """So a second run, another format or a later release does not duplicate the document."""
     digest = hashlib.sha256("Größe, in m".encode()).hexdigest()
     for name in ("a.jsonl", "a.json", "a.csv"):
         first, _ = _read(SAMPLES[name], name)
@@ -365,7 +365,7 @@ def test_default_key_is_derived_from_content_and_ttl():
     ],
 )
 def test_invalid_line_is_rejected_with_a_reason(line, reason):
-    """The good line after it is still read, and the number is that of the bad one."""
+    """The error has the invalid line's number, and the valid line after it is still read."""
     bad, good = _read(b'\n%b\n{"content": "good"}' % line, "docs.jsonl")
 
     assert isinstance(bad, Rejection)
@@ -382,7 +382,7 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
     ["".join(f"{json.dumps(one)},\n" for one in MESSAGES), json.dumps(MESSAGES, indent=1)],
 )
 def test_column_option_selects_the_json_field_to_load_as_content(content):
-    """As from a column of a table; without its name the refusal says what to type."""
+    """It works like a table column. Without the option, the error says what to pass."""
     *ignored, first, second = _read(content, "a.json", column="text")
     assert [item.description for item in ignored] == [
         'the field "id" is not stored',
@@ -443,7 +443,7 @@ def test_report_of_ignored_fields_is_capped_at_a_hundred():
 
 
 def test_duplicate_texts_can_be_kept_as_separate_documents():
-    """Under the same keys in each run. A key that was given still belongs to one document."""
+    """They get the same keys in every run. An explicit key still identifies one document."""
     chat = '{"content": "ok"}\n' * 3 + '{"content": "ok", "idempotency_key": "a b"}\n' * 2
     assert [type(one) for one in _read(chat)] == [Document, *[Duplicate] * 2, Document, Duplicate]
     *kept, last = _read(chat, keep_equal=True)
@@ -459,7 +459,7 @@ def test_ttl_accepts_integer_float_and_string_notation():
         assert item.ttl_seconds == 86400, written
 
 
-# Whatever comes
+# Arbitrary input
 
 pieces = st.sampled_from(
     [*'{}[],;"\\%#\t\n\r \0', '{"content":', '"a"', '{"content":"a"}', "content", "ttl_seconds"]
@@ -475,7 +475,7 @@ anything = st.binary(max_size=30) | st.lists(pieces, max_size=30).map(b"".join)
     st.sampled_from([None, "cp1252", "utf-16", "shift_jis", "utf-16-le"]),
 )
 def test_arbitrary_bytes_never_crash_the_reader(content, form, mark, encoding):
-    """Never an exception, and no document without a text that stands in the file."""
+    """Every document that is returned must have a text that occurs in the file."""
     for packed in (mark + content, gzip.compress(content)):
         for item in _read(packed, file_format=form, encoding=encoding):
             assert isinstance(item, Document | Rejection | Duplicate | Skipped)
@@ -498,7 +498,7 @@ ENDLESS = {
 
 @pytest.mark.parametrize("name", ENDLESS)
 def test_time_and_memory_stay_bounded_on_unterminated_input(name):
-    """What never ends costs its bound. A cost that grew with the square would take minutes here."""
+    """Endless input is read only up to the limit. A quadratic cost would take minutes here."""
     form, begin = ENDLESS[name]
     content = begin + begin[-4:] * 10_000
     tracemalloc.start()
@@ -515,7 +515,7 @@ def test_time_and_memory_stay_bounded_on_unterminated_input(name):
 
 
 def test_gzip_bomb_and_endless_pipe_are_rejected_at_the_size_limit(monkeypatch):
-    """Refused with a sentence as soon as the bound is met."""
+    """Reading stops with an error message as soon as the limit is reached."""
     bomb = gzip.compress(b"\n%\na" * 100_000)
     monkeypatch.setattr(files, "_SPOOL_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(files, "_COMPRESSION_CHECK_AFTER_BYTES", 100_000)
@@ -536,7 +536,7 @@ def test_gzip_bomb_and_endless_pipe_are_rejected_at_the_size_limit(monkeypatch):
 
 
 def test_directory_scan_lists_each_text_file_once(tmp_path):
-    """Fortune directories hold indexes and second names beside the texts."""
+    """Fortune directories contain index files and links next to the texts."""
     for name in ("art", "art.dat", "log", "log.dat", "lone.dat", "off/zippy", "docs.jsonl"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(b"a\n%\nb\n")
@@ -549,7 +549,7 @@ def test_directory_scan_lists_each_text_file_once(tmp_path):
 
 
 def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
-    """Links may lead in circles, and out of the directory."""
+    """Symlinks may form cycles, or point outside the directory."""
     top, archive = tmp_path / "texts", tmp_path / "archive"
     for file in (top / "one.txt", top / "private/two.txt", archive / "three.txt", top / ".git/x"):
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -581,7 +581,7 @@ def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
 
 
 def test_directory_scan_is_linear_in_the_number_of_files(tmp_path):
-    """Names that end as those of indexes do were compared with all others."""
+    """Regression: each name with an index suffix was compared with all other names."""
 
     def calls(count):
         folder = tmp_path / str(count)
@@ -605,7 +605,7 @@ def test_directory_scan_is_linear_in_the_number_of_files(tmp_path):
 
 
 def test_an_input_that_is_named_twice_is_read_once(tmp_path):
-    """The second time it would be empty."""
+    """Standard input would be empty the second time."""
     paths = [Path("-"), tmp_path, Path("-")]
     (tmp_path / "a.jsonl").write_text(LINES)
     found = find_sources(paths, io.BytesIO(b'{"content": "piped"}\n'))
@@ -614,7 +614,7 @@ def test_an_input_that_is_named_twice_is_read_once(tmp_path):
 
 
 def test_missing_path_or_empty_directory_is_an_error(tmp_path):
-    """A mistyped name must not look like a load of nothing that went well."""
+    """A mistyped path must not look like a successful load of zero documents."""
     with pytest.raises(SourceError, match="does not exist"):
         find_sources([tmp_path / "none"])
     with pytest.raises(SourceError, match="contains no files to load"):
@@ -634,6 +634,6 @@ def test_a_file_that_cannot_be_read_does_not_hide_the_others(tmp_path):
 
 
 def test_line_number_in_an_error_location_is_not_rendered_as_an_emoji_code(capsys):
-    """Between colons, some numbers are names of pictures."""
+    """Some numbers between colons, such as ``:100:``, are emoji codes."""
     print_text(create_console(), "refused docs.csv:100: no text")
     assert capsys.readouterr().out == "refused docs.csv:100: no text\n"

@@ -1,4 +1,4 @@
-"""Processes of this host: waited for, kept running, and never taken for others."""
+"""Local node processes: waiting for startup, supervision, and identifying them reliably."""
 
 import asyncio
 import io
@@ -26,13 +26,13 @@ from cluster.local.supervisor import Supervisor
 from kvnode.views.nodes import Readiness
 from scripts.stage.processes import kill_all_under
 
-#: Says that it is there, then sleeps; its arguments after the script are free.
-#: With the kernel's own action, a signal that comes just before the pause isn't lost.
+#: A script that reports that it has started and then sleeps. It ignores further arguments. It uses
+#: the default signal action, so a signal that arrives just before the pause isn't lost.
 SLEEPER = (
     "import signal, sys; signal.signal(signal.SIGINT, signal.SIG_DFL); {}; "
     "print('up', flush=True); signal.pause()"
 )
-#: Has a database open, as far as the kernel can tell.
+#: A script that holds a database's lock file.
 LOCKED = "import fcntl; lock = open({!r}, 'w'); fcntl.lockf(lock, fcntl.LOCK_EX)"
 Sleeper = subprocess.Popen[bytes]
 
@@ -75,7 +75,7 @@ def _pid(var, name="a1"):
 
 
 def test_starting_node_is_found_by_its_pid_file(var, started, tmp_path_factory):
-    """Also on a disk of its own, behind a link; nothing may be taken from it."""
+    """This also works on a separate disk behind a symlink, whose data must not be removed."""
     var.node_directory("a1").rmdir()
     var.node_directory("a1").symlink_to(tmp_path_factory.mktemp("disk"))
     pid = _sleeper(started, _as_node(var), noted=var.pid_file("a1"))
@@ -85,7 +85,7 @@ def test_starting_node_is_found_by_its_pid_file(var, started, tmp_path_factory):
 
 @pytest.mark.parametrize("whose", ["another program", "another node", "another VAR"])
 def test_reused_pid_is_not_mistaken_for_the_node(var, started, whose):
-    """Pids are reused: after a reboot the file may name anyone's process."""
+    """After a reboot, the pid file may name an unrelated process."""
     arguments = {
         "another program": ["x"],
         "another node": _as_node(var, "a2"),
@@ -97,7 +97,7 @@ def test_reused_pid_is_not_mistaken_for_the_node(var, started, whose):
 
 @pytest.mark.parametrize("content", ["", "x", "-1", "0", "999999999", "1 2", "\xe9"])
 def test_ignores_a_corrupt_pid_file(var, content):
-    """Above all not the process group 0 or everyone, -1."""
+    """Above all, it must never signal pid 0 (the process group) or -1 (all processes)."""
     var.pid_file("a1").write_text(content)
     assert _pid(var) is None
 
@@ -105,7 +105,7 @@ def test_ignores_a_corrupt_pid_file(var, content):
 def test_node_is_found_by_its_database_lock_but_a_hard_linked_copy_has_no_node(
     var, started, tmp_path
 ):
-    """Without ``VAR/run``. ``cp -al`` makes a copy with the same lock, which may be removed."""
+    """``VAR/run`` is missing. A ``cp -al`` copy shares the lock file, but is safe to remove."""
     shutil.rmtree(var.root / "run")
     pid = _sleeper(started, _as_node(var), LOCKED.format(str(var.node_directory("a1") / "LOCK")))
     copy = ClusterDirectory(tmp_path / "copy")
@@ -133,7 +133,7 @@ def test_detects_a_database_restored_under_a_running_node(var, started, tmp_path
 
 
 def test_node_running_in_another_container_is_not_reported_as_stopped(var, monkeypatch):
-    """In another container: what would follow is a directory taken away from it."""
+    """Otherwise its directory could be removed while it is running."""
     (var.node_directory("a1") / "LOCK").touch()
     locked = processes._FLOCK_STRUCT.pack(1, 0, 0, 0, 0)
     monkeypatch.setattr("cluster.local.processes.fcntl.fcntl", lambda *_: locked)
@@ -142,7 +142,7 @@ def test_node_running_in_another_container_is_not_reported_as_stopped(var, monke
 
 
 def test_recognises_a_supervisor_running_under_an_emulator(var, started, monkeypatch):
-    """In a container for another kind of processor, the kernel names the emulator first."""
+    """In a container for another CPU architecture, the command line starts with the emulator."""
     lock = LOCKED.format(str(var.supervisor_lock_file))
     pid = _sleeper(started, ["cluster.local.supervisor"], lock)
     command = [b"/usr/bin/qemu-aarch64-static", *processes.command_line(pid)]
@@ -161,7 +161,7 @@ def test_zombie_process_counts_as_stopped(var, started):
 
 
 def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, started):
-    """The operator is told, because a node that had to be killed deserves a look."""
+    """The operator is told, because a node that had to be killed should be investigated."""
     ignores = "signal.signal(signal.SIGINT, signal.SIG_IGN)"
     _sleeper(started, _as_node(var), ignores, noted=var.pid_file("a1"))
     assert processes.stop(var, ["a1", "a2"], 0.1) == {"a1": True}
@@ -169,7 +169,7 @@ def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, starte
 
 
 def test_newly_spawned_process_counts_as_alive(var):
-    """Else a command that looks at once takes it for one that has ended at its start."""
+    """Otherwise a command that checks at once would conclude that it exited during startup."""
     place = var.identifying_path("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
@@ -180,7 +180,7 @@ def test_newly_spawned_process_counts_as_alive(var):
 
 
 def test_node_counts_as_alive_while_it_reexecutes_itself(var):
-    """It runs its own command again after it has found its database damaged."""
+    """A node re-executes its own command after it finds its database corrupt."""
     anew = (
         "import os, sys; *rest, left, place = sys.orig_argv\n"
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
@@ -212,7 +212,7 @@ lines = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\n\
 def test_last_log_message_ignores_lines_from_earlier_starts(
     tmp_path_factory, before, after, detail
 ):
-    """The sentence of an event where there is one; never a word from an earlier start."""
+    """It is the event's message if there is one, and never a line from an earlier start."""
     log = tmp_path_factory.mktemp("log") / "a1.log"
     earlier = "".join(f"{line}\n" for line in before)
     refusal = json.dumps({"event": "node.refused", "detail": detail})
@@ -236,7 +236,7 @@ def test_last_log_message_of_a_traceback_is_its_exception(tmp_path):
 
 
 def test_cleanup_after_a_test_run_kills_only_the_processes_of_that_run(tmp_path):
-    """Another run has a directory of its own, perhaps with a name that begins alike."""
+    """Another run has its own directory, whose name may have the same prefix."""
     mine, other = tmp_path / "run-1", tmp_path / "run-10"
     command = [sys.executable, "-c", "import signal; signal.pause()"]
     with (
@@ -273,7 +273,7 @@ class Host:
 
 
 def _play(host, play, *, stays):
-    """Run a supervisor to its end, and let something happen once all is started."""
+    """Run a supervisor until it exits, and trigger an action once all processes have started."""
 
     async def run():
         loop = asyncio.get_running_loop()
@@ -289,7 +289,7 @@ def _changed():
 
 
 def test_supervisor_kills_a_new_process_if_it_was_told_to_stop_while_spawning_it(var, monkeypatch):
-    """Or it would run on, though the command has said that it does not."""
+    """Otherwise the process would keep running after the command reported it as stopped."""
     ended = []
     child = SimpleNamespace(pid=1, kill=lambda: ended.append("a1"))
     monkeypatch.setattr(processes, "spawn", lambda *_: child)
@@ -317,7 +317,7 @@ def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
 
 
 def test_supervisor_restarts_a_process_unless_it_was_stopped_on_purpose(monkeypatch):
-    """A crash is one thing, ``stele stop --kill`` another. With the last one it ends itself."""
+    """``stele stop --kill`` is not a crash. The supervisor exits with its last process."""
     monkeypatch.setattr(supervisor, "_RESTART_DELAY_MIN_S", 0.0)
     host = Host()
 
@@ -339,7 +339,7 @@ def test_supervisor_restarts_a_process_unless_it_was_stopped_on_purpose(monkeypa
 
 @pytest.mark.parametrize(("code", "ends_with"), [(0, 0), (1, 1)])
 def test_stop_signal_is_forwarded_and_ends_the_supervisor(code, ends_with):
-    """Systemd sees whether they have ended well."""
+    """Systemd can then see whether the processes exited cleanly."""
     host = Host()
 
     def play():
@@ -374,7 +374,7 @@ def test_closing_the_supervisors_terminal_stops_its_nodes(monkeypatch):
 
 
 def test_failed_spawn_is_retried(monkeypatch, capsys):
-    """There was no memory for a moment. The others must not lose their supervisor by that."""
+    """Memory may run out briefly, and the other processes must not lose their supervisor."""
     monkeypatch.setattr(supervisor, "_RESTART_DELAY_MIN_S", 0.0)
     host, tries = Host(), iter([OSError("no memory")])
     host.wanted = {"a1"}
@@ -393,7 +393,7 @@ def test_failed_spawn_is_retried(monkeypatch, capsys):
 
 
 def test_a_command_under_nohup_outlives_its_terminal():
-    """``nohup stele up &``, and the window is closed: the cluster was stopped again."""
+    """Regression: closing the terminal after ``nohup stele up &`` stopped the cluster."""
     script = (
         "import os, signal; from cluster import __main__ as entry\n"
         "app = lambda: (os.kill(os.getpid(), signal.SIGHUP), print('goes on'))\n"
@@ -410,7 +410,7 @@ STILL_S = 30.0
 
 
 class Machine:
-    """One node on a clock of its own, and what was told about it."""
+    """One starting node with a fake clock, and the messages printed about it."""
 
     def __init__(self, log, says):
         self.now_s = 0.0
@@ -432,7 +432,7 @@ class Machine:
         return Readiness(ready=reason is None, reasons=[reason] if reason else [])
 
     def wait(self):
-        """Whether it was ready before patience ended."""
+        """Return whether the node became ready before the timeout."""
         process = SimpleNamespace(is_alive=lambda: True, cpu_s=self.cpu_s)
         one = StartingProcess("a1", process, self.log, 0, self.ask)
         console = Console(file=self.told, width=200)
@@ -441,7 +441,7 @@ class Machine:
 
 @pytest.fixture
 def make_machine(tmp_path, monkeypatch):
-    """``make_machine(says)``: by the time, why it is not ready."""
+    """Return ``make(says)``, where ``says(now_s)`` gives the reason why the node is not ready."""
 
     def make(says):
         machine = Machine(tmp_path / "a1.log", says)
@@ -452,7 +452,7 @@ def make_machine(tmp_path, monkeypatch):
 
 
 def test_startup_does_not_time_out_while_nodes_make_progress(make_machine):
-    """Regression: after 30 s all nodes of a busy machine were stopped again, however far."""
+    """Regression: on a busy machine all nodes were stopped after 30 s, despite their progress."""
     machine = make_machine(lambda s: None if s > 500 else f"{500 - s // 25} partitions to go")
     assert machine.wait()
     assert machine.now_s > 500
@@ -478,7 +478,7 @@ def test_startup_progress_message_stays_short_with_many_nodes(tmp_path):
 
 
 def test_cpu_usage_counts_as_startup_progress_for_a_limited_time(make_machine):
-    """It reads its log, or the machine gives it little time. One that only spins is given up."""
+    """The node may be replaying its log or short of CPU. One that only spins still times out."""
     machine = make_machine(lambda s: None if s > 200 else startup.NO_RESPONSE_YET)
     machine.cpu_s = lambda: machine.now_s / 50
     assert machine.wait()
@@ -489,7 +489,7 @@ def test_cpu_usage_counts_as_startup_progress_for_a_limited_time(make_machine):
 
 @pytest.mark.parametrize("reasons", [["no quorum"], ["a2 may yet connect", "no quorum"]])
 def test_repeated_status_message_does_not_count_as_startup_progress(make_machine, reasons):
-    """Nor is a line that is logged again and again."""
+    """A log line that keeps repeating does not count either."""
 
     def says(now_s):
         line = {"event": "member.suspected", "silent_s": now_s, "timestamp": f"2026-01-01T{now_s}"}
@@ -502,7 +502,7 @@ def test_repeated_status_message_does_not_count_as_startup_progress(make_machine
 
 
 def test_new_log_event_counts_as_startup_progress(make_machine):
-    """Such as a rebuild of its trees, which no other word tells of."""
+    """An example is a rebuild of the Merkle trees, which only the log reports."""
 
     def says(now_s):
         words = ["trees.rebuilt", "node.fenced", "node.started"]

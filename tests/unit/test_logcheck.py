@@ -1,4 +1,4 @@
-"""Logs as LevelDB writes them: whole, damaged anywhere, or torn by a power cut."""
+"""Checks of LevelDB logs that are intact, corrupt anywhere, or torn by a power cut."""
 
 import random
 import struct
@@ -30,7 +30,7 @@ payloads = st.lists(st.binary(max_size=300), min_size=1, max_size=20)
 @given(payloads=payloads, cut=st.integers(0, 300))
 @settings(deadline=None)
 def test_truncated_log_is_not_reported_as_corrupt(payloads, cut):
-    """A node that lost power must start with what it has."""
+    """A node that lost power must start with the data that it has."""
     log = b"".join(map(record, payloads))
     assert not is_damaged(log[: max(0, len(log) - cut)])
 
@@ -38,9 +38,9 @@ def test_truncated_log_is_not_reported_as_corrupt(payloads, cut):
 @given(payloads=payloads, which=st.integers(0, 19), length=st.integers(0, 0xFFFF))
 @settings(deadline=None)
 def test_wrong_record_length_is_reported_as_corruption(payloads, which, length):
-    """In any record, by any number of bits, also in the last one, behind which there is nothing.
+    """This holds for any flipped bits in any record, including the last one.
 
-    LevelDB would take it for a write that was under way.
+    LevelDB itself would mistake it for an interrupted write.
     """
     which %= len(payloads)
     log = bytearray(b"".join(map(record, payloads)))
@@ -52,7 +52,7 @@ def test_wrong_record_length_is_reported_as_corruption(payloads, which, length):
 @given(batches=st.lists(st.integers(1, 40_000), max_size=12))
 @settings(max_examples=20, deadline=None)
 def test_manifest_parser_agrees_with_leveldb(batches):
-    """Records that were split over blocks as well: the list always names a log that is there."""
+    """This includes records that span blocks. The manifest always names a log that exists."""
     with memory_directory() as path:
         database = leveldb.DB(path, create_if_missing=True, write_buffer_size=1 << 16)
         for number, size_bytes in enumerate(batches):
@@ -68,12 +68,12 @@ def test_manifest_parser_agrees_with_leveldb(batches):
         assert tables.table_numbers <= {int(table.stem) for table in directory.glob("*.ldb")}
 
 
-#: Sizes that leave a batch within a page, over several, and over several blocks of 32 KiB.
+#: Batch sizes that fit in one page, span several pages, or span several 32 KiB blocks.
 SIZES = st.lists(st.one_of(st.integers(1, 3000), st.integers(1, 150_000)), min_size=1, max_size=6)
 
 
 def written(directory, sizes, seed):
-    """A log as LevelDB writes it, a batch for each size; and where each batch ends."""
+    """Write a LevelDB log with one batch per size, and return it with each batch's end offset."""
     draw = random.Random(seed)
     database = leveldb.DB(str(directory), create_if_missing=True)
     (log,) = directory.glob("*.log")
@@ -86,7 +86,7 @@ def written(directory, sizes, seed):
 
 
 def opened(log):
-    """What the newest batch of a database says that was opened as nodes open theirs."""
+    """Open the database as a node does, and return the value that its newest batch wrote."""
     database = leveldb.DB(str(log.parent), create_if_missing=False, paranoid_checks=True)
     last = database.get(b"last")
     database.close()
@@ -94,7 +94,7 @@ def opened(log):
 
 
 def tear(draw, whole, begun, other):
-    """Some pages of the last batch have not arrived; the file may have grown to any length."""
+    """Drop some pages of the last batch. The file may have grown to any length."""
     torn = bytearray(whole[: draw.randint(begun + 1, len(whole))])
     for page in range(begun // PAGE_BYTES, len(torn) // PAGE_BYTES + 1):
         if draw.random() < 0.5:
@@ -106,7 +106,7 @@ def tear(draw, whole, begun, other):
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32))
 @settings(max_examples=30, deadline=None)
 def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
-    """A power cut in the middle of a write costs that write alone."""
+    """A power cut in the middle of a write loses only that write."""
     draw = random.Random(seed)
     with memory_directory() as path:
         log, ends = written(Path(path) / "d", [*sizes, draw.randint(1, 150_000)], seed)
@@ -115,7 +115,7 @@ def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
         torn = tear(draw, whole, ends[-2], draw.randbytes(PAGE_BYTES))
         if torn == whole:
             return
-        # LevelDB itself passes over zeros at the end.
+        # LevelDB itself skips trailing zeros.
         if torn[ends[-2] :].strip(b"\0"):
             assert torn_at(torn) == ends[-2]
             torn = torn[: ends[-2]]
@@ -127,7 +127,7 @@ def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32), damaged_bytes=st.integers(1, 9000))
 @settings(max_examples=30, deadline=None)
 def test_corruption_before_the_last_batch_is_not_truncated(sizes, seed, damaged_bytes):
-    """What was acknowledged behind it would be lost without a word."""
+    """Truncating would silently lose the acknowledged writes after it."""
     draw = random.Random(seed)
     with memory_directory() as path:
         log, ends = written(Path(path) / "d", [*sizes, 100], seed)
@@ -141,7 +141,7 @@ def test_corruption_before_the_last_batch_is_not_truncated(sizes, seed, damaged_
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32))
 @settings(max_examples=20, deadline=None)
 def test_flipped_bit_in_the_last_batch_is_corruption(sizes, seed):
-    """That batch was whole, so it was acknowledged: only other nodes can say what was in it."""
+    """The batch was complete and so acknowledged. Only other nodes can restore its contents."""
     draw = random.Random(seed)
     with memory_directory() as path:
         log, ends = written(Path(path) / "d", sizes, seed)
@@ -151,7 +151,7 @@ def test_flipped_bit_in_the_last_batch_is_corruption(sizes, seed):
 
 
 def test_record_with_a_wrong_checksum_and_mostly_zeros_is_a_torn_write():
-    """The file has grown, its pages have not arrived."""
+    """The file was extended, but its pages never reached the disk."""
     log = record(b"one") + record(b"two")
     torn = b"\x12\x34\x56\x78" + record(b"three" + bytes(5000))[4:]
     assert torn_at(log + torn) == len(log)
@@ -161,7 +161,7 @@ def test_record_with_a_wrong_checksum_and_mostly_zeros_is_a_torn_write():
 
 
 def test_document_that_looks_like_a_log_record_is_not_mistaken_for_a_batch():
-    """Somebody's document may hold anything."""
+    """A document may contain any bytes."""
     batches = [number.to_bytes(8, "little") + b"\1\0\0\0" + b"text" for number in (7, 8, 9)]
     log = b"".join(map(record, batches[:2]))
     text = record((1000).to_bytes(8, "little") + b"\1\0\0\0" + b"text")
@@ -172,7 +172,7 @@ def test_document_that_looks_like_a_log_record_is_not_mistaken_for_a_batch():
 
 @pytest.mark.parametrize("log", [b"", record(b"one"), record(b"one") + record(b"two")])
 def test_intact_log_is_not_truncated(log):
-    """Also an empty one: a node that was stopped and wrote nothing since."""
+    """This includes the empty log of a node that has written nothing since it was stopped."""
     assert torn_at(log) is None
 
 
@@ -184,7 +184,7 @@ def log_ending_at(offset):
 
 
 def without_sector(log, sector, synced_bytes):
-    """The log if the last commit's write to one sector has not replaced the zeros there."""
+    """Return the log as if the last commit's write to one sector had left the zeros in place."""
     start, end = max(synced_bytes, sector * SECTOR_BYTES), (sector + 1) * SECTOR_BYTES
     return log[:start] + bytes(end - start) + log[end:]
 
@@ -220,7 +220,7 @@ def test_lost_sector_is_detected_as_followed_by_later_commits_if_it_is_not_in_th
 
 
 def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruption():
-    """The zeros behind the commit must not pass for a lost sector, whatever the fsync setting."""
+    """The zeros after the commit must not be mistaken for a lost sector, with any fsync setting."""
     synced, last = log_ending_at(SECTOR_BYTES - 20), record(b"an acknowledged commit")
     for bit in range(8 * len(last)):
         flipped = (int.from_bytes(last) ^ 1 << bit).to_bytes(len(last))

@@ -1,4 +1,4 @@
-"""What ``stele events`` and ``stele logs`` make of several nodes: one story, in order."""
+"""``stele events`` and ``stele logs`` merge the output of several nodes in time order."""
 
 import io
 import json
@@ -96,7 +96,10 @@ def test_logs_command_shows_the_requested_number_of_lines_even_if_they_are_long(
 def test_logs_are_merged_by_time_and_lines_without_a_timestamp_stay_with_their_entry(
     tmp_path, capsys
 ):
-    """Also of nodes that are down: the last line says why. A traceback must stay in one piece."""
+    """Stopped nodes are included, as their last line says why.
+
+    Tracebacks must stay in one piece.
+    """
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
     (tmp_path / "log").mkdir()
     event = '{{"event": "{}", "level": "info", "timestamp": "2026-01-01T00:00:0{}Z"}}\n'
@@ -138,7 +141,7 @@ def serve_events(patch, rings, down=()):
 @settings(max_examples=30)
 @given(st.lists(st.none() | st.sampled_from([node.id for node in NODES])))
 def test_events_command_prints_each_event_once_and_in_order(steps):
-    """What happens, on which node, however often somebody looks (None)."""
+    """Each step is an event on the named node, or a poll (None)."""
     rings = {node.id: EventRing("b00t") for node in NODES}
 
     poller, told = Poller(NODES), []
@@ -156,7 +159,7 @@ def test_events_command_prints_each_event_once_and_in_order(steps):
 
 
 def test_events_command_reports_a_node_outage_and_its_end_only_once(monkeypatch, capsys):
-    """If none answers from the beginning, there is nothing to follow."""
+    """If no node responds at the start, there is nothing to follow."""
     down = {node.id for node in NODES}
     rings = {node.id: EventRing("b00t") for node in NODES}
     for ring in rings.values():

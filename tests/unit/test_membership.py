@@ -1,4 +1,4 @@
-"""Gossip: knowledge joins, suspicions are refuted, and silence is noticed by all."""
+"""Gossip membership: states converge, suspicions are refuted, and failures are detected."""
 
 from collections import Counter
 from itertools import product
@@ -47,7 +47,7 @@ def member(node, names="abcd", *, now_s=0.0, incarnation=1):
 
 
 def exchange(a, b, now_s):
-    """One complete exchange, begun by ``a``; what it changed on both sides."""
+    """Run one complete exchange started by ``a``, and return the changes on both sides."""
     changes = a.receive(b.updates_for_digest(a.digest()), now_s)
     return changes + b.receive(a.updates_for_digest(b.digest()), now_s)
 
@@ -55,7 +55,7 @@ def exchange(a, b, now_s):
 @settings(max_examples=30)
 @given(news_of_peers, st.randoms(use_true_random=False))
 def test_membership_does_not_depend_on_message_order(news, random):
-    """Late, doubled, reordered and regrouped messages end in the same knowledge."""
+    """Late, duplicated, reordered and regrouped messages all lead to the same state."""
     at_once, piecemeal = member(A), member(A)
     at_once.receive(news, 1.0)
 
@@ -71,7 +71,7 @@ def test_membership_does_not_depend_on_message_order(news, random):
 @settings(max_examples=30)
 @given(news_of_peers, news_of_peers)
 def test_one_gossip_exchange_synchronises_both_nodes(left, right):
-    """Two messages there and one back are enough, whatever each knew alone."""
+    """Two messages out and one back are enough, whatever each node knew before."""
     a, b = member(A), member(B)
     a.receive([row for row in left if row.node != B], 1.0)
     b.receive([row for row in right if row.node != B], 1.0)
@@ -85,7 +85,7 @@ def test_one_gossip_exchange_synchronises_both_nodes(left, right):
 @settings(max_examples=30)
 @given(st.integers(2, 5), st.randoms(use_true_random=False), st.lists(st.integers(0, 9)))
 def test_membership_converges_after_arbitrary_faults(size, random, steps):
-    """Lost legs, restarts, and hours in which some judged and others slept: then all is well."""
+    """The faults are lost messages, restarts, and hours in which some nodes were suspended."""
     names = "abcde"[:size]
     nodes = [member(NodeId(name), names) for name in names]
     now_s = 0.0
@@ -141,7 +141,7 @@ almost_rows = st.lists(
 @settings(max_examples=30)
 @given(anything | almost_rows)
 def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
-    """Whatever a broken peer sends, nothing else comes out than rows or that one error."""
+    """Any input from a broken peer yields either valid rows or a ValueError."""
     for kind in (MemberUpdates, Digest):
         try:
             decoded = msgspec.convert(raw, kind)
@@ -157,7 +157,7 @@ def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
         ["a", 1, 2, 0, 1, 1],  # too long
         ["a", 1, 2, 3, 1],  # no such status
         ["a", -1, 2, 0, 1],
-        ["a", 1 << 62, 2, 0, 1],  # would not fit into 64 bits for long
+        ["a", 1 << 62, 2, 0, 1],  # would soon overflow 64 bits
         ["a", True, 2, 0, 1],
         ["a", 1.0, 2, 0, 1],
         ["", 1, 2, 0, 1],
@@ -176,16 +176,16 @@ class Model:
     def __init__(self, interval_s):
         self.interval_s = interval_s
         self.known = {A: Member(A, 1, 0, ALIVE, 0)}
-        #: Since when nothing was heard of the members to whom there is no connection.
+        #: When each unconnected member was last heard from.
         self.silent_s = {}
         self.doubted = {}
         self.judged_s = 0.0
-        #: What the neighbours must hear at once.
+        #: Updates that must be sent to the neighbours at once.
         self.urgent = {}
         self.set_members([A, B, C], 0.0)
 
     def set_members(self, nodes, now_s):
-        """Members come and go; this node stays."""
+        """Add and remove members, but never this node."""
         for node in NODES[1:]:
             if node not in nodes:
                 self.known.pop(node, None)
@@ -195,11 +195,11 @@ class Model:
                 self.silent_s[node] = now_s
 
     def silence_s(self, node, now_s):
-        """None of a member that this node is connected to, and that has refuted a doubt."""
+        """Return a member's time of silence: 0 if it is connected and has refuted any suspicion."""
         return max(0, now_s - self.silent_s[node]) if node in self.silent_s else 0
 
     def hear(self, row, now_s):
-        """The newer knowledge wins, and a node corrects what is said of itself."""
+        """Apply an update: the newer state wins, and a node refutes claims about itself."""
         known = self.known.get(row.node)
         if known is None or known.order() >= row.order():
             return []
@@ -222,7 +222,7 @@ class Model:
         return [changed] if known.status != row.status else []
 
     def record_liveness_query(self, doubt, now_s):
-        """A doubt counts once, and only if nothing newer is known."""
+        """Count a liveness query once, and only if no newer state is known."""
         doubted, known = (doubt.incarnation, doubt.heartbeat), self.known.get(doubt.node)
         if known is not None and known.order()[:2] > doubted:
             return False
@@ -234,7 +234,7 @@ class Model:
         return True
 
     def judge(self, now_s):
-        """Whoever was silent for too long is suspected, unless this node was away itself."""
+        """Suspect members that were silent for too long, unless this node was paused itself."""
         pause_s, self.judged_s = now_s - self.judged_s, now_s
         changes = []
         for node, since_s in self.silent_s.items():
@@ -249,7 +249,7 @@ class Model:
         return changes
 
     def asked_about(self, now_s):
-        """Those who were silent for two intervals, and about whom nobody has asked."""
+        """Return the members that were silent for two intervals and have not been queried yet."""
         return {
             node
             for node in self.silent_s
@@ -260,7 +260,7 @@ class Model:
 
 
 def _row(random, known):
-    """News that is about as new as what is known."""
+    """Build an update whose version is close to the known one."""
     node = random.choice(NODES)
     _, incarnation, beat, *_ = astuple(known.get(node, Member(node, 0, 0, ALIVE, 0)))
     incarnation, beat = (
@@ -275,7 +275,7 @@ def _row(random, known):
 @pytest.mark.parametrize("interval_s", [0.0625, 1.0])
 @pytest.mark.parametrize("seed", range(8))
 def test_membership_matches_the_reference_model(seed, interval_s):
-    """Through any news, silences that end exactly at a bound, and changes of the members."""
+    """The steps include any update, silences that end exactly at a limit, and member changes."""
     random, now_s = Random(seed), 0.0
     membership = Membership(A, 1, [C, B], interval_s=interval_s, now_s=0.0)
     model = Model(interval_s)
@@ -342,7 +342,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
 
 @pytest.mark.parametrize(("alive", "doubted"), [*product(range(6), (0, 1, 4, 7))])
 def test_gossip_peer_selection_is_uniform(alive, doubted):
-    """Exactly: every combination of choices is tried once. Each doubted one hears from somebody."""
+    """Every combination of choices is tried once. Each suspected peer is contacted by some node."""
     peers = [Member(NodeId(f"n{i}"), 1, 0, ALIVE, 1) for i in range(alive)]
     peers += [Member(NodeId(f"x{i}"), 1, 0, Status(1 + i % 2), 1) for i in range(doubted)]
     choosers = max(alive + 1, doubted)

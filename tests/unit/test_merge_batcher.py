@@ -1,4 +1,4 @@
-"""Batches of merges: every sender is told once how its own record went."""
+"""Batched merge requests: each sender gets the outcome of its own record exactly once."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -55,7 +55,7 @@ class Sending:
         return told
 
     def outcomes(self, answer, count):
-        """What senders are told when one request with their records gets this answer."""
+        """Return the outcomes that senders get when their shared request gets this response."""
         told = [self.send(TARGETS[0]) for _ in range(count)]
         self.loop.run_all()
         (request,) = self.wire.requests
@@ -107,7 +107,7 @@ def test_each_sender_gets_the_outcome_of_its_record_once(rows):
     st.sets(st.integers(0, 19)),
 )
 def test_each_sender_in_a_shared_batch_gets_only_its_own_results(groups, others):
-    """Groups and single records share a message, and no record is taken for another one."""
+    """Groups and single records share a request, and their results must not be mixed up."""
     sending, told, count = Sending(), [], 0
     for size, is_alone in groups:
         if is_alone:
@@ -139,14 +139,14 @@ _anything = st.recursive(
 
 @given(st.lists(_anything, max_size=3))
 def test_every_sender_gets_an_outcome_even_for_a_malformed_or_lost_response(answer):
-    """A write that nobody tells of its loss waits for its deadline."""
+    """A write that is not told of the failure would wait until its deadline."""
     assert list(map(len, Sending().outcomes(answer, 3))) == [1, 1, 1]
     lost = Lost("timeout", "no answer in time", sent=True)
     assert Sending().outcomes(lost, 2) == [[(TARGETS[0], {0: lost})]] * 2
 
 
 def test_batch_is_sent_early_when_it_reaches_its_size_limit():
-    """In bytes, and in records, for each may be answered with a whole document."""
+    """The number of records is limited too, as each may get a full document in the response."""
     sending = Sending()
     for _ in range(5):
         sending.send(TARGETS[0], bytes(BATCH_BYTES_MAX // 2))
@@ -162,7 +162,7 @@ def test_batch_is_sent_early_when_it_reaches_its_size_limit():
 
 
 def test_first_record_is_sent_at_once_and_later_ones_are_batched():
-    """Ticks are short under load: a request a tick would be a request a record."""
+    """Ticks are short under load, so one request per tick would mean one per record."""
     sending = Sending()
     sending.send(TARGETS[0], b"0")
     sending.loop.run_until(sending.loop.now_s)
@@ -183,7 +183,7 @@ def test_first_record_is_sent_at_once_and_later_ones_are_batched():
 
 @given(st.lists(st.booleans(), min_size=1, max_size=5))
 def test_batch_is_deferrable_only_if_all_its_records_are(patience):
-    """One create that needs this replica must not wait for those that don't."""
+    """A create that needs this replica for its quorum must not wait for those that don't."""
     sending = Sending()
     for deferrable in patience:
         sending.send(TARGETS[0], deferrable=deferrable)
@@ -192,7 +192,7 @@ def test_batch_is_deferrable_only_if_all_its_records_are(patience):
 
 
 def test_urgent_record_flushes_deferred_records():
-    """They are in its batch, or leave with it: nothing overtakes."""
+    """They are sent in its batch or at the same time, so no record overtakes another."""
     sending = Sending()
     sending.send(TARGETS[0])
     sending.loop.run_until(sending.loop.now_s)
@@ -203,7 +203,7 @@ def test_urgent_record_flushes_deferred_records():
 
 
 def test_flush_sends_deferred_records_at_once():
-    """Before a write is acknowledged: its coordinator may be killed right after."""
+    """This happens before a write is acknowledged, as the coordinator may die right after."""
     sending = Sending()
     sending.merges.flush()
     sending.send(TARGETS[0])

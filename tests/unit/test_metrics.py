@@ -1,4 +1,4 @@
-"""What is counted of requests, and what is read off the counts: rates, and percentiles."""
+"""Request metrics, and the rates and percentiles that are derived from them."""
 
 from contextlib import nullcontext
 from math import inf
@@ -41,7 +41,7 @@ GONE = Record(tombstone=Tombstone(7, 10**12))
 
 @given(st.lists(st.floats(0, 10)), st.lists(st.floats(0, 10)))
 def test_histogram_buckets_are_cumulative(some, others):
-    """As Prometheus reads it, over all levels together."""
+    """Prometheus expects this. The buckets cover all consistency levels together."""
     count, other = DurationHistogram(), DurationHistogram()
     for span_s in some:
         count.add(span_s)
@@ -58,7 +58,7 @@ def test_histogram_buckets_are_cumulative(some, others):
 
 @pytest.mark.parametrize("copies", range(1, 10))
 def test_each_quorum_size_has_a_distinct_label(copies):
-    """A closed set: no client can make a series of its own."""
+    """The set of labels is fixed, so a client cannot create new series."""
     calls = CoordinatorMetrics(copies)
     counts = [calls.local_quorum_histograms["read"][quorum] for quorum in range(1, copies + 1)]
     names = {id(count): name for name, count in calls.histograms["read"].items()}
@@ -75,7 +75,7 @@ def test_each_quorum_size_has_a_distinct_label(copies):
     [(None, "ok"), (WriteTimeout("late"), "write-timeout"), (DiskLow("low"), "disk-low")],
 )
 async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
-    """A create counts as many times as it has documents."""
+    """A create is counted once per document."""
     calls, memory = CoordinatorMetrics(3), MemoryStore(partition=3)
     memory.failure = failure
     store = TenantStore(memory, StoppedWallClock(), calls)
@@ -111,7 +111,7 @@ def _peers(count):
 
 @given(st.lists(st.integers(0, 5), max_size=3 * PEERS_MAX))
 def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
-    """Hints for example: `stele top` and the dashboard add them up."""
+    """The total must stay correct, because `stele top` and the dashboard add up hint counts."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
     shown = limit_peer_series(values, sum)
     assert sum(shown.values()) == sum(counts)
@@ -126,7 +126,7 @@ def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
 
 
 def test_rpc_counters_never_decrease_as_peers_are_added():
-    """A counter that falls is taken for one of a process that has restarted."""
+    """A counter that decreases is interpreted as a process restart."""
     by_peer = {}
     for number, peer in enumerate(_peers(PEERS_MAX + 20), start=1):
         one = ResponseStats()
@@ -147,7 +147,7 @@ def buckets(durations):
 
 @given(_durations, st.floats(0.01, 1.0))
 def test_estimated_percentile_is_in_the_same_bucket_as_the_true_one(durations, share):
-    """That is all that buckets can tell."""
+    """A histogram cannot be more precise than its buckets."""
     rank = -(-share * len(durations) // 1)
     true = sorted(durations)[int(rank) - 1]
     upper = next(bound for bound in BOUNDS if true <= bound)
@@ -159,7 +159,7 @@ def test_estimated_percentile_is_in_the_same_bucket_as_the_true_one(durations, s
 
 @given(_durations, st.lists(st.floats(0.01, 1.0), min_size=2))
 def test_percentiles_are_monotonic_and_undefined_without_samples(durations, shares):
-    """p99 is at least p50. Of nothing there is none, nor a zero, which would look good."""
+    """Without samples a percentile must not be zero, which would look healthy."""
     found = [percentile(buckets(durations), share) for share in sorted(shares)]
     assert found == sorted(found)
     assert percentile([], 0.5) is percentile(buckets([]), 0.5) is None
@@ -170,7 +170,7 @@ def served():
 
 
 def test_rates_cover_only_document_requests_between_two_snapshots():
-    """Pages, and what was before, do not count; refusals for want of capacity are errors."""
+    """Page views and earlier requests do not count. Rejections for overload count as errors."""
     node = served()
     node.observe("GET", "/documents/{id}", 200, 3.0)
     before = node.traffic()
@@ -190,7 +190,7 @@ def test_rates_cover_only_document_requests_between_two_snapshots():
 
 
 def test_counter_reset_after_a_restart_gives_no_negative_rate():
-    """Its counters began anew."""
+    """Counters start again from zero after a restart."""
     before, after = served(), served()
     for _ in range(100):
         before.observe("GET", "/documents/{id}", 200, 0.001)

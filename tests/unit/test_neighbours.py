@@ -1,4 +1,4 @@
-"""Who watches whom: each few, together all, and news has a short way to everybody."""
+"""Neighbour selection: each node monitors few peers, and updates reach all nodes in few hops."""
 
 import asyncio
 from collections import Counter
@@ -38,7 +38,7 @@ def graph(nodes):
 
 
 def hops(watched, start):
-    """How often news must be passed on from one node until each other one has it."""
+    """Return the number of hops that an update needs from one node to each of the others."""
     found, last = {start: 0}, [start]
     while last:
         last = [other for node in last for other in watched[node] if other not in found]
@@ -48,7 +48,7 @@ def hops(watched, start):
 
 @pytest.mark.parametrize("size", SIZES)
 def test_number_of_neighbours_is_bounded_for_any_cluster_size(size):
-    """They watch each other, so one frame a second serves both."""
+    """Monitoring is mutual, so one frame per second serves both nodes."""
     watched = graph(names(size))
     for node, chosen in watched.items():
         assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * NEIGHBOUR_CIRCLE_COUNT)
@@ -58,7 +58,7 @@ def test_number_of_neighbours_is_bounded_for_any_cluster_size(size):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_updates_reach_all_live_nodes_in_few_hops(seed):
-    """Half of a region may be gone: those that are left close the gaps."""
+    """Even if half of a region is down, the remaining nodes close the gaps."""
     random = Random(seed)
     nodes = names(random.choice(SIZES))
     left = random.sample(nodes, random.randint(1, len(nodes)))
@@ -68,7 +68,7 @@ def test_updates_reach_all_live_nodes_in_few_hops(seed):
 
 
 def test_updates_reach_nearly_all_nodes_despite_undetected_failures():
-    """One in ten has just failed, and nobody knows. Gossip tells the few that are missed."""
+    """One node in ten has just failed. Regular gossip later reaches the few that are missed."""
     nodes = names(300)
     watched = graph(nodes)
     missed = []
@@ -88,7 +88,7 @@ def test_remote_contact_nodes_are_spread_evenly(own, other):
 
 
 def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
-    """Each node does so for few regions, and all agree who does."""
+    """Each node monitors few regions, and all nodes agree on the choice."""
     nodes, regions = names(100), "bcdefgh"
     chosen = {region: remote_region_monitors(region, nodes) for region in regions}
     assert all(len(set(found)) == REGION_MONITOR_COUNT for found in chosen.values())
@@ -115,7 +115,7 @@ RINGS = rings_with({"a": [tuple(HERE)], "b": [tuple(THERE)]})
 
 @pytest.fixture(autouse=True)
 def _large(monkeypatch):
-    """So few nodes are many."""
+    """Lower the limit, so that these few nodes count as a large cluster."""
     monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", len(HERE))
 
 
@@ -170,7 +170,7 @@ class Node:
 
 
 def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
-    """So a silent region costs few questions, however many nodes there are."""
+    """So an unresponsive region costs few probes, whatever the cluster's size."""
     nodes = [Node(name) for name in HERE]
     for node in nodes:
         node.neighbours.refresh()
@@ -183,7 +183,7 @@ def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
 
 @virtually
 async def test_node_tells_subscribers_in_other_regions_which_local_nodes_are_alive():
-    """And so of a death at once, of several together."""
+    """A failure is reported at once, and simultaneous failures are reported together."""
     node = Node(HERE[0])
     node.lose(HERE[7])
     for follower in THERE[:2]:
@@ -224,7 +224,7 @@ def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
 
 
 def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_partition(monkeypatch):
-    """Its own region, those with which it owns something, and a few more."""
+    """Connections stay open to the local region, to co-replicas, and to a few more nodes."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
     may_go_idle = DeferredConnectionPolicy(rings, HERE[0])

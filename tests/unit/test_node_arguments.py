@@ -77,7 +77,7 @@ def test_stop_and_logs_accept_the_load_balancer_of_a_local_cluster(capsys, local
 
 @pytest.mark.parametrize("command", ["trust", "leave"])
 def test_single_node_commands_reject_a_host_with_several_nodes(capsys, remote, command):
-    """``leave`` found no member named a1, and so reported that a1 held no more data."""
+    """Regression: ``leave`` found no member named a1, and reported that a1 held no more data."""
     error = stele(capsys, command, "a1", "--var", remote, exit_code=2)[1]
     assert "a1 is a host with several nodes (a1-1, a1-2)" in error
 

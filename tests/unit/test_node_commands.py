@@ -1,4 +1,4 @@
-"""Nodes are added, replaced, stopped and forgotten, and work on them is followed to its end."""
+"""Commands that add, replace, stop and forget nodes, and that follow jobs to completion."""
 
 import json
 import os
@@ -28,7 +28,7 @@ SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=2, port_base=8000
 
 
 class Made(Exception):
-    """A database would be made for these nodes; the command ends here."""
+    """Raised to stop the command where it would create databases for these nodes."""
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def idle(tmp_path, monkeypatch):
 
 @pytest.fixture
 def var(idle, monkeypatch):
-    """A cluster whose nodes have no process here. Members of region a are a1 to a3, and not a4."""
+    """A cluster with no running processes. Region a has the members a1 to a3, but not a4."""
 
     def make(_, nodes, *__):
         raise Made([node.id for node in nodes])
@@ -62,14 +62,14 @@ def var(idle, monkeypatch):
 
 
 def test_adding_an_existing_member_does_not_create_an_empty_database(var):
-    """It is down because its disk is not mounted; only ``replace`` may give it another."""
+    """Its disk may just be unmounted. Only ``replace`` may give it a new database."""
     with pytest.raises(CommandError, match="a2 is already a member of region a"):
         members.add_local_nodes(var, [HostSpec("a2", "")], Console())
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, lambda _: None], ids=["empty", "missing"])
 def test_new_node_gets_a_database_even_if_its_directory_exists(var, prepare):
-    """Whoever mounts a disk for it makes the directory first."""
+    """An operator who mounts a disk for the node creates the directory first."""
     prepare(var.node_directory("a4"))
     with pytest.raises(Made, match="a4"):
         members.add_local_nodes(var, [HostSpec("a4", "")], Console())
@@ -81,7 +81,7 @@ def test_new_node_gets_a_database_even_if_its_directory_exists(var, prepare):
     ids=["two regions", "no region"],
 )
 def test_failed_staging_leaves_the_cluster_file_unchanged(var, add, remove, error):
-    """Or a node that nobody asked for any more would run, and stand in the cluster file."""
+    """Otherwise an unwanted node would keep running and stay in the cluster file."""
     before = var.cluster_file.read_text()
     with pytest.raises(error):
         layout.stage(Invocation(var.root), add=add, remove=remove)
@@ -89,7 +89,7 @@ def test_failed_staging_leaves_the_cluster_file_unchanged(var, add, remove, erro
 
 
 def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch):
-    """Or the next commit would ask to start a node that is not there."""
+    """Otherwise the next commit would ask the operator to start a node that does not exist."""
     a4 = var.settings().node[3]
     own = SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[])
     views = [
@@ -109,7 +109,7 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
 
 
 def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monkeypatch):
-    """None of its nodes is there to say who its members are. That was refused for ever."""
+    """Regression: removal was always rejected, as no node of the region could list its members."""
     known = members.layout_views
 
     def all_views(settings, region):
@@ -137,7 +137,7 @@ def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monke
     ids=["leaving", "has left"],
 )
 def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, capsys, shares, says):
-    """The nodes went on after an interruption, and the command was refused."""
+    """Regression: the nodes continued after the interruption, and the second run was rejected."""
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
     monkeypatch.setattr(layout.jobs, "current_layout", lambda *_: SimpleNamespace(own_layout=own))
@@ -162,13 +162,13 @@ def stopping(idle, monkeypatch):
 
 
 def test_interrupted_restart_names_the_nodes_left_stopped(stopping):
-    """Or a node is missing, and nobody knows it."""
+    """Otherwise a node would stay down unnoticed."""
     with pytest.raises(Interrupted, match="`stele start a1` to start"):
         nodes.restart(Invocation(stopping.root), ["a1"])
 
 
 def test_interrupted_clean_command_removes_nothing(stopping):
-    """Whoever presses Ctrl-C has seen that it is the wrong cluster."""
+    """An operator may press Ctrl-C on noticing that it is the wrong cluster."""
     with pytest.raises(Interrupted, match="nothing was removed"):
         nodes.clean(Invocation(stopping.root))
     assert stopping.has_cluster()
@@ -176,7 +176,7 @@ def test_interrupted_clean_command_removes_nothing(stopping):
 
 
 def play(monkeypatch, answer):
-    """Have nodes that begin a job, and answer like this when they are asked about it."""
+    """Fake nodes that start a job and return these responses when it is polled."""
 
     def post(path, *_, **__):
         begun = JobView("1", "running", 0, 2)
@@ -186,7 +186,7 @@ def play(monkeypatch, answer):
 
 
 def test_repair_finishes_when_each_node_is_done_or_unresponsive(idle, monkeypatch, capsys):
-    """One that dies on the way must not hold up the command for ever."""
+    """A node that dies during the repair must not block the command forever."""
 
     def answer(node):
         if node.id == "a2":

@@ -1,4 +1,4 @@
-"""How ``stele`` reaches nodes, and what it says when that fails."""
+"""How ``stele`` connects to nodes, and how it reports failures."""
 
 import errno
 import socket
@@ -48,7 +48,7 @@ def listener(context, answers=Ready):
     with HTTPServer(("127.0.0.1", 0), answers) as server:
         if context is not None:
             server.socket = context.wrap_socket(server.socket, server_side=True)
-        # A handshake that fails is the client's to report.
+        # The client reports failed handshakes.
         server.handle_error = lambda *_: None
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -74,7 +74,7 @@ def test_secure_node_is_reached_over_tls(node):
     assert api.url(node, 8101) == "https://127.0.0.1:8101"
     with listener(contexts("a1").ops_server_context) as port:
         assert readiness(at(node, port), 5.0).ready
-    # Such as that of a document service, which no file names.
+    # For example the address of a document service, which is not in any cluster file.
     assert api.is_secure(api.copy_node(node, id="127.0.0.1:10109"))
     assert not api.is_secure(replace(node))
 
@@ -102,7 +102,7 @@ def test_detects_a_different_node_at_the_expected_address(node):
     ],
 )
 def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why, remedy):
-    """Else it looks as if the node were down, and is started again in vain."""
+    """Otherwise the node would seem to be down, and the operator would restart it in vain."""
     context = cluster_id and contexts("a1", cluster_id=cluster_id).ops_server_context
     with (
         listener(context or None, answers) as port,
@@ -113,7 +113,7 @@ def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why
 
 
 def test_reports_a_non_tls_cluster_file_used_with_tls_nodes(node):
-    """After ``stele cluster new --from var``, commands for VAR reach them."""
+    """After ``stele cluster new --from var``, commands that still use VAR reach TLS nodes."""
     with (
         listener(None, Secure) as port,
         pytest.raises(AccessDenied, match="takes only TLS") as barred,
@@ -136,12 +136,12 @@ def test_reports_a_non_tls_cluster_file_used_with_tls_nodes(node):
     ],
 )
 def test_connection_errors_map_to_distinct_findings(node, error, code):
-    """To start a process that runs helps nobody whose network drops packets."""
+    """Advice to start a node is useless if it is running and the network drops its packets."""
     assert findings.connection_finding(node, error).code == code
 
 
 def test_node_that_accepts_connections_but_never_responds_is_reported_as_timed_out(node):
-    """As behind a network that drops long packets: TCP connects, and no handshake arrives."""
+    """This happens if the network drops large packets: TCP connects, but the handshake hangs."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = at(node, server.getsockname()[1])
         with pytest.raises(NoResponse) as caught:
@@ -179,7 +179,7 @@ def test_only_responsive_nodes_of_this_cluster_are_used(other):
 
 
 def test_error_names_the_other_cluster_when_only_its_nodes_respond(other):
-    """Else the ports of a forgotten cluster look like a broken one."""
+    """Otherwise a forgotten cluster on the same ports would look like a broken cluster."""
     var = directory(1)
     other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.settings().node}
     with pytest.raises(Unreachable, match=f"{'cd' * 16}.*{'ab' * 16}"):
@@ -188,7 +188,7 @@ def test_error_names_the_other_cluster_when_only_its_nodes_respond(other):
 
 @pytest.mark.usefixtures("other")
 def test_large_cluster_is_probed_by_sampling_each_region():
-    """A region may be down, and a thousand questions cost more than a document."""
+    """Any region may be down, and probing a thousand nodes would cost more than the request."""
     nodes, _ = access.find_usable_nodes(directory(100), "", 1.0)
     assert len(nodes) <= 30
     assert {name[0] for name in nodes.values()} == {"a", "b"}

@@ -1,4 +1,4 @@
-"""The outbox against a model: nothing is forgotten unsaid, and no watermark is told too early."""
+"""The outbox against a model: no write is dropped silently, and no watermark advances early."""
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -32,14 +32,14 @@ class Wall:
 
 
 class OutboxModel(RuleBasedStateMachine):
-    """Writes, acknowledgements, overflows, deaths, operators, jumps of the clock: in any order."""
+    """Writes, acknowledgements, overflows, crashes, region changes and clock jumps in any order."""
 
     @initialize()
     def create(self):
         self.disk, self.wall = MemoryDisk(), Wall()
-        #: The records in the log, by document; None where only the document is named.
+        #: The logged record of each document, or None if the entry has only the document's id.
         self.logged = {}
-        #: What a region may lack: by region, of each document when it was logged.
+        #: For each region, the documents that it may lack and when each was logged.
         self.lacks = {region: {} for region in REGIONS}
         #: Logged, and not durable yet.
         self.gathered = {}
@@ -71,12 +71,12 @@ class OutboxModel(RuleBasedStateMachine):
         self.logged[document_id] = record
         if self.outbox.regions:  # as the coordinator does
             self.outbox.append(document_id, record)
-        # Until the next commit it is on no disk, and neither is what was said of regions before it.
+        # The entry is not durable until the next commit, nor are earlier changes of region state.
         self.gathered[document_id] = self.outbox._now_ms()
 
     @rule(region=regions, by=st.integers(1, 2))
     def speak(self, region, by):
-        """An operator says that a region is gone, or back, or both one after the other."""
+        """Declare a region gone, or back, or one after the other."""
         self.region_states.merge({region: self.region_states.state_counter_of(region) + by})
         if self.region_states.is_gone(region):
             self.outbox.remove_region(region)
@@ -93,7 +93,7 @@ class OutboxModel(RuleBasedStateMachine):
 
     @rule(region=regions)
     def pay(self, region):
-        """Owners have compared a partition that is owed, since the last write was durable."""
+        """Complete one pending repair, which started after the last write became durable."""
         self.commit()
         for debt in self.outbox.pending_repairs(region)[:1]:
             for document_id in list(self.lacks[region]):
@@ -171,7 +171,7 @@ TestOutbox.settings = settings(max_examples=75, stateful_step_count=40, deadline
 
 
 def test_new_region_gets_a_pending_repair_for_every_partition():
-    """The documents that are there already were never logged for it."""
+    """Existing documents were never queued in the outbox for the new region."""
     disk, loop, wall = MemoryDisk(), HandCrankedLoop(), Wall()
     engine = memory_engine(loop, disk)
     before = Outbox(engine, residue_of(engine), wall, ["b"], PARTITIONS, BYTES_MAX)
@@ -196,7 +196,7 @@ def test_new_region_gets_a_pending_repair_for_every_partition():
 
 
 def test_single_region_cluster_writes_no_outbox_rows():
-    """A cluster of one region pays nothing for those that others have."""
+    """A single-region cluster must not pay for cross-region replication."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), [], 4, bytes_max=0)
@@ -239,7 +239,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     for left in (7, 4, 1, 0, 0):
         loop.run_all()
         assert sum(key.startswith(OUTBOX_PREFIX) for key in disk.values) == left
-        # Regression: what was left at a restart stayed for ever.
+        # Regression: entries that remained at a restart were never removed.
         outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
         outbox.restore(is_new=False)
         outbox.trim()
@@ -274,7 +274,6 @@ def test_dropped_writes_and_completed_repairs_are_counted():
 
 
 def test_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
-    """Though the clock was set back meanwhile."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
     for is_new in (True, False):
@@ -288,7 +287,7 @@ def test_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
 
 
 def test_scheduling_a_repair_does_not_advance_the_watermark_past_unsent_writes():
-    """Regression: a region was told that all had arrived, and said that a document is not there."""
+    """Regression: a region was told that it had all writes, and reported a document as absent."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
     outbox = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)

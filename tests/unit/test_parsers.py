@@ -1,7 +1,7 @@
-"""Whatever bytes a parser of ours is given, it has a value for them or refuses them in its own way.
+"""Fuzz tests: every parser returns a value or raises its own error, for any bytes.
 
-The bytes are right ones with mistakes in them, and noise. Checksums are made to fit again: damage
-is found by them, a mistaken peer is not. ``test_corrupt_rows`` of the simulation is about rows.
+The inputs are mutated valid samples, and noise. Checksums are recomputed, because they catch
+corruption but not a buggy peer. The simulation's ``test_corrupt_rows`` covers database rows.
 """
 
 import contextlib
@@ -68,9 +68,9 @@ ops_port = 10101
 
 class Parser(NamedTuple):
     parse: Callable[[bytes], object]
-    #: How it refuses.
+    #: The exceptions that it may raise.
     refusals: tuple[type[Exception], ...]
-    #: What it has a value for.
+    #: Valid inputs.
     samples: Sequence[bytes]
 
 

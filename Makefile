@@ -134,7 +134,7 @@ scenarios: $(INSTALLED) ## Run nine failure scenarios: make scenarios NAME=old-c
 	@$(BIN)/python -m scripts.scenarios $(NAME)
 
 .PHONY: chaos
-chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=300 REGIONS=2 NODES=3 SEED=1 FAULTS=kill
+chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=60 REGIONS=2 NODES=3 SEED=1 FAULTS=kill
 	@$(BIN)/python -m scripts.chaos $(if $(DURATION),--duration $(DURATION)) $(if $(REGIONS),--regions $(REGIONS)) \
 	  $(if $(NODES),--nodes $(NODES)) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults "$(FAULTS)") $(if $(PLAN),--plan "$(PLAN)")
@@ -144,7 +144,7 @@ takes: $(INSTALLED_DEV) ## Test read-once with competing clients and injected fa
 	@$(BIN)/python -m scripts.takes $(if $(DOCUMENTS),--documents $(DOCUMENTS))
 
 .PHONY: simulate
-simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=1000 SEED=0 KIND=all RESUME=file
+simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=10 SEED=0 KIND=all RESUME=file
 	@$(BIN)/python -m tests.simulate $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(KIND),--kind $(KIND)) $(if $(RESUME),--resume "$(RESUME)")
 

@@ -41,7 +41,7 @@ import cluster, docservice, kvnode, stele
 
 for package in (cluster, docservice, kvnode, stele):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-        if not module.name.endswith("__main__"):
+        if not module.name.endswith("__main__") and module.name not in sys.argv:
             importlib.import_module(module.name)
 print(sorted({"scripts", "tests"} & sys.modules.keys()))
 """
@@ -140,6 +140,9 @@ def test_a_source_distribution_installs_the_core_with_its_notices(server):
 
 def test_every_installed_module_can_be_imported(server):
     """Without a checkout's ``scripts`` and ``tests``."""
+    # Only this module needs an extra.
+    assert server.python("-c", IMPORT_ALL, "cluster.backup.s3") == "[]"
+    server.pip("install", "--no-compile", "boto3")
     assert server.python("-c", IMPORT_ALL) == "[]"
 
 

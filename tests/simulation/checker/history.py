@@ -14,6 +14,7 @@ import msgspec
 
 from docservice.documents import Created, Found
 from kvnode.errors import StoreError
+from kvnode.record import Record
 from kvnode.store import ReadOptions, Stored, WriteOptions
 from kvnode.topology.ids import DocumentId
 
@@ -121,8 +122,14 @@ class Operation(msgspec.Struct, eq=False):
         if self.won:
             votes = self.answer.fetched
             return Stored(votes.record, votes.answered, votes.required, votes.copies, 0)
-        answer = self.answer.stored if isinstance(self.answer, Created) else self.answer
-        return answer if isinstance(answer, Stored) else None
+        if not isinstance(self.answer, Created):
+            return self.answer if isinstance(self.answer, Stored) else None
+        acks = self.answer.stored
+        if isinstance(acks, Stored):
+            return acks
+        # The creates of a batch may share one object with their acknowledgement counts.
+        record = Record(self.answer.create)
+        return Stored(record, acks.acked, acks.required, acks.copies, acks.hints)
 
     def __str__(self):
         until = f"{self.answered_s:.4f}" if self.answered_s is not None else "open"

@@ -98,7 +98,7 @@ class Run(msgspec.Struct):
         coverage = Coverage(root, sources, root / "mutants" / "reach.json")
         if not coverage.record(suite, functions, end_s):
             typer.echo(
-                f"The time limit of {self.minutes:g} minutes expired while recording which tests "
+                f"The time limit (MINUTES={self.minutes:g}) expired while recording which tests "
                 "cover which code. Run the command again to continue, or raise MINUTES."
             )
             return

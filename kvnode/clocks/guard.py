@@ -1,22 +1,25 @@
 """``ClockGuard`` detects a wrong wall clock, and provides a time that has certainly passed.
 
+A clock that is ahead would make documents expire early. The guard therefore compares the wall clock
+with the peers' clocks, and with monotonic time to detect jumps. A jump is *unconfirmed* until it is
+accepted as correct, normally after a waiting period (``kvnode.clocks.jumps``).
+
 Rules
 -----
 1. The clock is *wrong* while it differs from most peers' clocks by more than the tolerance. Skew
-   measurements are kept across a local jump, so a node that jumps alone notices immediately. If all
-   clocks jumped together, the next probes show that they still agree.
+   measurements are kept when the local clock jumps, so a node whose clock jumps alone notices
+   immediately. If all clocks jumped together, the next measurements show that they still agree.
 2. If the nodes' clocks form two groups of equal size, the group whose clocks did not jump keeps
    serving. Otherwise a bad time server in one of two regions would stop both.
-3. A jump of the clock is *confirmed* once it is accepted as correct (``kvnode.clocks.jumps``).
-   *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
+3. *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
    passed. While the clock is wrong, there is no confirmed time.
 4. If a peer has the same wall time but a smaller unconfirmed jump, this node adopts the smaller
-   jump. A node that restarts among running peers therefore does not wait, and an operator's
-   confirmation spreads.
-5. A node without a stored checkpoint cannot know whether it started during a jump. It adopts the
-   jump of the first peer that does know. Until then, it reports its own jump as unknown, so that no
-   peer adopts it. It waits for at most ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first
-   agrees with its peers' clocks.
+   jump. Downtime counts as a jump, so this saves a restarted node the waiting period. It also
+   spreads an operator's confirmation from one node to the others.
+5. A node without a stored ``Checkpoint`` cannot know whether its clock jumped before it started. It
+   adopts the jump of the first peer that reports one. Until then, it reports its own jump as
+   unknown, so that no peer adopts it. The node stops waiting for a report
+   ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers' clocks.
 """
 
 from collections.abc import Callable
@@ -103,10 +106,10 @@ class ClockGuard:
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
     def latest_possible_ms(self) -> int:
-        """Return the current Unix time, ignoring any recent backward jump of the clock.
+        """Return the latest Unix time that it may be now. Use it to compute deadlines.
 
-        Until a backward jump is accepted as correct, the true time may be either the wall clock or
-        the time without the jump. This method returns the later one, so use it for deadlines.
+        This is normally the wall clock. After a backward jump that is not yet accepted as correct,
+        it is the time that the clock would show without the jump.
         """
         return self.wall_ms() - min(self.jump_ms, 0)
 
@@ -185,8 +188,8 @@ class ClockGuard:
     def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
         """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
 
-        If the two clocks agree, the peer's reply may show that a local jump was correct (rules 4
-        and 5).
+        If the two clocks agree, this node may adopt the peer's estimate of how far the wall clock
+        has jumped (rules 4 and 5).
         """
         self.observe(peer, sent_ms, reply.wall_ms)
         # The stored bounds may predate a jump, so use only this exchange.
@@ -219,11 +222,10 @@ class ClockGuard:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
     def jump_to_report_ms(self) -> int | None:
-        """Return how far this clock has jumped, for the reply to a peer's clock probe.
+        """Return the size of this clock's jump, for the reply to a peer's clock probe.
 
-        A jump counts only until it is accepted as correct. Returns None if this clock is wrong or
-        the size of the jump is unknown, because the peer might otherwise adopt a wrong value
-        (rule 4).
+        The result is 0 once the jump has been accepted as correct. It is None if this clock is
+        wrong or the size is unknown, so that the peer does not adopt a wrong value (rule 4).
         """
         self.check()
         return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None

@@ -5,11 +5,11 @@ Monotonic time can: the wall clock has moved although no time has passed.
 
 Rules
 -----
-1. A jump is *confirmed* (accepted as correct) after a wait as long as the jump itself, but at most
-   the confirmation period. Drift and small corrections are therefore absorbed quickly.
+1. A jump is *confirmed* (accepted as correct) after a wait as long as the jump itself, up to a
+   maximum wait. Drift and small corrections are therefore absorbed quickly.
 2. If a jump shrinks during the wait, only the remaining part is confirmed. If it grows, the wait
    for the additional part starts after the first wait ends.
-3. If the clock jumps back by the same amount, the jump is cancelled.
+3. A jump is cancelled by a second jump of the same size in the opposite direction.
 4. Downtime counts as a forward jump, because a process cannot distinguish it from a clock that was
    set while the machine was off.
 """

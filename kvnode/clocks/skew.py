@@ -1,9 +1,11 @@
 """Estimates the clock skew between this process and its peers, and defines the clock probe.
 
-A probe reuses the SUMMARY request, with the constant ``PROBE`` as its payload. Every release
-responds to SUMMARY with its wall clock. A release that knows the probe appends its unconfirmed jump
-(``kvnode.clocks.jumps``). The probe is not a separate operation, because older nodes close the
+A *clock probe* is a request for a peer's wall time. It is sent as the gossip request SUMMARY, with
+the constant ``PROBE`` as its payload. It is not a separate operation, because older nodes close the
 connection when they receive an unknown operation.
+
+Every release responds to SUMMARY with its wall time. Newer releases recognize the probe, and also
+report how far their clock has recently jumped (``kvnode.clocks.jumps``).
 
 Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
 """

@@ -1,28 +1,29 @@
 """``AccessRegistry`` replicates the tokens, quotas and node addresses that operators manage.
 
-It contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have moved,
-and the time of the latest backup. Operators can change it on any node. Nodes gossip it
+The registry contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have
+moved, and the time of the latest backup. Operators can change it on any node. Nodes gossip it
 (``kvnode.services.access``), and document services poll it.
 
 Rules
 -----
-1. An entry is a key and a value, and the greater of two values wins. A value starts with its
-   timestamp, so this is last-writer-wins. Entries may arrive late, twice, in any order or
-   indirectly, and all registries converge.
+1. An entry is a key and a value. Conflicts are resolved by last-writer-wins: a value starts with
+   its timestamp, and the greater value wins. All registries therefore converge, even if entries
+   arrive late, twice, in any order or through other nodes.
 2. An operator's change gets a later timestamp than the entry that it replaces, even if the node's
    clock is behind.
-3. Revoking a name invalidates all its tokens that were issued up to a cutoff. The cutoff is ahead
-   of the clock by the allowed skew, because a node with a fast clock may just have issued a token.
-   Later tokens with that name are valid; ``next_issue_time_s`` returns their earliest issue time.
-4. A revocation is dropped once all affected tokens have expired, which is why no token may outlive
-   TOKEN_LIFETIME_MAX_S. Removed quotas and the backup time are dropped after the same period.
-   Active quotas and addresses are kept. The entry for a name's issued tokens is dropped when the
-   last of them expires.
+3. Tokens are revoked by name. A revocation covers all tokens with that name that were issued up to
+   a cutoff time. The cutoff is the current time plus the allowed clock skew, because a node with a
+   fast clock may just have issued a token. Tokens that are issued after the cutoff are valid
+   (``next_issue_time_s``).
+4. Active quotas and addresses are kept forever. The other entries expire:
+   - A revocation expires after TOKEN_LIFETIME_MAX_S, which is why no token may live longer.
+   - The entries for a removed quota and for the backup time expire after the same period.
+   - The entry that describes a name's issued tokens expires with the last of those tokens.
 5. Entries of unknown kinds come from a later release. They are ignored and not stored: the node
    receives them again once it runs that release.
-6. A full registry rejects only operators' changes. If it also rejected entries from other nodes,
-   the registries would diverge permanently. Every node has the same limit, so few extra entries can
-   arrive.
+6. A registry that has reached its size limit rejects only operators' changes. If it also rejected
+   entries from other nodes, the registries would diverge permanently. Every node has the same
+   limit, so few extra entries can arrive.
 """
 
 import hashlib
@@ -124,7 +125,10 @@ class AccessRegistry:
             )
 
     def is_revoked(self, name: str, issued_s: int) -> bool:
-        """Return whether a token with this name and issue time is revoked. Raises Unavailable."""
+        """Return whether a token with this name and issue time is revoked.
+
+        Raises Unavailable if this process has not fetched the revocations yet.
+        """
         self.require_synced()
         return issued_s <= self.revoked.get(name, -1)
 
@@ -344,7 +348,10 @@ def _expiry_s(key: bytes, value: bytes) -> float:
 
 
 def _validate_entry(key: bytes, value: bytes) -> Entry:
-    """Validate an entry. Entries of unknown kinds pass. Raises ValueError or TypeError."""
+    """Return a registry entry unchanged, or raise ValueError or TypeError if it is malformed.
+
+    An entry of an unknown kind is accepted, because it may come from a later release.
+    """
     if not (isinstance(key, bytes) and isinstance(value, bytes)):
         raise TypeError("the key and the value of an access registry entry must be bytes")
     row = _ROW_BY_KIND.get(key[:1])

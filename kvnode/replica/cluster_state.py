@@ -1,33 +1,44 @@
 """Stores what a node knows about its cluster: node starts, region states, layouts and format.
 
-Each start of a node is an *incarnation*. Peers store each other's incarnations, so they detect a
-disk that was wiped or restored from an old copy. Each region has a *declared state*, a counter that
-operators increment. An even value means that the region is active, and an odd value that it has
-been declared gone.
+Each start of a node is an *incarnation*. A node reports each new incarnation to its peers, which
+store it. If a peer knows an incarnation that is missing from the node's disk, that disk was wiped
+or restored from an old copy.
 
-Rules
------
+Each region has a *state*, a counter that operators increment. An even value means that the region
+is active. An odd value means that it has been declared gone.
+
+Rules for incarnations
+----------------------
 1. A node gives each of its incarnations a number and a random id, and keeps them all on disk. A
-   peer durably stores the last incarnation that checked in with it, before confirming it.
-2. A peer confirms a new incarnation once the node knows all incarnations that the peer has stored.
-   The node normally knows them from its disk. Otherwise it learns them from the peer, and fences
-   itself (stops serving until it is rebuilt). The same incarnation may be confirmed repeatedly.
-3. A disk that lacks one of its own node's incarnations is an old copy or empty. Numbers alone would
-   not reveal that: an old copy may restart several times before it contacts a peer, and so catch up
-   with the expected number.
+   peer durably stores the node's newest incarnation before it confirms that incarnation.
+2. A peer confirms a node's new incarnation only if the node knows all of its earlier incarnations
+   that the peer has stored. If one is missing from the node's disk, the node learns it from the
+   peer and fences itself (stops serving until it is rebuilt). The same incarnation may be confirmed
+   repeatedly.
+3. The random id is needed because numbers alone would not reveal an old disk. A node with an old
+   disk may restart several times before it contacts a peer, and so reach the expected number.
 4. Peers gossip the incarnations that they have stored, so a peer that was down learns of them too.
-   A gossiped incarnation is stored next to the last directly confirmed one, never in its place: it
-   may belong to an old copy that another peer accepted for lack of better information.
-5. If all disks are replaced with old copies at once, no peer knows a later incarnation. But each
-   node detects that its files were copied (``kvnode.storage.disk``), and is then *unverified*. It
-   becomes verified when a verified peer reports an incarnation of this node from before the copy.
-   By rule 2, that peer would also report any later incarnation. An unverified node does not report
-   a peer's incarnations to that peer. If all nodes are unverified, only an operator can decide.
+   A gossiped incarnation is stored next to the last directly confirmed one, and never replaces it.
+   The gossiped one may come from an old disk that another peer failed to detect.
+5. If all disks are replaced with old copies at once, no peer knows a later incarnation. Each node
+   therefore also checks whether its files were copied (``kvnode.storage.disk``).
+   - A node whose files were copied is *unverified*.
+   - It becomes verified when a verified peer reports one of its incarnations from before the copy.
+     By rule 2, that peer would also report any later incarnation.
+   - An unverified node cannot verify a peer, so it does not tell a peer which of that peer's
+     incarnations it has stored.
+   - If all nodes are unverified, only an operator can decide whether the disks are current.
+
+Rules for region states
+-----------------------
 6. A region's state starts at 0, and nodes keep the larger of two states. States may therefore
    arrive late, twice, out of order or not at all, and one operator cannot accidentally undo
    another's later decision.
 7. A state is stored in the same batch as all changes that follow from it
    (``kvnode.services.regions.links``).
+
+Rule for the data format
+------------------------
 8. The format number only grows. It is stored no later than the first record that needs it, so a
    release that can open a database can read every record in it.
 """
@@ -129,12 +140,15 @@ class Incarnations:
         )
 
     def verify_disk_from_peer(self, stored_starts: Sequence[Incarnation]) -> None:
-        """Stop treating this disk as possibly stale, if a peer's report is conclusive (rule 5).
+        """Clear the "possibly stale" flag of this disk, if a peer's report settles the question.
 
-        ``stored_starts`` lists the starts (incarnations) of this node that the peer has stored.
-        There are two conclusive cases. If the peer knows a start from before the files were copied,
-        it would also know any later start. If it knows a start that this disk lacks, the disk is
-        stale, and the node stops serving until it is rebuilt.
+        ``stored_starts`` lists the starts of this node that the peer has stored. The report settles
+        the question in two cases (rule 5):
+
+        - The peer knows a start from before this disk's files were copied. It would then also know
+          any later start.
+        - The peer knows a start that this disk lacks. The disk is then certainly stale, and the
+          node stops serving until it is rebuilt.
         """
         if any(
             incarnation.number < self._incarnation_at_copy_detection
@@ -202,10 +216,11 @@ class Incarnations:
     def newest_peer_incarnations(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
     ) -> list[tuple[NodeId, Incarnation]]:
-        """Return each peer's latest known start (incarnation), to gossip to the node ``listener``.
+        """Return each peer's latest known start (incarnation), for a gossip message.
 
-        ``peers`` defaults to all peers. While this node's disk may be a stale copy, the result
-        omits the entry for ``listener`` itself (rule 5).
+        ``listener`` is the node that will receive the message, and ``peers`` defaults to all peers.
+        While this node's disk may be a stale copy, the listener's own start is left out. The
+        listener would otherwise take it as proof that its own disk is current (rule 5).
         """
         if peers is None:
             peers = [name_in_key(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
@@ -217,9 +232,10 @@ class Incarnations:
         return self._engine.latest(own_incarnation_key(*incarnation)) is not None
 
     def record_own_incarnation(self, incarnation: Incarnation) -> None:
-        """Record an earlier start (incarnation) of this node.
+        """Record a start (incarnation) of this node.
 
-        If the caller fences partitions as a result, it must do so in the same batch.
+        If the start reveals that this disk is stale, the caller must take the partitions out of
+        service (fence them) in the same write batch.
         """
         self._engine.put(own_incarnation_key(*incarnation), b"")
 

@@ -47,7 +47,7 @@ class Conflict(msgspec.Struct, frozen=True):
 
 
 def conflict_fields(conflict: Conflict) -> dict[str, str | int]:
-    """Return a conflict's fields in a form for JSON and the log."""
+    """Return a conflict as a dict for JSON and the log, with the id and the hashes as text."""
     fields = msgspec.structs.asdict(conflict)
     document = format_document_id(fields.pop("document_id"))
     formatted = {

@@ -160,7 +160,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What one node stores for a document, and whether it serves it. The response to INSPECT."""
+    """The response to INSPECT: what a node stores for a document, and whether it serves it."""
 
     #: Whether the node is one of the document's owners.
     owner: bool

@@ -1,28 +1,31 @@
 """Merkle trees, which anti-entropy uses to find where two replicas differ.
 
-Each partition has one tree. ``HashForest`` holds a node's trees, and ``LeafLog`` persists their
-leaves. Every record changes a leaf, and records in one batch rarely share a leaf. A row per leaf
-would therefore double the rows written, and cost a tenth of a create's CPU time. Instead, each
-batch logs all its changed leaves in one row, and a snapshot of all leaves is written occasionally.
+Each partition has one tree. ``HashForest`` holds a node's trees in memory, and ``LeafLog`` stores
+their leaves on disk.
 
-Rules
------
-1. A record's digest covers its id and its whole header, and thus its state and its content's
-   checksum. A leaf is the XOR of its records' digests. Adding and removing a record are therefore
-   the same operation, in any order, and equal sets of records have equal leaves.
-2. A record without a TTL or a tombstone is LASTING. The last 16 bits of its id (the *tail*) select
-   its leaf. A leaf is thus a short key range, and a partition is a range of leaves. Roots are kept
-   up to date, and inner nodes are computed on demand.
-3. EXPIRING and DELETED records are grouped into time buckets (``kvnode.codec``). For each of these
-   two kinds (*families*), a repair session specifies the first bucket to compare. Earlier buckets
-   are being removed.
-4. Leaves are updated lazily, once per batch or when they are read. ``pop_changed_digests`` returns
-   each changed leaf and bucket once, to be stored in the same batch as the records.
-5. Batches that change leaves are numbered. Batch n writes its number and its leaves to slot n
-   modulo CHANGE_LOG_SLOTS. Slots are overwritten, and are deleted only to erase their digests.
-6. A batch writes a snapshot of all leaves, in chunks, if it would otherwise overwrite a slot that
-   is still needed. It also does so once the log holds as many changes as there are leaves. Each
-   chunk carries that batch's number.
+Rules for the trees
+-------------------
+1. A record's digest is a hash of its id and its header. The header includes the record's state and
+   its content's checksum. A leaf is the XOR of its records' digests. Adding and removing a record
+   are therefore the same operation, and equal sets of records have equal leaves.
+2. The leaves cover the records without a TTL or a tombstone (LASTING). The last 16 bits of an id
+   (its *tail*) select the leaf. A leaf is thus a short key range, and a partition is a range of
+   leaves. Roots are kept up to date, and inner nodes are computed on demand.
+3. Records with a TTL (EXPIRING) or a tombstone (DELETED) are grouped into time buckets instead of
+   leaves (``kvnode.codec``). A repair specifies the first bucket of each kind to compare, because
+   earlier buckets are being removed.
+4. Leaves are updated lazily, once per write batch or when they are read. ``pop_changed_digests``
+   returns each changed leaf and bucket once, to be stored in the same batch as the records.
+
+Rules for storing the leaves
+----------------------------
+5. Each batch writes all its changed leaves as one row of a circular log. One row per leaf would
+   double the rows written and cost a tenth of a create's CPU time, because records in one batch
+   rarely share a leaf. Batches that change leaves are numbered, and batch n uses slot n modulo
+   CHANGE_LOG_SLOTS. Slots are deleted only to erase their digests.
+6. A batch writes a snapshot of all leaves instead if its slot is still needed, or if the log holds
+   as many changes as there are leaves. The snapshot is split into chunks, and each chunk carries
+   the batch's number.
 7. To restore the leaves, read the snapshot, then apply the changes of later batches in order.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR); Bellare
@@ -163,9 +166,10 @@ class HashForest:
             numbers.pop(bucket.number, None)
 
     def toggle_lasting(self, rows: Sequence[bytes]) -> None:
-        """Add records without a TTL or tombstone to the trees, or remove them if already present.
+        """Add records to the Merkle trees, or remove them if they are already present.
 
-        Each item of ``rows`` is a record's id followed by its header.
+        The records must have no TTL and no tombstone. Each item of ``rows`` is a record's id
+        followed by its header.
         """
         self._pending_headers += rows
         if len(self._pending_headers) >= _PENDING_HEADERS_MAX:
@@ -213,7 +217,7 @@ class HashForest:
         return leaves, buckets
 
     def pack_leaves(self, first: int, count: int) -> bytes:
-        """Return the digests of ``count`` leaves, DIGEST_BYTES each."""
+        """Return the digests of ``count`` leaves, starting at leaf ``first``, packed as bytes."""
         self._apply_pending_headers()
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
 
@@ -254,8 +258,9 @@ class HashForest:
     def root(self, partition: int, first_expiring: int, first_deleted: int) -> int:
         """Return the root digest of a partition's Merkle tree.
 
-        Time buckets of expiring records before ``first_expiring``, and of deleted records before
-        ``first_deleted``, are left out because they are being removed.
+        ``first_expiring`` and ``first_deleted`` are the first time buckets to include, for records
+        with a TTL and for deleted records. Earlier buckets are left out because they are being
+        removed.
         """
         self._apply_pending_headers()
         digest = self._roots[partition]

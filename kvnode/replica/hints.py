@@ -1,22 +1,30 @@
 """Hinted handoff storage: the writes that this node keeps for nodes that could not accept them.
 
-``kvnode.services.repair.handoff`` delivers them.
+Such a write is a *hint*, and the node that missed it is its *target*.
+``kvnode.services.repair.handoff`` delivers the hints. If a hint is lost, an anti-entropy repair
+brings the target up to date instead.
 
-Rules
------
+Rules for storing hints
+-----------------------
 1. There is at most one hint per document and target. A later write is merged into it, and the hint
    keeps its age.
 2. A hint is stored only if it fits within the per-target and total size limits. The limits do not
    apply to a write that erases the content of an existing hint.
-3. A hint older than the hint window is dropped, provided that a replica has the document. After so
-   long an outage, anti-entropy is cheaper than delivering the backlog.
-4. When a hint is lost (overflow, expired or corrupt), this node schedules an anti-entropy repair of
-   the partition with the target. It does so only if it is a replica of that partition itself. A
-   node that is not a replica has nothing to compare, and the replicas repair each other anyway.
+3. A hint older than ``hints.window_s`` is dropped, provided that a replica has the document. After
+   so long an outage, anti-entropy is cheaper than delivering the backlog.
+
+Rules for lost hints
+--------------------
+4. A hint is *lost* if it exceeds a size limit, expires or is corrupt. If this node is a replica of
+   the hint's partition, it then schedules a repair of that partition with the target. Any other
+   node has nothing to compare, and the replicas repair each other anyway.
 5. A pending repair is cleared only by an anti-entropy session that started after the last loss.
 6. A pending repair is stored in the same batch as the loss, so a crash cannot lose both the hint
    and the knowledge that it was lost.
-7. A corrupt hint counts as lost, and so do hints that may have been in an unreadable block.
+7. Hints that may have been in an unreadable disk block count as lost, like corrupt hints.
+
+Rules for removing hints
+------------------------
 8. A hint is deleted only if it has not changed since it was delivered or abandoned.
 9. Every hint is accounted for: created = delivered + superseded + dropped + stored.
 """
@@ -73,8 +81,8 @@ class TargetHintStats(msgspec.Struct):
 class PendingRepair(msgspec.Struct, frozen=True):
     """A scheduled anti-entropy repair of one partition, needed because hints were lost.
 
-    Each further loss replaces this object. ``complete_repair`` compares object identity to detect a
-    loss during the repair.
+    If another hint is lost, a new instance replaces this one. ``complete_repair`` can therefore
+    tell from the object's identity whether a hint was lost during the repair.
     """
 
     target: NodeId
@@ -312,7 +320,7 @@ class Hints:
         return prefix + start[1:], prefix_end_key(prefix) if last else prefix + stop[1:]
 
     def _record_unreadable_hints(self, target: NodeId, start: bytes, stop: bytes) -> None:
-        """Record the loss of hints in an unreadable key range: one for each partition affected."""
+        """Count one lost hint for each partition that overlaps an unreadable key range."""
         tails = hint_id_tails_between(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
             if (target, partition) not in self._unreadable_partitions:

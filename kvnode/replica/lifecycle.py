@@ -1,43 +1,52 @@
 """Decides which records may be stored, which are obsolete, and how far tombstones are purged.
 
 A tombstone may be purged only when every replica has it. Otherwise a replica that has the document
-but not the tombstone would resurrect the document. Tombstones are grouped into *buckets* by their
-purge time. The replicas of a partition agree on a bucket number, the *purge mark*, and may then
-remove the tombstones in all earlier buckets. They reach agreement by comparing their records, one
-bucket at a time (``kvnode.codec``, ``kvnode.services.removal.purge``).
+but not the tombstone would resurrect the document.
 
-Rules
------
-1. A record is *obsolete* if it is EXPIRING and its bucket has passed, or if it is DELETED and its
+Records are grouped into time *buckets* (``kvnode.codec``): tombstones by their purge time, and
+documents with a TTL by their expiry time. The replicas of a partition compare their tombstones one
+bucket at a time (``kvnode.services.removal.purge``). They agree on a bucket number, the *purge
+mark*, and may then remove the tombstones in all earlier buckets.
+
+Rules for incoming records
+--------------------------
+1. A record with a TTL is *obsolete* once its bucket has passed. A tombstone is obsolete once its
    bucket is purged. An obsolete record is not stored again. The sender still gets a success
-   response. Otherwise two replicas would repair each other forever.
+   response, because otherwise two replicas would repair each other forever.
 2. A document that is older than the newest purged tombstone may itself have been deleted and
-   purged. If this node lacks it, an incoming copy is MAYBE_PURGED, and is not merged until the
-   document's replicas have been consulted. A replica that has compared the whole partition with
-   this node may *vouch* for the copy, which means that it is merged without that check. This holds
-   only while both purge marks are unchanged, because afterwards the document may have been purged.
-3. A tombstone may arrive after the replicas have agreed to purge its bucket. None of them knew of
-   it, because the node that held it was down. If the document is still live, the tombstone is
-   renewed with a new purge time, so that all replicas receive it before it is purged. If the
-   document is a later one with the same idempotency key, the tombstone is ignored. The same rule
-   applies on the node that holds the tombstone, when a replica sends it the live document. A fenced
-   partition therefore keeps its tombstones until it has been repaired.
-4. Anti-entropy skips obsolete buckets. The initiator's clock decides which EXPIRING buckets are
-   obsolete, and both nodes' purge marks decide which DELETED ones are. Removal starts later than
-   that, by the maximum clock skew.
-5. The purge mark only grows, as do the other numbers in a ``PurgeState``.
+   purged. If this node lacks such a document, it consults the other replicas before it merges an
+   incoming copy (MAYBE_PURGED). The check is skipped for a *vouched* copy: one from a replica that
+   has compared the whole partition with this node. A comparison is valid only until either node's
+   purge mark changes, because the document may be purged then.
+3. A tombstone may arrive after the replicas have agreed to purge its bucket, because the only node
+   that held it was down.
+   - If the deleted document is still live, the tombstone gets a new purge time, so that all
+     replicas receive it before it is purged.
+   - If the live document is a later one with the same idempotency key, the tombstone is ignored.
+   - The node that holds the tombstone does the same when a replica sends it the live document. A
+     fenced (out of service) partition therefore keeps its tombstones until it is repaired.
+4. Anti-entropy skips obsolete buckets. For records with a TTL, the clock of the node that starts
+   the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks decide.
+   Removal starts later than skipping, by the maximum clock skew.
+
+Rules for the purge mark
+------------------------
+5. The purge mark and the other numbers in a ``PurgeState`` only grow, unless rule 9 applies.
 6. A replica *promises* a purge (agrees to it in advance) when its buckets match those of the
-   proposing replica exactly. Once all have promised, the buckets are purged, and replicas may learn
-   that from each other.
-7. A replica that learns of a purge that it never promised was left out: its disk is an old copy, or
-   it was down for too long. It may hold deleted documents, so it is fenced.
+   proposing replica exactly. Once all replicas have promised, the buckets are purged. A replica may
+   learn of the purge from any other replica.
+7. If a replica learns of a purge that it never promised, its disk is an old copy or it was down for
+   too long. It may hold deleted documents, so it is fenced.
+
+Rules for times
+---------------
 8. A record becomes obsolete only at a time that has certainly passed (``kvnode.clocks.guard``). A
    tombstone whose own purge time has not passed is not obsolete, whatever the purge mark is.
-9. The exception to rule 5 is a purge mark in the future, left by clocks that were ahead. It is
-   moved back to just after the newest purged delete. All replicas know that time, so they arrive at
-   the same mark, and a replica that missed the delete is still caught by rule 7.
+9. Clocks that were ahead may leave a purge mark in the future. Such a mark is moved back to just
+   after the newest purged delete. All replicas know that time, so they arrive at the same mark.
+   Rule 7 still detects a replica that missed the delete.
 10. A deleted document keeps its content until its recovery window or its TTL has passed, whichever
-    comes first. Without a window, the content is purged with the tombstone.
+    comes first. If no recovery window is set, the content is purged with the tombstone.
 """
 
 from enum import Enum, auto
@@ -130,11 +139,11 @@ class Lifecycle:
         self.max_agreed_purge_bucket = 0
 
     def admit(self, partition: int, lifetime: Lifetime, *, vouched: bool) -> Admission:
-        """Decide what to do with an incoming record of a document that is unknown here.
+        """Decide what to do with an incoming record of a document that this replica lacks.
 
         Args:
-            vouched: Whether the sender has compared the partition with this node, which rules out
-                that the document was purged (rule 2).
+            vouched: Whether the sender has compared the partition with this node. If so, the
+                document cannot have been deleted and purged (rule 2).
         """
         if lifetime.family is DELETED:
             is_in_purged_bucket = (
@@ -199,11 +208,13 @@ class Lifecycle:
         return min(ends, default=None)
 
     def estimate_erasure_time_ms(self, create: Create, tombstone: Tombstone) -> int:
-        """Estimate when a document was erased. Its erasure deadline counts from that time.
+        """Estimate when a document's content was erased, which its tombstone does not record.
 
-        The tombstone does not record the time. If the document's TTL or recovery window has ended,
-        the estimate is that end time, but no earlier than the delete. Otherwise a client must have
-        erased the document, so the result is the time of the delete.
+        The deadline for removing the content from the database files counts from this time.
+
+        If the document's TTL or recovery window has ended, the estimate is the later of that end
+        and the delete. Otherwise a client must have requested the erasure, so the estimate is the
+        time of the delete.
         """
         ends_ms = self.content_expiry_ms(Record(create, tombstone))
         if ends_ms is not None and ends_ms <= self._clock_guard.latest_possible_ms():
@@ -211,20 +222,23 @@ class Lifecycle:
         return tombstone.deleted_at_ms
 
     def vote_cutoff_ms(self, lifetime: Lifetime) -> int:
-        """Return the time that separates this document's idempotency votes from its successor's.
+        """Return the time after which votes on an idempotency key belong to a new document.
 
-        An idempotency key can be reused once its document is gone. Votes after the returned time
-        belong to the next document with that key. The result is at least the end of the document's
-        time bucket, because no replica removes the document earlier. It is also at least the
-        creation time plus the maximum clock skew, which matters for short TTLs.
+        Replicas vote on which request body wins a key. The key can be reused once its old document,
+        which ``lifetime`` describes, has been removed.
+
+        No replica removes the old document before its time bucket ends, so the result is normally
+        that end. For a very short TTL, it is the creation time plus the maximum clock skew, if that
+        is later.
         """
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
 
     def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:
-        """Return True if a document cannot have been deleted and purged since ``alive_ms``.
+        """Return True if no tombstone written since ``alive_ms`` can have been purged yet.
 
-        The document must be known to have been live at that time. A purge removes its tombstone.
+        A document that was live at ``alive_ms`` is then either still live, or still has its
+        tombstone.
         """
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
@@ -235,11 +249,11 @@ class Lifecycle:
         return bucket < self._purge_states[partition].purged_up_to
 
     def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
-        """Return the record to store after a tombstone was merged into the record ``alive``.
+        """Return the record to store when a tombstone arrives for the live record ``alive``.
 
-        Normally that is ``merged``. But the tombstone may arrive after the replicas have agreed to
-        purge its time bucket. It then gets a new purge time, or is ignored if it is older than the
-        document (rule 3).
+        ``merged`` is the merge of the two, and is normally the result. A tombstone is *late* if the
+        replicas have already agreed to purge its time bucket. A late tombstone is ignored if it is
+        older than the document. Otherwise it gets a new purge time (rule 3).
         """
         assert alive.create is not None
         assert merged.tombstone is not None

@@ -1,30 +1,33 @@
 """The outbox: a log of the writes that other regions have yet to receive.
 
-Each node has one log for all regions, and a *cursor* per region that marks how far that region has
-acknowledged it. ``kvnode.services.regions.shipping`` sends the entries, and
-``kvnode.services.regions.repair`` runs the anti-entropy repairs that make up for lost ones.
+Each node has one log for all regions. A *cursor* per region marks how far that region has
+acknowledged the log. ``kvnode.services.regions.shipping`` sends the entries. If entries are lost,
+``kvnode.services.regions.repair`` runs an anti-entropy repair instead.
 
-Rules
------
-1. A write's coordinator appends it, in the same batch as its own copy, and ships it to every other
-   region. Writes that come from another region, a hint, read repair or anti-entropy are not
-   appended, so there are no replication loops.
-2. An entry holds only a document id. The node reads its current copy when it sends the entry. A
-   coordinator that has no copy stores the whole record in the entry.
+Rules for entries
+-----------------
+1. The coordinator of a write appends an entry, in the same batch as its own copy of the document.
+   Writes that come from another region, a hint, read repair or anti-entropy are not appended, so
+   there are no replication loops.
+2. An entry normally holds only a document id, and the node reads its current copy when it sends the
+   entry. A coordinator that has no copy stores the whole record in the entry.
 3. A cursor advances only over contiguous entries that the region has acknowledged. Entries that all
    regions have acknowledged are deleted.
-4. An entry's timestamp comes from the wall clock. It is never earlier than the previous entry's
-   timestamp, or than a watermark (rule 6) that has been sent. A watermark is therefore stored
-   before it is sent. Only ``rewind`` moves these times back, after a clock was ahead.
-5. The log has a size limit, beyond which the oldest entries are dropped. In the same batch, a
-   repair of their partitions is scheduled with each region that lacks them. A node that has lost
-   its disk, and thus its log, schedules a repair of all partitions with every region.
+4. An entry's timestamp comes from the wall clock, but never goes backwards. It is also never
+   earlier than a watermark (rule 6) that has been sent, so a watermark is stored before it is sent.
+   Only ``rewind`` moves these times back, after a clock was ahead.
+
+Rules for regions that fall behind
+----------------------------------
+5. The log has a size limit, beyond which the oldest entries are dropped. In the same batch, the
+   node schedules a repair of their partitions with each region that lacks them. A node that has
+   lost its disk, and thus its log, schedules a repair of all partitions with every region.
 6. A region's *watermark* is the time up to which that region has received all of this node's
-   writes. That is the time of the oldest unacknowledged entry or the oldest pending repair, or else
-   the current time.
-7. No entries are kept for a region that is gone (``kvnode.replica.cluster_state``). When it
-   returns, all partitions are repaired, because it has missed those writes and may have lost
-   others.
+   writes. It is the time of the oldest write that is unacknowledged or awaits a repair. If there is
+   none, it is the current time.
+7. No entries are kept for a region that is declared gone (``kvnode.replica.cluster_state``). When
+   the region returns, all partitions are repaired, because it has missed writes and may have lost
+   data.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -191,7 +194,7 @@ class Outbox:
         return [_decode_entry(key, value) for key, value in found.pairs]
 
     def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
-        """Yield pages of the outbox entries that embed a whole record. A page may be empty."""
+        """Yield pages of the entries that contain a record, not just an id. A page may be empty."""
         after, last = self._last_deleted_sequence, self._last_sequence_with_record
         while after < last and (
             entries := self.read(after, _ENTRIES_PER_SCAN_PAGE * ENTRY_ROW.size)
@@ -429,7 +432,10 @@ class Outbox:
             self.abandon_log()
 
     def _first_entry_at_or_after(self, sequence: int) -> Salvage:
-        """Return the first durable entry at or after a sequence number."""
+        """Scan the disk for the first entry at or after a sequence number.
+
+        The result has at most one row, and lists any unreadable key ranges that were skipped.
+        """
         return self._engine.salvage(outbox_key(sequence), prefix_end_key(OUTBOX_PREFIX), 1)
 
     def _put_cursor(self, region: str) -> None:

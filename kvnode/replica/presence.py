@@ -1,24 +1,24 @@
 """Proves that a new document's id is not stored yet, without reading the disk.
 
-Every create looks up an absent key on every replica. That is LevelDB's most expensive read, because
-it searches every level. LevelDB also charges each miss to the first table searched, and compacts
-that table after 128 misses. With three nodes and W=1, these compactions took more than half of a
-create's CPU time, and even more in larger databases.
+Without this filter, every create would look up an absent key on every replica. That is LevelDB's
+most expensive read, because it searches every level. LevelDB also compacts a table after 128
+unsuccessful lookups that started in it. With three nodes and W=1, these compactions took more than
+half of a create's CPU time, and even more in larger databases.
 
 Rules
 -----
-1. A check can only prove that an id is absent. All other ids must be looked up.
+1. The filter can prove only that an id is absent. Every other id must be looked up on disk.
 2. A UUIDv7 id contains the time at which it was generated. The *floor* is the latest such time
-   among the records that existed at start-up. An id above the floor is absent unless it has been
-   stored since.
-3. The ids stored since start-up are kept in two generations. When the older one is dropped, the
-   floor rises to its latest id.
-4. An id of another version is derived from an idempotency key, and contains no time. Such ids are
-   added to a Bloom filter when they are stored. The filter is used only once it contains all ids
-   that existed at start-up.
+   among the records that existed at start-up. An id that is later than the floor is absent, unless
+   it has been stored since start-up.
+3. The UUIDv7 ids stored since start-up are kept in two sets (*generations*). When the newer set is
+   full, the older one is dropped, and the floor rises to the latest dropped id.
+4. An id that is derived from an idempotency key contains no time. Such ids are added to a Bloom
+   filter when they are stored. The Bloom filter is used only once it contains all such ids that
+   existed at start-up.
 5. The *horizon* is the latest plausible time of an id. A later id comes from a wrong clock or was
-   made up by a client, and also goes into the Bloom filter. If it raised the floor, every create
-   would need a lookup until that time.
+   made up by a client. It goes into the Bloom filter instead of raising the floor, because
+   otherwise every create would need a lookup until that time.
 6. The floor may still be beyond the horizon, for example after a restart. It is lowered to the
    horizon once all stored ids have been passed to ``add_stored`` again.
 
@@ -98,10 +98,10 @@ class _Presence:
         self._last_plausible_id = horizon_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
 
     def lower_floor(self) -> None:
-        """Stop requiring disk lookups for ids with future timestamps (rule 6).
+        """Reset ``floor_ms`` after a stored id with a future timestamp has raised it (rule 6).
 
-        First pass all stored ids to ``add_stored``. Do not call ``set_horizon`` between those calls
-        and this one.
+        New ids then no longer need a disk lookup. First pass all stored ids to ``add_stored``. Do
+        not call ``set_horizon`` between those calls and this one.
         """
         self._max_id_needing_lookup = min(self._max_id_needing_lookup, self._last_plausible_id)
 

@@ -1,11 +1,13 @@
 """Tracks the partitions in which this replica may not vote in takes (read-once requests).
 
-A take returns a document and deletes it. It relies on a majority of the replicas keeping its
-tombstone (``kvnode.coordinator.take``). A replica that lost its disk is rebuilt from the available
-replicas, which may have missed that tombstone. The rebuilt replica and its sources could then form
-a majority for a second take of the same document. A partition therefore goes on *probation* when it
-is fenced, or when a corrupt record is replaced. It serves reads and writes as usual, but has no
-vote in takes until ``kvnode.services.repair.probation`` ends the probation.
+A take returns a document and deletes it (``kvnode.coordinator.take``). A second take fails only
+because a majority of the replicas has the first take's tombstone. But a replica that lost its disk
+may be rebuilt from replicas that missed that tombstone. Together they could form a majority for a
+second take.
+
+A partition therefore goes on *probation* when it is taken out of service for a rebuild (fenced), or
+when a corrupt record is replaced. Probation does not affect reads and writes, but the replica has
+no vote in takes until ``kvnode.services.repair.probation`` ends it.
 """
 
 from kvnode.ports import Clock

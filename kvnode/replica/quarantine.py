@@ -1,9 +1,11 @@
-"""The quarantine for stale copies of documents that may have been purged.
+"""The quarantine: separate storage for copies of documents that may have been deleted.
 
-A quarantined copy is never served (``kvnode.replica.lifecycle``, rule 2). Its state is ASKED while
-``kvnode.services.removal.sweep`` consults the document's replicas. If any of them knows the
-document, the copy is merged after all. Otherwise it becomes an ORPHAN, which is evidence of a
-restored disk or of a bug. An orphan is kept, counted and listed until an operator decides.
+Once a document's tombstone is purged, merging a stale copy would resurrect the document
+(``kvnode.replica.lifecycle``, rule 2). Such a copy is quarantined instead, and is never served.
+``kvnode.services.removal.stale_copies`` then queries the document's replicas. If any of them has a
+record of the document, the copy is merged after all. Otherwise the copy becomes an *orphan*, which
+is evidence of a restored disk or of a bug. An orphan is kept, counted and listed until an operator
+decides what to do with it.
 """
 
 from enum import IntEnum

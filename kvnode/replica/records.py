@@ -1,16 +1,16 @@
 """Stores records, and keeps their counts, Merkle trees and expiry index consistent with them.
 
 ``kvnode.replica.replica`` decides how records change, and ``RecordStore`` applies the changes. The
-*expiry index* lists the EXPIRING and DELETED records of each time bucket.
+*expiry index* lists the records with a TTL or a tombstone, by the time bucket in which they are due
+for removal.
 
 Rules
 -----
 1. All derived data (counts, Merkle trees and the expiry index) is written in the same batch as the
    records, so a crash cannot separate them.
-2. The totals and the digests of leaves and buckets are written only once per batch, just before it
-   is committed.
-3. The stored Merkle trees are used only if the XOR of all digests equals the stored total.
-   Otherwise they are rebuilt from the records before the node serves.
+2. The counts and the Merkle digests are written only once per batch, just before it is committed.
+3. The XOR of all digests is stored as a checksum of the Merkle trees. If it does not match at
+   start-up, the trees are rebuilt from the records before the node serves.
 """
 
 import contextlib
@@ -84,13 +84,19 @@ class RecordStore:
     # One record ---------------------------------------------------------------------------
 
     def durable(self, document_id: bytes) -> bytes | None:
-        """Return a document's durable record. Raises CorruptRecord if it is unreadable."""
+        """Return a document's record as committed to disk, or None if there is none.
+
+        Raises CorruptRecord if the record is unreadable.
+        """
         if self._presence.surely_absent(document_id):
             return None
         return self._engine.get(record_key(document_id))
 
     def latest(self, document_id: bytes) -> bytes | None:
-        """Return a document's newest record, durable or not. Raises CorruptRecord."""
+        """Return a document's record, including uncommitted changes, or None if there is none.
+
+        Raises CorruptRecord if the record is unreadable.
+        """
         if self._presence.surely_absent(document_id):
             return None
         return self._engine.latest(record_key(document_id))
@@ -112,13 +118,13 @@ class RecordStore:
 
         Args:
             is_open: Returns whether a partition accepts writes.
-            created_after_ms: Creates up to this time may belong to purged documents.
-            first_bucket: Tombstones in earlier buckets may have been purged.
-            first_retained_bucket: Returns the first EXPIRING bucket that is not obsolete.
+            created_after_ms: Skip creates up to this time, whose documents may have been purged.
+            first_bucket: Skip tombstones in earlier time buckets, which may have been purged.
+            first_retained_bucket: Returns the first time bucket in which TTL records are kept.
             is_verified: Whether the records have already been verified.
 
         Returns:
-            The positions of all other records, which are left untouched.
+            The indexes in ``pairs`` of the records that were not merged.
         """
         if core is None:
             return range(len(pairs))
@@ -164,9 +170,9 @@ class RecordStore:
     def replace_corrupt(self, document_id: bytes, encoded: bytes) -> None:
         """Overwrite a corrupt record with an intact copy.
 
-        The expiry index shows which bucket the corrupt record was in. If the copy belongs in the
-        same bucket, it is most likely the same record, and the Merkle trees are still correct.
-        Otherwise the scrub corrects them later.
+        The corrupt record's digest is unknown, so it cannot be removed from the Merkle trees. If
+        the copy belongs in the same time bucket, it is most likely the same record, and the trees
+        are still correct. Otherwise the background scrub corrects them later.
         """
         self._changed_record_count += 1
         self._residue.mark_record(document_id)
@@ -231,9 +237,9 @@ class RecordStore:
     def remove_corrupt(self, document_id: bytes, bucket: Bucket | None) -> None:
         """Delete a corrupt record.
 
-        The record's digest is unknown, so it cannot be removed from the Merkle tree. If it is in a
-        leaf, the background scrub corrects that leaf. If it is in a time bucket, the caller must
-        correct the bucket's digest once the bucket is empty.
+        The record's digest is unknown, so it stays in the Merkle tree. For a record without a TTL
+        or tombstone, the background scrub corrects the tree. For any other record, the caller must
+        correct the digest of its time bucket once that bucket is empty.
 
         Args:
             bucket: The record's bucket according to the expiry index; None if it has none.
@@ -394,8 +400,8 @@ class RecordStore:
         """Rebuild the counts, Merkle trees and expiry index from the records.
 
         Yields after each change, so that the caller can wait for the disk to catch up. Nothing else
-        may change records meanwhile. The total is written last, so an interrupted rebuild is
-        detected and repeated.
+        may change records meanwhile. The checksum of the trees is written last, so an interrupted
+        rebuild is detected and repeated.
         """
         self.forest = HashForest(self.forest.partitions, self.forest.bucket_ms)
         self._leaf_log = LeafLog(self._engine)
@@ -422,12 +428,14 @@ class RecordStore:
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
-        """Tell the in-memory id filter which id timestamps are implausibly far in the future.
+        """Tell the id filter that timestamps after ``horizon_ms`` are implausible.
 
-        The filter saves disk lookups (``kvnode.replica.presence``). One stored id with a timestamp
-        after ``horizon_ms`` can defeat it for every create. In that case this method starts a new
-        scan of all ids, and returns True. The caller must then wait until all writes are durable
-        before it calls ``scan_next_id_page``.
+        The filter saves a disk lookup for each id that is newer than all stored ids
+        (``kvnode.replica.presence``). A single stored id with a future timestamp therefore defeats
+        it. In that case this method starts a rescan of all ids to fix the filter.
+
+        Returns whether a rescan was started. If so, the caller must wait until all writes are
+        durable, and then call ``scan_next_id_page``.
         """
         if self._is_rescanning_future_ids:
             return False

@@ -1,18 +1,24 @@
-"""``Replica`` is the only gateway to the engine, for every read and every change of a record.
+"""``Replica`` is the entry point for every read and every change of this node's records.
 
-Rules
------
+It merges incoming records into the storage engine, and decides whether a partition may serve reads.
+An *owner* of a partition is a node that the layout assigns as one of its replicas.
+
+Rules for writes
+----------------
 1. A stored record changes only by ``merge``, whether it comes from a client, a hint or a repair.
-2. Nothing is acknowledged before it is durable. The engine's barrier calls ``done``.
+2. Nothing is acknowledged before it is durable. The engine calls ``done`` after the commit.
 3. Related changes, such as a record and its hint, are made without an ``await`` between them, so
    they are committed in one batch.
+
+Rules for data that may be wrong
+--------------------------------
 4. A node reports a document as "absent" only if it owns the partition and the lookup succeeded. It
-   reports "unknown" if the record is corrupt or the partition is fenced (rule 6). So does a node
-   that does not own the partition and has no hint.
+   reports "unknown" if the record is corrupt or the partition is fenced (rule 6). A node that does
+   not own the partition reports "unknown" unless it has a hint for the document.
 5. A copy that may belong to a purged document is not merged. It is quarantined durably until the
    document's owners have been consulted (``kvnode.replica.lifecycle``).
-6. A *fenced* partition is out of service until it is rebuilt. It accepts only *vouched* records:
-   those from an owner that has compared the partition with this node.
+6. A *fenced* partition is out of service until it is rebuilt. It accepts only *vouched* records,
+   which come from an owner that has compared the partition with this node.
 7. A partition without a lease accepts writes but serves no reads. A *lease* is a peer's
    confirmation that this node's disk is current and that it has not missed a purge
    (``kvnode.services.membership.checkin``).
@@ -107,7 +113,10 @@ class _MergeBatch(msgspec.Struct):
     reply_bytes: int = 0
 
     def fit_in_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
-        """Return a stored record for the reply, or only its tombstone if the reply is full."""
+        """Return the stored record ``held`` if it still fits in the reply, and count its size.
+
+        Otherwise return only its tombstone, or an Overloaded error if it has none.
+        """
         if self.reply_bytes + len(held) <= RECORD_BYTES_MAX:
             self.reply_bytes += len(held)
             return held
@@ -220,12 +229,14 @@ class Replica:
         return FetchResult.FOUND, encoded
 
     def record_from_hints(self, partition: int, document_id: bytes) -> bytes | None:
-        """Return a document's record as merged from this node's hints, or None.
+        """Merge this node's hints for a document into one record. Returns None if there are none.
 
-        Returns None if the document may have been deleted and its tombstone purged. A pending hint
-        normally blocks that purge. But the other nodes purge anyway once this node has been
-        unresponsive for longer than the tombstone retention. The node cannot always detect such an
-        outage, so hints older than the retention are ignored. Raises CorruptRecord.
+        Hints are ignored if the document may have been deleted and its tombstone purged. That
+        includes all hints older than the tombstone retention. A pending hint normally blocks the
+        purge, but not if this node was unreachable for that long, and the node cannot always detect
+        such an outage.
+
+        Raises CorruptRecord.
         """
         held_after_ms = self.clock_guard.latest_possible_ms() - self.lifecycle.retention_ms
         hint = self.hints.merged_record(document_id, held_after_ms)
@@ -254,13 +265,16 @@ class Replica:
     ) -> MergeDiscrepancies:
         """Verify and merge (id, record) pairs, and call ``done`` once the result is durable.
 
-        ``done`` receives a mapping with an entry for each record that was not stored as sent. The
-        same mapping is also returned at once. A large batch takes several commits. Records that are
-        still waiting to be merged appear in the mapping as Overloaded.
+        ``done`` receives a dict of the records that were not stored as sent. It maps an index in
+        ``pairs`` to the record that is stored instead, or to an error.
+
+        The same dict is also returned immediately. A large batch takes several commits, and until a
+        record's turn comes, its entry is an Overloaded error.
 
         Args:
-            sender_purged: The sender's purge mark, if it has compared the partition with this node.
-            deferrable: See ``Engine.barrier``.
+            sender_purged: The time bucket up to which the sender has purged tombstones. Pass it
+                only if the sender has compared the partition with this node.
+            deferrable: Whether the commit may be delayed to batch it with others.
             checked: Skip verification, because this node has encoded or verified the records.
 
         Raises:
@@ -348,8 +362,8 @@ class Replica:
                 this node.
 
         Returns:
-            The stored record, or None if the sender does not need it. That is the case if it equals
-            the given record, or if the given record is a delete whose tombstone is now stored.
+            The stored record, for the reply to the sender. None if it equals ``encoded``, or if
+            ``encoded`` is a delete whose tombstone is now stored.
 
         Raises:
             NotOwner: This node does not own the document's partition.
@@ -465,10 +479,10 @@ class Replica:
             self._votes.delete_vote(document_id, self.lifecycle.vote_cutoff_ms(lifetime))
 
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
-        """Erase a document for an operator, even if its partition is fenced or has moved away.
+        """Erase a document for an operator, even if this node does not serve its partition.
 
-        Returns where the content or a hash of it was found: any of "record", "vote" and "conflict".
-        The caller must erase the copies in hints, the outbox and the quarantine
+        Returns the kinds of rows that held the content or a hash of it: any of "record", "vote" and
+        "conflict". The caller must erase the copies in hints, the outbox and the quarantine
         (``kvnode.replica.copies``). Raises UnsupportedFormat.
         """
         encoded = encode(document_id, Record(tombstone=tombstone))
@@ -537,15 +551,15 @@ class Replica:
     def remove_obsolete(
         self, document_id: bytes, bucket: Bucket, *, expiring: int, deleted: int
     ) -> bool:
-        """Delete a record that the expiry index lists in an obsolete bucket.
+        """Delete an expired or purged record that the expiry index lists in ``bucket``.
 
-        If the record has moved to a later bucket, is gone or comes from a later release, only its
-        index entry is deleted. A corrupt record is deleted, because its index entry shows that it
-        is obsolete, and no other node has an intact copy by now.
+        Only the index entry is deleted if the record is gone, has moved to a later bucket, or was
+        written by a later release. A corrupt record is deleted too: its index entry shows that it
+        is due, and no other node has an intact copy by now.
 
         Args:
-            expiring: The first EXPIRING bucket to keep.
-            deleted: The first DELETED bucket to keep.
+            expiring: The first time bucket to keep for records with a TTL.
+            deleted: The first time bucket to keep for tombstones.
 
         Returns:
             Whether a record was removed.
@@ -590,14 +604,18 @@ class Replica:
         return self.lifecycle.purge_state(partition_of(document_id, self._partitions)).purged_up_to
 
     def set_fenced(self, partition: int, fenced: bool) -> None:
-        """Fence or unfence a partition in the current batch."""
+        """Take a partition out of service (fence it), or return it to service.
+
+        The change joins the current write batch.
+        """
         state = self.lifecycle.purge_state(partition)
         self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
 
     def purge_progress(self) -> list[list[int]]:
-        """Return [partition, purged_up_to, newest_deleted_ms] for each partition that was purged.
+        """Return how far each partition's tombstones have been purged.
 
-        Purges that have only been agreed to, but not carried out, are omitted.
+        Each item is [partition, first unpurged time bucket, time of the newest purged delete].
+        Purges that have only been agreed to, but not carried out, do not count.
         """
         return [
             [partition, state.purged_up_to, state.newest_deleted_ms]
@@ -644,10 +662,10 @@ class Replica:
         return True
 
     def quarantine_if_maybe_purged(self, document_id: bytes) -> bool:
-        """Quarantine a record if its document may have been purged, and return whether it did.
+        """Quarantine a record if its document may have been deleted and the tombstone purged.
 
-        The record is read again, because another owner may have sent its tombstone since the caller
-        found it.
+        Returns whether the record was quarantined. The record is read again, because another
+        replica may have sent a tombstone since the caller read it.
 
         Raises:
             CorruptRecord: The stored record is corrupt, and nothing was changed.

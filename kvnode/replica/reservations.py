@@ -1,7 +1,8 @@
 """The replica's side of a take, which reads a document and deletes it for exactly one caller.
 
 The coordinator (``kvnode.coordinator.take``) reserves the document with RESERVE. It then stores a
-tombstone with CONSUME, or gives up with RELEASE.
+tombstone with CONSUME, or gives up with RELEASE. Each replica's response to CONSUME says whether it
+*votes* for the take. A take needs the votes of a majority of the replicas.
 
 Rules
 -----
@@ -10,13 +11,13 @@ Rules
    durable. Every later RESERVE then finds the tombstone, so a replica votes for at most one take of
    a document. It does not matter which message brought the tombstone: read repair may be faster
    than CONSUME.
-3. Reservations are kept in memory and expire with their request. Losing one can cost a vote, but
-   can never produce a second one.
-4. A replica reserves or votes only if its partition is not fenced, has a lease, and is not on
-   probation (``kvnode.replica.probation``).
-5. A replica rejects a reservation if the coordinator's layout is older than its own. This is needed
-   because a layout change waits only for requests from its own region, and the coordinator may be
-   in another region. Each phase of a change outlasts the reservations of the previous phase.
+3. Reservations are kept in memory and expire with their request. If a reservation is lost, a take
+   may miss this replica's vote, but the replica never votes twice.
+4. A replica reserves or votes only if it may serve reads from the partition (``Replica.serves``),
+   and the partition is not on probation after a data loss (``kvnode.replica.probation``).
+5. A replica rejects a reservation if the coordinator's layout is older than its own. A layout
+   change waits only for requests from its own region, but the coordinator may be in another region.
+   Each phase of a layout change lasts until the previous phase's reservations have expired.
 
 Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
 """
@@ -123,8 +124,8 @@ class Reservations:
     def _is_deleted(self, document_id: bytes) -> bool:
         """Return whether the document has a durable tombstone.
 
-        A merge does not guarantee that, because it may ignore a tombstone whose timestamp is too
-        early.
+        Merging a tombstone does not guarantee that, because the replica may ignore a tombstone that
+        is older than the document.
         """
         try:
             held = self._replica.get(document_id)

@@ -1,22 +1,25 @@
 """``Residue`` tracks the key ranges whose deleted content may still be in the database's files.
 
 LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
-rewritten. ``kvnode.services.removal.erasure`` compacts the marked ranges before the erasure
-deadline.
+rewritten. So each deletion *marks* its key range, and ``kvnode.services.removal.erasure`` rewrites
+the marked ranges before the erasure deadline.
+
+A key range is called a *slot*. Each partition's records form 16 slots. Each other kind of row, such
+as hints, forms one slot.
 
 Rules
 -----
-1. A *slot* is a key range: a sixteenth of a partition's records, or all rows of another kind. Code
-   that deletes (*drops*) content, a checksum or a fingerprint marks the slot in the same batch, so
-   a crash cannot lose the mark.
-2. A mark holds the time of the slot's oldest drop, from which the deadline counts. If this node
-   learns of a drop late, the mark is backdated, but by at most half the deadline. That is enough to
+1. Code that deletes content or a hash of content marks the slot in the same batch, so a crash
+   cannot lose the mark.
+2. A mark holds the time of the slot's oldest deletion, from which the deadline counts. If this node
+   learns of a deletion late, the mark is backdated by at most half the deadline. That is enough to
    make the rewrite due immediately.
-3. Dropping a record also marks the Merkle trees. An old digest may cover just one record, whose
+3. Deleting a record also marks the Merkle trees. An old digest may cover just one record, whose
    content could then be guessed from it.
-4. A mark is removed only by a rewrite that started after the slot's last drop.
-5. Earlier releases set no marks. To detect them, this module stores the node's start count
-   (incarnation) at each start. If the previous run's count is missing, every slot is marked.
+4. A mark is removed only by a rewrite that started after the slot's last deletion.
+5. Earlier releases set no marks, so every slot is marked if the node last ran such a release. To
+   detect that, this module stores the node's start count at each start, and checks that the
+   previous run did so too.
 """
 
 from collections.abc import Iterable

@@ -1,22 +1,25 @@
 """Recovers data from databases that were wrongly replaced as corrupt after a power cut.
 
 Version 0.1.0 mistook a torn write for corruption, so its nodes moved their database to a
-``damaged-*`` directory (*set it aside*) and continued with an empty one. If all replicas of a
-document did so, the document exists only in those directories.
+``damaged-*`` directory and continued with an empty one. If all replicas of a document did so, the
+document exists only in those directories.
 
 Rules
 -----
 1. The old database's content is merged into the live one, just as a replica merges records from
    peers. The process can therefore be interrupted at any time and repeated.
-2. No set-aside file is modified. LevelDB opens a copy, in which the tables are hard links.
+2. The old database's files are not modified. LevelDB opens a copy, in which the tables are hard
+   links.
 3. Other nodes may have purged tombstones in the meantime. A document that exists only in the old
    database may then have been deleted, so it is quarantined until its replicas have been consulted.
    A tombstone in the old database is kept even if its bucket is purged, because no other node may
    know of it.
-4. The new database was fenced because it was empty. After the merge, its partitions are unfenced. A
-   partition stays fenced if it was fenced in the old database, if other nodes have purged since, if
-   the layout or the region's state has changed, or if the node no longer owns it
-   (``kvnode.services.layout.transfer``, rule 5).
+4. The new database's partitions were fenced (taken out of service) because it was empty. After the
+   merge, a partition returns to service unless one of these applies:
+   - It was fenced in the old database.
+   - Other nodes have purged its tombstones since the database was replaced.
+   - The layout or the region's state has changed.
+   - The node no longer owns it (``kvnode.services.layout.transfer``, rule 5).
 5. Other regions may lack the recovered writes, so a full repair is scheduled with each.
 """
 

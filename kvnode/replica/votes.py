@@ -1,18 +1,18 @@
 """Stores this replica's votes on which request body wins an idempotency key.
 
-See ``kvnode.coordinator.idempotency`` for the election.
+Two creates may use the same key with different bodies. The replicas then elect one body, and each
+replica has one vote (``kvnode.coordinator.idempotency``).
 
 Rules
 -----
 1. A replica votes for the first body that it sees, and does not change its vote while the key's
    document may exist. Otherwise two bodies could both be elected.
 2. A vote is dropped when its document is removed, so that the key can be reused.
-3. A key may be reused while its old, obsolete record is still arriving or being removed. Dropping
-   the vote at that point could disturb the new election, so a vote is kept if the new election may
-   have counted it. An election counts a vote only if the replica has no record for the key. A
-   second row stores the time at which the vote was last counted. A vote without that row, such as
-   one from an older release, belongs to the obsolete document.
-4. A vote is a fingerprint of the content, so it is dropped as soon as its document is erased. From
+3. A key may be reused while its old record is still being removed. Removing the old record must not
+   drop a vote that the new election has counted. A second row therefore stores when the vote was
+   last counted, which happens only while the replica has no record for the key. A vote without that
+   row, such as one from an older release, belongs to the old record.
+4. A vote contains a hash of the content, so it is dropped as soon as its document is erased. From
    then on, the tombstone decides every election.
 5. The votes of a partition that has moved away are dropped, because deletes no longer reach them.
    If the partition returns, this node starts without votes, like any new replica.

@@ -1,13 +1,14 @@
 """Tracks how far each other region's writes have been replicated to this region.
 
 Each node of another region reports the time up to which its writes have arrived here
-(``kvnode.replica.outbox``, rule 6). A region's watermark is the minimum of these times. *If the
-region coordinated a write before its watermark, that write is on a majority of the replicas here.*
-An unresponsive node holds the watermark back, as does one that has not reported since this node
-started. Watermarks are not stored on disk, because nodes soon report them again.
+(``kvnode.replica.outbox``, rule 6). A region's *watermark* is the minimum of these times. Every
+write that the region coordinated before its watermark is on a majority of the replicas here.
 
-In a large cluster, a region's nodes also compute a combined watermark
-(``kvnode.services.regions.watermark_tree``). The later of the two is used.
+The watermark does not advance while one of the region's nodes is unresponsive, or has not reported
+since this node started. Watermarks are not stored on disk, because nodes soon report them again.
+
+In a large cluster, the other region also computes that minimum itself and reports it
+(``kvnode.services.regions.watermark_tree``). This node uses the later of the two values.
 """
 
 from collections.abc import Sequence

@@ -52,7 +52,10 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
-    """Return the listen address. Raises ConfigError for a non-loopback address without TLS."""
+    """Return the address to listen on.
+
+    Raises ConfigError if it is not a loopback address and TLS is off.
+    """
     host = str(arguments.host or credentials.listen_host or "127.0.0.1")
     if not (credentials.certificates or credentials.settings.insecure or is_loopback(host)):
         msg = (

@@ -44,8 +44,12 @@ def quorums_of(
 ) -> Quorums:
     """Convert a request's consistency parameters to quorum sizes. Raises InvalidConsistency.
 
-    The cluster's default applies to each parameter that is None. ``consistency`` overrides both
-    ``r`` and ``w``.
+    The cluster's default applies to each parameter that is None.
+
+    Args:
+        consistency: The level for both reads and writes. It overrides ``r`` and ``w``.
+        r, w: The read quorum and the write quorum.
+        sloppy: Whether to allow a sloppy quorum.
     """
     if consistency is not None:
         r = w = QUORUM_OF_LEVEL[consistency]

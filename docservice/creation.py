@@ -43,9 +43,10 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_short_text(new: NewDocument) -> bool:
-    """Whether a document is text of at most 2 KiB, with no attributes and ``exclusive`` unset.
+    """Return whether a document fits version 1 of the record format.
 
-    Such a document fits version 1 of the record format. The native core builds only that version.
+    The content must be a ``str`` of at most 2 KiB. The document must have no attributes, and must
+    not be ``exclusive``. The native core builds only version 1 records.
     """
     content = new.content
     return (
@@ -57,9 +58,10 @@ def is_short_text(new: NewDocument) -> bool:
 
 
 def with_canonical_content(new: NewDocument) -> NewDocument:
-    """Return the document with ``str`` content if it fits record version 1, else with ``bytes``.
+    """Convert a document's content to the type that selects its record format.
 
-    Later steps choose the record version by the type of the content.
+    The content becomes ``str`` if the document fits version 1 of the format, and ``bytes`` if it
+    needs version 2. Later steps check only this type.
     """
     content = bytes_of(new.content)
     if (
@@ -109,9 +111,11 @@ def new_documents(
     """Build the ids and the encoded records of new documents.
 
     Args:
-        random: Random bytes, UUID7_RANDOM_BYTES for each document that needs them. A document
-            without a key uses them for its id, and an exclusive create uses them as its nonce.
-        partition: The partition in which the ids of documents without a key are generated.
+        random: UUID7_RANDOM_BYTES random bytes per document. A document without an idempotency key
+            uses them for its id. A create-only (``exclusive``) write uses them as a nonce, to
+            distinguish its own record from an identical one.
+        partition: A document without an idempotency key gets an id in this partition.
+        partitions: The number of partitions in the cluster.
         mask: The tenant's id mask. A stored id is the client-visible id XOR this mask.
     """
     flat: list[bytes] = []
@@ -158,7 +162,8 @@ def _is_utf8(content: bytes) -> bool:
 def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
     """Return a hash of a document's checksum, TTL and attributes.
 
-    A repeated idempotency key is a retry if this hash is the same, and a conflict otherwise.
+    If two creates have the same idempotency key, equal hashes mean that the second is a retry.
+    Different hashes mean a conflict.
     """
     return hashlib.blake2b(
         checksum + ttl_s.to_bytes(8, "big") + attributes, digest_size=FINGERPRINT_BYTES

@@ -4,27 +4,32 @@ A *take* reads a document and erases it in one step. A *keyed* create has an ide
 *replay* is a keyed create that repeats an earlier one. A *session* records whether each document
 was live or deleted when the client last saw it (``docservice.session``).
 
-Rules
------
+Rules for ids and creates
+-------------------------
 1. The service is stateless, so every instance returns the same result. Each tenant has its own
-   service object, which accepts and returns that tenant's ids (``docservice.tenants``).
+   service object, which uses the ids that the tenant's clients see (``docservice.tenants``).
 2. The service generates each document's id. Without an idempotency key, the id consists of the time
-   and random bits. It is placed in a partition that this process stores, which saves a network hop.
-   With a key, the id is derived from the key, so that a retry on any node in any region finds the
-   same record.
-3. A document's status is computed when its record is read. A document therefore expires everywhere
-   at the same instant, whether or not its record has been removed yet.
+   and random bits. The service picks an id in a partition that this process stores, which saves a
+   network hop. With a key, the id is derived from the key, so that a retry on any node in any
+   region finds the same record.
+3. Whether a document has expired is computed each time its record is read. A document therefore
+   expires everywhere at the same instant, even if its record has not been removed yet.
 4. A keyed create returns the stored record, which may come from an earlier request.
+
+Rules for deletes and sessions
+------------------------------
 5. A delete writes a tombstone without reading first, even for an unknown id, because the create may
    still be in flight. Only an id with a timestamp in the future is looked up first.
-6. A client with a session never gets an older state than it has already received. If its session
-   lists the document as deleted, no replica is read. If it lists the document as live, additional
-   replicas are read only if the first ones lack it.
-7. A conditional delete reads first. A delete is irreversible, so that read needs a majority of the
-   replicas at any consistency level. A single replica may lack the document, or its content may be
-   about to be replaced by a concurrent create with the same key. If the document is already deleted
-   but its content matches the condition, the delete succeeds again. A client can therefore retry
-   after a lost response.
+6. A client with a session never gets an older state than it has already received. If the session
+   lists the document as deleted, the service responds without reading a replica. If the session
+   lists the document as live and the first replicas lack it, more replicas are read.
+7. A conditional delete first reads from a majority of the replicas, at any consistency level,
+   because a delete is irreversible. One replica is not enough: it may lack the document, or hold a
+   version that loses to a concurrent create with the same key. Repeating a successful conditional
+   delete succeeds too, so a client can retry after a lost response.
+
+Rules for logging and takes
+---------------------------
 8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
 9. A take returns a document to at most one caller, and erases it. It ignores the request's
    consistency level, because only a majority of the replicas can choose that caller.
@@ -177,7 +182,7 @@ class Created(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):
-    """A live document, and the result of the read that found it."""
+    """The result of a successful read: the document (``create``) and the store's response."""
 
     create: Create
     fetched: Fetched
@@ -279,13 +284,13 @@ class DocumentService:
         get_log_fields: GetLogFields,
         done: Done[Created | StoreError],
     ) -> None:
-        """Create a document, and pass the result to ``done``. The store may batch it with others.
+        """Create a document, and pass the result or the error to the callback ``done``.
 
-        ContentTooLarge, KeyReused and KeyDeleted mean that nothing was written, and WriteTimeout
-        that the outcome is unknown. Other store errors are passed to ``done`` too.
+        The store may batch the write with others. After ContentTooLarge, KeyReused or KeyDeleted,
+        nothing was written. After WriteTimeout, the document may or may not be stored.
 
         Args:
-            session: The client's session, to which the result is added.
+            session: The client's session, in which the new document is recorded.
         """
         stored_id = None
         if new.key is not None:
@@ -317,8 +322,8 @@ class DocumentService:
         """Create several documents for one client, and return a result or an error for each.
 
         Args:
-            wanted: At most BATCH_RECORDS_MAX documents, either all with distinct keys or all
-                without.
+            wanted: At most BATCH_RECORDS_MAX documents. Either each has a different idempotency
+                key, or none has a key.
         """
         if wanted and wanted[0].key is not None:
             options = _with_keyed_flag(options)
@@ -341,8 +346,8 @@ class DocumentService:
     ) -> Sequence[Created | StoreError]:
         """Create a batch of documents that need version 2 of the record format.
 
-        The two record versions must not share a batch. The store groups writes by the function that
-        performs them, so this wrapper around ``_create_batch`` keeps them apart.
+        This method only calls ``_create_batch``. It exists because the store keeps a separate batch
+        for each write function, and version 1 and version 2 records must not share a batch.
         """
         return await self._create_batch(creations, options, deadline_s)
 
@@ -374,9 +379,10 @@ class DocumentService:
         return results
 
     def _early_rejection(self, new: NewDocument, session: Session) -> StoreError | None:
-        """Return the error for a create that can be rejected without the store, or None.
+        """Return an error if a create can be rejected without contacting the store, or else None.
 
-        The content may be too large, or the session may list the key's document as deleted.
+        There are two such cases. The content is too large, or the client's session shows that the
+        document with this idempotency key was deleted.
         """
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
@@ -451,11 +457,11 @@ class DocumentService:
     def read_local(
         self, document_id: DocumentId, options: ReadOptions, session: Session
     ) -> Found | None:
-        """Read a document from this node's database with the native core, or return None.
+        """Try to read a document from this node's own database, using the native core.
 
-        This fast path applies to a live document if the quorum is 1 and this node is a replica. If
-        it returns None, nothing has changed, and the caller falls back to ``read``. A traced
-        request always falls back, so that it gets its spans.
+        This fast path works only if the document is live, the read quorum is 1, and this node is a
+        replica. Otherwise the method returns None without side effects, and the caller must call
+        ``read``. It also returns None for a traced request, because only ``read`` records spans.
         """
         local_replica = self._local_replica
         if (
@@ -529,13 +535,13 @@ class DocumentService:
     ) -> Stored:
         """Delete a document by writing a tombstone, even if the document does not exist.
 
-        If ``condition`` is set, the document is read first and is deleted only if ``condition``
-        returns True. The function receives None if there is no document.
-
         Raises ConditionFailed or another StoreError. After WriteTimeout, the outcome is unknown.
 
         Args:
-            erase: Drop the content immediately, even if the document is already deleted.
+            condition: If given, the document is read first, and is deleted only if this predicate
+                returns True. The predicate receives None if there is no document.
+            erase: Drop the content immediately, so that it cannot be recovered. This also works if
+                the document is already deleted.
         """
         if condition is not None:
             await self._check_condition(condition, document_id, quorums.read, deadline_s, session)
@@ -594,12 +600,14 @@ class DocumentService:
     async def _is_unused_future_id(
         self, document_id: DocumentId, now_ms: int, deadline_s: float
     ) -> bool:
-        """Whether an id has a timestamp in the future and no replica has a record for it.
+        """Return whether an id has a future timestamp and no replica has a record for it.
 
-        Deleting such an id writes no tombstone, because that tombstone would slow down creates
-        after each restart (``kvnode.replica.presence``). The replicas are checked because a node
-        with a wrong clock may have given the id to a real document. Raises StoreError if no record
-        is found and a replica is unreachable.
+        The caller writes no tombstone for such an id. After each restart, a stored future id would
+        force creates to look up their ids on disk for a while (``kvnode.replica.presence``). The
+        timestamp alone is not enough, because a node with a wrong clock may have given the id to a
+        real document.
+
+        Raises StoreError if no record is found and a replica is unreachable.
         """
         if creation_time_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
@@ -661,7 +669,10 @@ class DocumentService:
         return deleted_entry(record, region=self.region_tag, now_ms=now_ms, clock_skew_ms=skew_ms)
 
     def _deleted_message(self, document_id: DocumentId, until_ms: int) -> str:
-        """Return the message for a deleted document, including when its key can be reused."""
+        """Return the error message for a request for a deleted document.
+
+        If the document has an idempotency key, the message says when the key can be reused.
+        """
         if document_id[6] >> 4 != _KEYED_UUID_VERSION:
             return "it was deleted, or has expired"
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())

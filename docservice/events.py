@@ -36,9 +36,9 @@ class DocumentEvents:
         )
 
     def skip_if_rate_limited(self, count: int) -> bool:
-        """Return True if the log rate limit is reached, so that these creates are not logged.
+        """Return whether the log rate limit prevents logging a batch of ``count`` creates.
 
-        In that case ``count`` is added to the field ``unlogged`` of the next log line.
+        If so, the next log line includes them in its field ``unlogged``.
         """
         return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 

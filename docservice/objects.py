@@ -22,9 +22,9 @@ from kvnode.work import start
 
 
 class Unchanged(msgspec.Struct, frozen=True, gc=False):
-    """The result of a put whose key already held the same content.
+    """The result of a put that changed nothing, because the key already had the same content.
 
-    A write quorum of the replicas has the document.
+    The existing document is known to be stored on a write quorum of the replicas.
     """
 
     document_id: DocumentId
@@ -32,10 +32,11 @@ class Unchanged(msgspec.Struct, frozen=True, gc=False):
 
 
 def with_majority_writes(quorums: Quorums, copies: int) -> Quorums:
-    """Raise the write quorum to at least a majority, so that only one of two racing puts wins.
+    """Return ``quorums`` with the write quorum raised to at least a majority of the replicas.
 
-    Clients in the same region then also read their own writes without a session token. A read
-    reports "not found" only if a majority of the replicas lack the document.
+    Then only one of two racing puts can win. Clients in the same region also read their own writes
+    without a session token, because a read reports "not found" only if a majority of the replicas
+    lack the document.
     """
     quorum = max(quorums.write.quorum, copies // 2 + 1)
     return Quorums(quorums.read, msgspec.structs.replace(quorums.write, quorum=quorum))

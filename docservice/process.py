@@ -53,7 +53,7 @@ class Process:
     Args:
         settings: The settings from the cluster file. Some limits are lowered to fit the machine.
         certificates: The process's TLS certificates, or None if TLS is off.
-        tables: Whether the process has a database, whose table files need descriptors too.
+        tables: Whether to reserve file descriptors for LevelDB's table files.
 
     Raises:
         CannotStart: The open file limit leaves no descriptors for clients.
@@ -117,13 +117,16 @@ class Process:
         """Serve the document and admin APIs inside a ``with`` block, then shut down gracefully.
 
         Args:
-            ports: The document API port and the operations port. The Redis port is derived from
-                the first.
+            ports: The port of the document API, and the port of the admin API. The Redis port is
+                derived from the first.
             home: The directory of the cluster file, against which relative paths are resolved.
-            drain, stop: See ``Signals.begin_serving``.
-            pages: Returns a function that adds the console's routes, if the process has a console.
+            drain: Called after SIGTERM, when the process starts to drain.
+            stop: Called when draining ends. It must shut the process down.
+            pages: Builds the function that adds the web console's routes. None if there is no
+                console.
             directory: The data directory of the process, if it has one.
-            counts, local_replica: See ``DocumentService``.
+            counts: The metrics for the calls to the store.
+            local_replica: This process's database, for the fast path of local reads.
         """
         settings, tracer, certificates = self.settings, traces.tracer, self.certificates
         async with (

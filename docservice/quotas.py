@@ -41,7 +41,8 @@ class QuotaExceeded(StoreError):
 class Usage(msgspec.Struct):
     """Counts of a tenant's requests, bytes and rejections since the process started.
 
-    Tenants beyond the first TENANT_LABELS_MAX share one instance.
+    To limit the number of metric labels, only the first TENANT_LABELS_MAX tenants get their own
+    counts. All later tenants are counted together.
     """
 
     request_count: int = 0
@@ -60,7 +61,10 @@ class _TokenBucket:
         self._last_refill_s = now_s
 
     def wait_s(self, now_s: float) -> float:
-        """Refill the bucket, and return the seconds until it has a token (<= 0 if it has one)."""
+        """Refill the bucket, and return the seconds to wait until a token is available.
+
+        The result is zero or negative if a token is available now.
+        """
         if not self._rate_per_s:
             return -math.inf
         self.available = min(
@@ -102,7 +106,11 @@ class QuotaAccount:
         self._request_bucket.available -= 1
 
     def charge(self, size: int, requests: int = 0) -> None:
-        """Count ``size`` bytes and ``requests`` extra requests against the tenant's quota."""
+        """Deduct ``size`` bytes from the tenant's quota.
+
+        ``requests`` is the number of requests to deduct in addition to the one that ``admit``
+        counted. A bulk request uses it for its operations.
+        """
         usage = self._usage
         usage.byte_count += size
         self._byte_bucket.available -= size

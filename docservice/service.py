@@ -103,13 +103,14 @@ class Service:
             authenticator.verifier.key_change_callbacks.append(self._evict_callers)
 
     def admit(self, token: str, scope: Scope | None, address: Callable[[], str]) -> Caller:
-        """Authenticate a request, check its scope and charge it to its tenant's quota.
+        """Authenticate a request, check its permissions and count it against the tenant's quota.
 
         Raises Unauthorized, TooManyTokens, ScopeMissing, QuotaExceeded or Unavailable.
 
         Args:
-            token: Empty if the client has sent none.
-            scope: None if the adapter calls ``require`` later, for each operation.
+            token: The bearer token, or an empty string if the client has sent none.
+            scope: The permission that the request needs. If it is None, the protocol adapter must
+                check each operation later with ``require``.
             address: Returns the client's address. It is called only for a token that is not cached.
         """
         if self.anonymous_caller is not None:

@@ -12,17 +12,18 @@ Rules
    arrive.
 2. Once a client has seen a document, later reads return that document or "deleted". Once it has
    seen the deletion, no read returns the document again.
-3. Once a deleted document is purged, however, its idempotency key may create a new one. A document
-   counts as new if it was created after the entry's ``until_ms``, and then it replaces the deleted
-   one in the token. ``until_ms`` allows for clock skew: a document's creation time can appear to be
-   up to ``clock_skew_ms`` later than its deletion.
+3. After a deleted document is purged, its idempotency key may create a new document with the same
+   id. The entry for a deletion therefore has a cutoff time, ``until_ms``. A document that was
+   created after the cutoff is new: reads return it, and it replaces the deletion in the token. The
+   cutoff is at least ``clock_skew_ms`` after the delete, because clock skew can make the old
+   document appear to have been created after it was deleted.
 4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
    ids under which a tenant's documents are stored.
 5. A client may use one session for several tenants, because their document ids differ.
 
 A token is the base64 encoding of MAGIC, one fixed-size row per entry (newest first), and an HMAC
-tag. The size of each part is a multiple of three, so there is no padding, and a row is found
-without decoding the others.
+tag. The total size is always a multiple of three, so the base64 text needs no padding. A row can be
+found without unpacking the others.
 
 Source: Terry et al., "Session guarantees for weakly consistent replicated data", PDIS 1994; the tag
 is HMAC-SHA256 (RFC 2104), truncated.
@@ -75,7 +76,10 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def seen_create(self) -> SeenCreate | None:
-        """The identity of the document version that the client saw; None if it saw a deletion."""
+        """Identifies the version of the document that the client has read or written.
+
+        It is None if the client saw the document as deleted.
+        """
         if self.deleted:
             return None
         return SeenCreate(self.created_at_ms, self.checksum_prefix, self.region)
@@ -86,9 +90,9 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return seen_create is not None and not seen_create.is_satisfied_by(record)
 
     def must_hide(self, create: Create) -> bool:
-        """Whether the client has seen this document deleted, and so must not receive it again.
+        """Return whether a read must hide ``create``, because the client has seen it deleted.
 
-        This is false for a newer document that reuses the same idempotency key.
+        A newer document that reuses the same idempotency key is not hidden.
         """
         return self.deleted and create.created_at_ms <= self.until_ms
 
@@ -142,8 +146,9 @@ def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
 class Session(msgspec.Struct, gc=False, eq=False):
     """The document states that a client has observed, for read-your-writes consistency.
 
-    They come from the client's session token, and from the results of the current request. Adding
-    entries never evicts the token's entries during the request.
+    Each entry records whether one document was live or deleted. Entries come from the client's
+    session token, and from the results of the current request. All entries from the token stay in
+    effect until the request ends, however many are added.
     """
 
     #: The encoded entries from the client's token, newest first.

@@ -221,7 +221,11 @@ def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MA
 async def _serve_until_stopped(
     secure: bool, documents: DocumentSettings, started: Future[tuple[Url, Callable[[], object]]]
 ) -> None:
-    """Run the server. ``started`` gets its URL and a function that stops it from any thread."""
+    """Run the test server until it is stopped.
+
+    Once the server is listening, the future ``started`` is set to its URL and a stop function. That
+    function may be called from any thread.
+    """
     stopped = asyncio.Event()
     stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)
     try:

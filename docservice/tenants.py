@@ -1,9 +1,11 @@
 """``TenantStore`` connects one tenant's document service to the shared store.
 
-To keep tenants apart, a document is stored under its client-visible id XOR a secret per-tenant mask
-(``kvnode.topology.ids``, rule 4). ``TenantStore`` applies that mask. Creates are the exception,
-because their ids arrive already masked. It also records the duration and outcome of each call in
-the metrics. For a traced request, it records a span for each document.
+To keep tenants apart, each tenant has a secret bit mask. A document is stored under its
+client-visible id XOR that mask (``kvnode.topology.ids``, rule 4). ``TenantStore`` applies the mask
+for reads, deletes and takes. The ids of creates arrive already masked.
+
+``TenantStore`` also records the duration and outcome of each call in the metrics. For a traced
+request, it records a span for each document.
 """
 
 from collections.abc import Awaitable, Coroutine, Sequence

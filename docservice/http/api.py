@@ -81,9 +81,10 @@ CallerOrError = Caller | Exception | None
 
 
 class FastPathMiss(msgspec.Struct):
-    """The read options and deadline of a GET that the local fast path could not serve.
+    """The parsed options and the deadline of a GET that must fall back to a normal read.
 
-    They are passed on to the normal read path, so that it need not parse the request again.
+    ``LocalReads`` creates this object if it cannot serve the GET from this node's database. The
+    normal read then need not parse the request again.
     """
 
     options: ReadOptions
@@ -125,7 +126,13 @@ class DocumentApi:
         caller: CallerOrError,
         attempt: FastPathMiss | None = None,
     ) -> Reply | None:
-        """Serve any request. Returns None if the client has disconnected."""
+        """Serve a request for any route. Returns None if the client has disconnected.
+
+        Args:
+            caller: The authenticated client, or the authentication error to respond with. It is
+                None if the request needs no token.
+            attempt: The parsed read options and deadline, if the fast path was tried first.
+        """
         request, replies = exchange.request, self.replies
         method, headers, session, cors = request.method, request.headers, None, replies.cors
         if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
@@ -228,7 +235,7 @@ class DocumentApi:
     async def _take(
         self, request: Request, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
-        """Serve a take, which returns a document and erases it.
+        """Serve a *take* request, which returns a document and erases it in one step.
 
         Erasing can't be undone, so the whole request is validated first.
         """

@@ -6,12 +6,12 @@ Rules
 -----
 1. msgspec decodes directly into the type, so a valid body is read only once. It rejects invalid
    UTF-8, a byte order mark, lone surrogates, NaN, trailing bytes and endless nesting.
-2. If an object has the same key twice, msgspec keeps the last value. Repeated keys are found by
-   counting quotation marks: a body with known fields has a known number of strings, and a repeated
-   key adds at least one more.
-3. Only a rejected body is parsed a second time, to distinguish malformed JSON (400) from a wrong
-   type (422). JSON that is nested too deeply counts as malformed. Each Python version has a
-   different recursion limit, so DEPTH_MAX is below all of them.
+2. A body with a duplicate field is rejected. msgspec would silently keep the last value, so this
+   module detects duplicates by counting the JSON strings in the body. The decoded fields determine
+   how many strings there should be, and a duplicate field adds at least one more.
+3. A rejected body is parsed a second time, to distinguish malformed JSON (400) from a wrong type
+   (422). JSON that is nested deeper than DEPTH_MAX counts as malformed. DEPTH_MAX is below the
+   recursion limit of every Python version, so all versions give the same response.
 4. A bulk request is parsed completely before any operation starts. Malformed JSON anywhere rejects
    the entire request. If an element is valid JSON but not a valid operation, only that operation
    fails, so each element is decoded separately.
@@ -147,7 +147,10 @@ class BulkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A bulk request with undecoded operations, so that an invalid one does not fail the rest."""
+    """A bulk request whose operations are still raw JSON.
+
+    Each operation is decoded separately, so that an invalid operation does not fail the others.
+    """
 
     operations: list[msgspec.Raw]
 
@@ -269,7 +272,10 @@ class BodyWriter:
 
 
 def create_body_bytes_max(content_bytes_max: int) -> int:
-    """Return the size limit of a create's JSON body, allowing for an escape of every byte."""
+    """Return the size limit of the JSON body of a create request.
+
+    The limit is large enough even if every byte of the content is written as a JSON escape.
+    """
     return SMALL_CREATE_BODY_BYTES_MAX + _JSON_ESCAPE_BYTES * (
         content_bytes_max - V1_CONTENT_BYTES_MAX
     )
@@ -336,9 +342,10 @@ class BodyReader:
         return request
 
     def bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
-        """Decode the operations of a bulk request. An invalid one is replaced by its error.
+        """Decode the body of a bulk request, and return its operations.
 
-        Raises RequestRefused if the request as a whole is invalid.
+        The list has a RequestRefused error in place of each invalid operation. The error is raised
+        instead if the request as a whole is invalid.
         """
         given = _decode(self._bulk_decoder, body, len(body), diagnostics.explain_bulk).operations
         if len(given) > OPERATIONS_MAX:
@@ -386,9 +393,12 @@ def _decode(
     length: int,
     explain: Callable[[bytes], str],
 ) -> T:
-    """Decode ``part``, which is a request body or one operation of it. Raises RequestRefused.
+    """Decode JSON into the decoder's type. Raises RequestRefused.
 
-    ``length`` is the size of the whole body. ``explain`` builds the message for an invalid field.
+    Args:
+        part: A request body, or one operation of a bulk request.
+        length: The size of the whole request body, in bytes.
+        explain: Builds the error message for an invalid field.
     """
     try:
         return decoder.decode(part)
@@ -448,9 +458,9 @@ def _require_valid_key(key: object) -> None:
 
 
 def _expected_string_count(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
-    """Count the strings that an operation's JSON would contain without duplicate fields.
+    """Return how many strings an operation's JSON should contain, including field names.
 
-    A higher count in the actual JSON reveals a duplicate field.
+    If the actual JSON contains more strings, it has a duplicate field.
     """
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
     count = _OP_TAG_STRING_COUNT + len(given) + sum(isinstance(value, str) for value in given)

@@ -197,10 +197,10 @@ class BulkRunner:
         results: list[_Result] = []
 
         def remote_reads() -> Iterator[Coroutine[Any, Any, _Result]]:
-            """Serve each read locally if possible, and otherwise yield a coroutine for it.
+            """Serve reads from the local database, and yield a coroutine for each remaining read.
 
-            The caller starts each coroutine before it asks for the next. Results are therefore
-            added to the session in the same order, whether or not the native core serves them.
+            The caller starts each coroutine before it advances this generator. The session
+            therefore records the results in the same order with and without the native core.
             """
             for operation in operations:
                 try:
@@ -267,7 +267,10 @@ def _check_response_size(request: BulkRequest) -> None:
 def _next_group(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
-    """Return the next operations to run as one task: consecutive creates or gets, or one delete."""
+    """Return the operations at the start of the list that can run together as one task.
+
+    A group is a run of consecutive creates, a run of consecutive gets, or a single other operation.
+    """
     if isinstance(operations[0], GetOperation):
         return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))
     keys: set[str] = set()
@@ -294,10 +297,10 @@ def _id_of(operation: GetOperation | DeleteOperation, documents: DocumentService
 
 
 def estimate_bulk_memory_bytes(length: int) -> int:
-    """Estimate the memory needed to serve a bulk request with a body of this length.
+    """Estimate the memory needed to serve a bulk request whose body has ``length`` bytes.
 
-    This includes the body, the decoded operations, and for each operation its state and a short
-    result. Memory for the content of documents is reserved after they have been read.
+    The estimate covers the body, the decoded operations, and a short result for each. It excludes
+    the documents that gets return, whose memory is reserved after they have been read.
     """
     return (
         3 * length

@@ -70,9 +70,9 @@ def parse_delete_condition(headers: Headers) -> Condition | None:
 
 
 def is_not_modified(headers: Headers, create: Create) -> bool:
-    """Whether the client already has the document, according to its conditional headers.
+    """Return whether a read's conditional headers call for the response 304 (Not Modified).
 
-    Raises RequestRefused if If-Match or If-Unmodified-Since does not hold.
+    Raises RequestRefused if the precondition in If-Match or If-Unmodified-Since fails.
     """
     precondition = _parse_match_condition(headers, strict=False)
     if precondition is not None and not precondition(create):
@@ -104,7 +104,8 @@ def _parse_match_condition(headers: Headers, *, strict: bool) -> Condition | Non
 def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     """Return the entity tags in the header ``name``, or ``("*",)`` for the wildcard.
 
-    An invalid header raises RequestRefused if ``strict`` is set, and otherwise gives no tags.
+    If the header is invalid, the function raises RequestRefused in ``strict`` mode, and otherwise
+    returns no tags.
     """
     value = joined_values(headers, name)
     if value.strip() == _WILDCARD:

@@ -51,7 +51,10 @@ class Cors:
         return f"{varies}Access-Control-Allow-Origin: {origin}\r\n{_EXPOSE_HEADERS_LINE}"
 
     def preflight(self, method: str, headers: Headers) -> str:
-        """Return the CORS header lines for a preflight from an allowed origin, or else ""."""
+        """Return the CORS header lines with which to respond to a preflight request.
+
+        Returns an empty string if the request is not a preflight, or if its origin is not allowed.
+        """
         if method != "OPTIONS" or REQUEST_METHOD not in headers:
             return ""
         allowed = (

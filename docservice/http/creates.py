@@ -48,7 +48,7 @@ class CreateApi:
     """Serves POST /documents, and holds the state that all such requests share.
 
     Args:
-        quorums: Parses a query string.
+        quorums: A function that parses a query string into read and write quorums.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class CreateApi:
         self._body_bytes_max = create_body_bytes_max(service.documents.content_bytes_max)
 
     def respond(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
-        """Create the document in a request, and pass the response to ``done``."""
+        """Serve a POST /documents request, and pass the response to the callback ``done``."""
         request, replies, session = exchange.request, self.replies, None
         headers, body = request.headers, request.body
         try:
@@ -107,9 +107,10 @@ class CreateApi:
 
 
 class _CreateCall(msgspec.Struct):
-    """One POST /documents whose headers are valid.
+    """The state of one POST /documents request, after its headers have been validated.
 
-    Its methods serve as the callbacks, because a bound method is cheaper than a ``partial``.
+    The request's callbacks are methods of this object, because a bound method is cheaper than a
+    ``functools.partial``.
     """
 
     api: CreateApi

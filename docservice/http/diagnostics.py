@@ -4,9 +4,9 @@
 
 Rules
 -----
-1. Content and keys are never quoted, nor is anything inside an array or an object. For those, an
-   explanation names the JSON type or the length.
-2. Only the top level of a small object is decoded, so that a rejection stays cheap.
+1. A message never quotes a document's content, an idempotency key, or anything inside an array or
+   an object. It gives the value's JSON type or length instead.
+2. A rejection must stay cheap, so only small objects are decoded, and only at their top level.
 3. A function returns an empty string if it has no explanation. The caller then reports the JSON
    decoder's own message.
 """
@@ -44,7 +44,7 @@ _FIELD_NAME: Final = re.compile(
 
 
 def explain_encoding(body: bytes) -> str:
-    """Explain a body that is empty or not plain UTF-8."""
+    """Return an error message if a body is empty or is not plain UTF-8, or else ""."""
     if not body.strip():
         return "The body is empty"
     if body.startswith(b"\xef\xbb\xbf"):
@@ -109,7 +109,10 @@ def _explain_object(part: bytes, checks: Mapping[str, _FieldCheck], required: st
 
 
 def _split_object(part: bytes) -> dict[str, bytes] | None:
-    """Split an object into its fields. Returns None for any other value, or a large object."""
+    """Split a JSON object into a dict from each field's name to its raw JSON value.
+
+    Returns None if ``part`` is not an object, or is too large to examine.
+    """
     if len(part) > _DIAGNOSED_BODY_BYTES_MAX:
         return None
     try:
@@ -189,7 +192,10 @@ def _decode_json_string(value: bytes) -> str:
 
 
 def _describe_value(value: bytes) -> str:
-    """Describe a JSON value for an error message: a short scalar itself, or else its type."""
+    """Format a JSON value for an error message.
+
+    A short scalar is shown as it is. For any other value, only its type is named.
+    """
     if len(value) > _QUOTED_VALUE_BYTES_MAX or value.startswith((b"[", b"{")):
         return _json_type_name(value)
     return (

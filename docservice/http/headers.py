@@ -107,7 +107,7 @@ def first_value(value: str) -> str:
 
 
 def joined_values(headers: Headers, name: str) -> str:
-    """Return all values of a list-valued field, joined by commas. Empty if there is none."""
+    """Return all values of a repeatable header, joined by commas; "" if the header is absent."""
     return headers.get(name, "").replace(REPEATED_HEADER_SEPARATOR, ",")
 
 
@@ -131,7 +131,10 @@ def idempotency_key(headers: Headers) -> str | None:
 
 
 def timeout_ms(headers: Headers, ms_max: int) -> int:
-    """Return the timeout in Stele-Timeout-Ms, capped at ``ms_max``, which is also the default."""
+    """Return the timeout in the Stele-Timeout-Ms header, but at most ``ms_max``.
+
+    Returns ``ms_max`` if the header is absent.
+    """
     if TIMEOUT_MS not in headers:
         return ms_max
     value = _single_value(headers, TIMEOUT_MS)
@@ -238,7 +241,7 @@ def wants_representation(headers: Headers) -> bool:
 
 
 class TraceParent(NamedTuple):
-    """A parsed traceparent header, which names the client's span."""
+    """A parsed W3C traceparent header, which identifies the client's trace and span."""
 
     #: The ids of the trace and of the span, as in ``kvnode.tracing``.
     context: bytes
@@ -263,7 +266,10 @@ def log_fields(headers: Headers, request_id: str | None) -> dict[str, str | None
 
 
 def trace_id(headers: Headers) -> str | None:
-    """Return the hexadecimal id of the current trace, or else of the client's trace, or None."""
+    """Return the request's trace id in hexadecimal, or None if it has none.
+
+    The id comes from the current span if there is one, and otherwise from the traceparent header.
+    """
     span = CURRENT.get()
     if span is not None:
         return span.trace_id.hex()

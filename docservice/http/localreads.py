@@ -7,15 +7,15 @@ session, looks up the document, and formats the response. For a conditional read
 
 Rules
 -----
-1. The caller is already authenticated. The query and the headers are checked by the same
+1. The client is already authenticated. The query and the headers are validated by the same
    functions as in ``DocumentApi``.
 2. If anything is invalid, or the document is not live in this node's database, the fast path has no
    effect. The request continues in ``DocumentApi``, which reports any error.
-3. At R=2 the response is sent only after a peer has confirmed that it has the same record
-   (``kvnode.coordinator.confirmation``). Otherwise it is discarded, and the request continues in
-   ``DocumentApi`` with its original deadline.
-4. Durations are added to the metrics a few times a second, because adding each one separately took
-   a fifth of the time.
+3. With a read quorum of 2, the response is built first, but sent only after a peer confirms that it
+   has the same record (``kvnode.coordinator.confirmation``). Without that confirmation, the request
+   continues in ``DocumentApi`` with its original deadline.
+4. Request durations are buffered, and added to the metrics a few times a second. Adding each
+   duration separately took a fifth of a read's time.
 """
 
 from collections.abc import Callable
@@ -77,11 +77,13 @@ class LocalReads:
     ) -> Outcome[Reply] | None:
         """Serve a GET from the local database, or fall back to a quorum read.
 
-        Returns None if the fast path does not apply, and the caller must serve the request instead.
+        Returns None if the request is invalid or unsuitable for the fast path. The caller must then
+        serve it.
 
         Args:
-            route: DOCUMENT or DOCUMENTS.
-            end: The header lines that the server adds, and the empty line.
+            route: The route for a read by id (``/documents/{id}``) or by key (``/documents``).
+            end: The server's own header lines and the blank line, to append to the response
+                headers.
         """
         # Python 3.11 calls a local variable faster than an attribute.
         now_s = self._now_s

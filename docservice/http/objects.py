@@ -58,10 +58,10 @@ _METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
 
 
 class ObjectApi:
-    """The part of the HTTP adapter that serves ``/objects``.
+    """Serves the requests for ``/objects/KEY``, whose body is a document's raw content.
 
     Args:
-        quorums: Parses a query string.
+        quorums: A function that parses a query string into read and write quorums.
     """
 
     def __init__(

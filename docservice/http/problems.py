@@ -2,12 +2,12 @@
 
 Rules
 -----
-1. A response states what is wrong with the request. It quotes only the offending name or value,
-   shortened and escaped (``quoted``), and only in the body. It never quotes the content of a
-   document, an idempotency key or a token.
-2. The field ``outcome`` is ``not_applied``, ``unknown`` or ``applied``. Clients use it to decide
-   whether and how to retry. If the store raised the error, ``outcome`` and ``retryable`` come from
-   that error.
+1. An error body states what is wrong with the request. It quotes only the offending name or value,
+   shortened and escaped. It never quotes a document's content, an idempotency key or a token.
+   Response headers quote nothing from the invalid input.
+2. The field ``outcome`` reports whether the request took effect: ``not_applied``, ``unknown`` or
+   ``applied``. Clients use it to decide whether and how to retry. If the store raised the error,
+   ``outcome`` and ``retryable`` come from that error.
 3. The field ``type`` is the path of a page on this server that explains the error.
 """
 
@@ -69,7 +69,10 @@ def method_not_allowed(method: str, allowed: str) -> RequestRefused:
 
 
 def problem_of(error: Exception, *, instance: str, trace_id: str) -> Problem:
-    """Convert an exception to an RFC 9457 error body. Unexpected ones get the code ``internal``."""
+    """Convert an exception to an RFC 9457 error body.
+
+    An unexpected exception gets the error code ``internal``.
+    """
     store_error = error if isinstance(error, StoreError) else None
     code = error.code if isinstance(error, StoreError | RequestRefused) else ""
     kind = CATALOGUE.get(code, CATALOGUE["internal"])

@@ -53,10 +53,12 @@ async def identity_provider(
     disk: Path | None = None,
     fetch: Fetch | None = None,
 ) -> AsyncIterator[IdentityProvider | None]:
-    """Yield the configured identity provider or None, and refresh its keys in the background.
+    """Yield the configured identity provider, and refresh its signing keys in the background.
+
+    Yields None if no provider is configured.
 
     Args:
-        directory: The base of a relative path in the settings.
+        directory: The directory against which a relative path to the key file is resolved.
         disk: The directory in which the keys are cached for the next start, if any.
         fetch: Fetches the keys. By default it reads the URL or file in the settings.
     """

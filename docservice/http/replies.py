@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Headers have a fixed order. They contain only validated parts of the request, such as an id, an
-   origin or a media type, so a client can't inject a header line.
+1. Response headers have a fixed order. Text from the request, such as an id, an origin or a media
+   type, appears in a header only after validation. So a client can't inject a header line.
 2. The server adds Connection and Date, and omits the body after a HEAD request.
 3. Every response gets a new X-Request-Id, never the client's. In an error body, the field
    ``instance`` ends with this id.
@@ -153,7 +153,7 @@ class ReplyWriter:
         return Reply(200, head.encode(), body)
 
     def content(self, found: Found, session: Session) -> Reply:
-        """Build the 200 response whose body is a document's content."""
+        """Build the 200 response to a read, with the document's raw content instead of JSON."""
         create, fetched = found.create, found.fetched
         stored = decode_attributes(create.attributes)
         media_type = stored.media_type or (
@@ -173,10 +173,14 @@ class ReplyWriter:
         return self.ok(created_document_json(document_id, create), "application/json", lines)
 
     def native_read_response_parts(self) -> tuple[str, ...]:
-        """Return the constant strings from which the native core builds responses to reads.
+        """Return the strings from which the native core builds its responses to reads.
 
-        They are: a new prefix for request ids; the status line and headers that precede the request
-        id; the content headers for a read by id; and the content headers for a read by key.
+        The tuple contains:
+
+        1. A new prefix for request ids.
+        2. The status line, and the headers up to the request id.
+        3. The Content-Type and Cache-Control headers for a read by id.
+        4. The same two headers for a read by key.
         """
         by_id, by_key = _JSON_TYPE_HEADER + _NO_CACHE_HEADER, _JSON_TYPE_HEADER + _NO_STORE_HEADER
         return self._new_request_id_prefix(), self._head_prefixes[200], by_id, by_key
@@ -195,7 +199,11 @@ class ReplyWriter:
     def created(
         self, created: Created, session: Session, request_id: str, representation: bool
     ) -> Reply:
-        """Build the 201 response to a create. A repeated create gets Idempotency-Replayed too."""
+        """Build the 201 response to a create.
+
+        If an earlier request with the same key created the document, the response has the header
+        Idempotency-Replayed. If ``representation`` is true, the body includes the content.
+        """
         create, stored = created.create, created.stored
         replicas = acks_header(stored.acked, stored.required, stored.copies, stored.hints)
         if self._native_create_response is not None and not (created.replayed or representation):
@@ -330,7 +338,7 @@ class ReplyWriter:
 def route_of(path: str) -> str:
     """Return the route pattern that matches a path, such as ``/documents/{id}``.
 
-    For document routes this is the module's constant itself, so callers may compare it with ``is``.
+    Callers may compare the result with this module's constants for document routes using ``is``.
     """
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":

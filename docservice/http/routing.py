@@ -3,9 +3,9 @@
 The Stele-Routing header is added to responses about documents that this node does not store.
 ``docservice.client.routing`` describes its format and use.
 
-The header includes the cluster id, which clients use as the salt when they derive an id from a key.
-That reveals no secret, because every token contains the cluster id. Tenant isolation relies only on
-the secret id masks.
+The header includes the cluster id, which clients need as the salt to derive a document id from a
+key. The cluster id is not secret: every token contains it. Tenant isolation does not depend on it,
+but on each tenant's secret id mask (``docservice.tenants``).
 """
 
 from collections.abc import Callable

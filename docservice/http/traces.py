@@ -6,8 +6,8 @@ Rules
    of the other requests is sampled (``[trace] sample_ratio``). In both cases the number of traces
    per second is limited, so that tracing can't be used to slow a node down.
 2. A request that is not traced costs only a header lookup and a counter decrement.
-3. A traced request is served within its span (``kvnode.tracing.CURRENT``). Error responses and log
-   lines include its trace id.
+3. While a traced request is served, its span is the current span (``kvnode.tracing.CURRENT``).
+   Error responses and log lines include its trace id.
 4. If a request that was not traced took long or failed with 5xx, one span is recorded afterwards.
 
 Source: W3C Trace Context level 2.
@@ -76,7 +76,7 @@ class RequestTraces:
     async def trace(
         self, span: OpenSpan, request: Request, respond: Callable[[], Awaitable[Reply | None]]
     ) -> Reply | None:
-        """Serve a request within its span, and end the span."""
+        """Call ``respond`` with ``span`` as the current trace span, and then end the span."""
         flags = (
             _CLIENT_TRACE_FLAGS
             if trace_parent(request.headers) is not None

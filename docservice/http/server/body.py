@@ -49,7 +49,7 @@ class Body:
             self._flow.resume_for_body()
 
     def add(self, data: bytes) -> None:
-        """Append received bytes. Reading from the socket pauses if they exceed the limit."""
+        """Append received bytes, and pause reading if the buffer exceeds its limit."""
         self._buffer += data
         if len(self._buffer) > self._bytes_max:
             self._flow.pause_for_body()
@@ -61,7 +61,7 @@ class Body:
         self._flow.resume_for_body()
 
     def finish_with(self, rest: bytes) -> None:
-        """Add the last part, and pass the body to a waiting reader at once."""
+        """Append the last bytes, and pass the complete body to a waiting callback at once."""
         self._buffer += rest
         self.finish()
         self.deliver_if_awaited()

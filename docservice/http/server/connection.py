@@ -3,17 +3,20 @@
 aiohttp's request handler is not used because it has no deadline for headers and bodies, drops the
 response if the client half-closes the connection, and echoes input that it could not parse.
 
-Rules
------
-1. Requests are served in order, one at a time, as soon as they arrive. They run without tasks
-   (``kvnode.work``). Reading pauses while PIPELINED_MAX parsed requests are queued. Queued
-   requests, unread bodies and unsent responses count towards the memory limit that all clients
-   share (``kvnode.capacity.capacity``).
-2. A request has no timer of its own. Each step records the time on the listener's coarse clock, and
-   the listener regularly compares that time with the deadline (``check``).
-3. A request that can't be parsed or arrives too slowly gets an error response in its turn, and then
-   the connection is closed. If the application is reading its body at the time, it gets the same
-   error, so that a partial request never has an effect.
+Rules for serving requests
+--------------------------
+1. Requests are served in order, one at a time, as soon as they arrive. No asyncio task is created
+   for a request (``kvnode.work``). Reading pauses while PIPELINED_MAX parsed requests are queued.
+   Queued requests, unread bodies and unsent responses count towards the memory limit that all
+   clients share (``kvnode.capacity.capacity``).
+2. A request has no timer of its own. The connection records when each phase started, and the
+   listener periodically calls ``check`` to detect timeouts.
+3. A request that can't be parsed or arrives too slowly gets an error response, after the responses
+   to earlier requests. Then the connection is closed. If the application is reading that request's
+   body, the read fails with the same error, so a partial request never has an effect.
+
+Rules for closing a connection
+------------------------------
 4. The connection is also closed if the response is ready before the body is complete. Otherwise the
    rest of the body would have to be read and discarded to find the next request.
 5. The server first half-closes a connection, and discards input for a moment (a lingering close).
@@ -60,15 +63,15 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 class Phase(Enum):
     """The state of an HTTP connection, which determines the timeout that applies."""
 
-    #: The first byte of a request.
+    #: Waiting for the first byte of a request.
     IDLE = auto()
-    #: The rest of the headers.
+    #: Waiting for the rest of the headers.
     HEADER = auto()
-    #: The store, or the rest of a body.
+    #: Waiting for the store, or for the rest of a body.
     SERVING = auto()
-    #: The client, which has to read its response.
+    #: Waiting for the client to read its response.
     WRITING = auto()
-    #: The client, which has to close its side of the connection.
+    #: Waiting for the client to close its side of the connection.
     LINGERING = auto()
 
 
@@ -126,7 +129,10 @@ class Connection(FlowControl):
             self._reject(RequestRefused("too-many-connections"))
 
     def data_received(self, data: bytes) -> None:
-        """Parse input and serve it. ``data`` is empty when parsing resumes after a pause."""
+        """Parse received bytes, and serve the requests in them.
+
+        ``data`` is empty if the call only resumes the parsing of buffered input.
+        """
         if self._is_closing:
             return
         # Nearly all input is one complete request on an idle connection, or only its head, or the
@@ -180,7 +186,8 @@ class Connection(FlowControl):
     def eof_received(self) -> bool:
         """Handle a half-close by the client, which may still be waiting for responses.
 
-        Returns whether the server's side stays open for them, which TLS does not allow.
+        Returns True to keep the connection open until the pending responses are sent. A TLS
+        connection cannot stay half-open, so for TLS the result is always False.
         """
         self._is_closing = self._skip_linger = True
         if self._arriving_body is not None and not self._arriving_body.is_complete:
@@ -227,7 +234,7 @@ class Connection(FlowControl):
 
     @property
     def idle_since_s(self) -> float | None:
-        """Since when the connection has been idle, or None if it is not."""
+        """The monotonic time at which the connection became idle, or None if it is not idle."""
         is_idle = self._phase is _IDLE and not self._queue and not self._is_closing
         return self._phase_started_s if is_idle else None
 
@@ -395,7 +402,10 @@ class Connection(FlowControl):
             self._await_next_request()
 
     def _close_gracefully(self) -> None:
-        """Half-close the connection. ``check`` aborts it if the client does not close it soon."""
+        """Half-close the connection, and wait for the client to close its side.
+
+        If the client takes too long, the periodic timeout check aborts the connection.
+        """
         self._is_closing = True
         self._queue.clear()
         self._phase = _LINGERING

@@ -71,7 +71,7 @@ class Response(msgspec.Struct, gc=False):
 
 
 class Exchange(Protocol):
-    """The application's handle on one request: it gives access to the body and the client."""
+    """The interface through which the application accesses one request and its connection."""
 
     request: Request
 
@@ -81,10 +81,11 @@ class Exchange(Protocol):
     def read_body(
         self, bytes_max: int, done: OnBody, cost: Callable[[int], int] | None = None
     ) -> None:
-        """Pass the complete body to ``done``, at once or later in the caller's context.
+        """Read the complete request body, and pass it to the callback ``done``.
 
-        ``done`` gets RequestRefused if the body is longer than ``bytes_max``, malformed or too
-        slow, or if there is too little memory for it. It gets ClientGone after a disconnect.
+        The callback may run at once, or later with the caller's context variables. It receives
+        RequestRefused if the body is longer than ``bytes_max``, malformed or too slow, or if there
+        is too little memory for it. It receives ClientGone after a disconnect.
 
         Args:
             cost: Estimates the memory needed to serve a body of a given length. That much is
@@ -109,21 +110,26 @@ class Application(Protocol[R]):
     header_names: tuple[str, ...]
 
     def respond(self, exchange: Exchange, end: bytes) -> Outcome[R]:
-        """Serve a request. Return the response bytes, a callback-based function, or a coroutine.
+        """Serve a request, and return its response in one of three forms.
+
+        The fast path returns the complete response as bytes. Otherwise the result is a coroutine,
+        or a function that passes the response to a callback. The server does not call ``observe``
+        for fast-path responses.
 
         Args:
-            end: The bytes that end the response headers: the server's own header lines and the
-                blank line. The application may return bytes only if ``end`` is not empty. In that
-                case the server does not call ``observe``.
+            end: The server's own header lines and the blank line, which the fast path must append
+                to the response headers. If this is empty, the fast path is not allowed.
         """
 
     def tick(self) -> None:
         """Do periodic work. This is called a few times a second."""
 
     def reject(self, error: RequestRefused, headers: Headers, target: str) -> R:
-        """Build the response to a request that the server rejects.
+        """Build the error response to a request that the server rejects.
 
-        ``headers`` are those that could be parsed. ``target`` is empty if parsing failed.
+        Args:
+            headers: The request headers that were parsed before the error.
+            target: The request's path and query, or an empty string if parsing failed.
         """
 
     def observe(self, request: Request | None, response: R, started_s: float) -> None:

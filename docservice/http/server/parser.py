@@ -9,16 +9,17 @@ Rules
 -----
 1. A request is queued as soon as its head is complete. Its body may still be arriving.
 2. At most ``queue_max`` requests are queued. Further input is parsed when the queue drains.
-3. Each line has a size limit, even while incomplete. The connection limits the head's total size.
-4. An offer to upgrade the protocol is ignored (RFC 9110, section 7.8). llhttp would treat the body
-   of such a request as another protocol. To make it parse the body, it is first fed a substitute
-   head without the offer.
-5. A request needs a Host, a target form that fits its method, and a body whose end is known. No
-   singleton field may be repeated (RFC 9110, section 5.3; RFC 9112, sections 3.2 and 6.3).
-   Otherwise a proxy and this server could disagree about where a request ends. For the same reason
-   the connection must close after a rejection.
-6. After a line that is too long, the head is still parsed as far as it has arrived. The error
-   response may depend on a later field, such as Origin.
+3. The parser limits the length of each line, even before the line is complete. ``Connection``
+   limits the total size of the head.
+4. An Upgrade header is ignored (RFC 9110, section 7.8). llhttp would treat the body of such a
+   request as data of the new protocol. So the parser feeds llhttp a substitute head without that
+   header, followed by the body.
+5. A request must have a Host header, a target that is valid for its method, and a body with
+   unambiguous framing. Single-valued headers such as Content-Length must not be repeated (RFC 9110,
+   section 5.3; RFC 9112, sections 3.2 and 6.3). Otherwise a proxy and this server could disagree
+   about where a request ends. For the same reason the connection must close after a rejection.
+6. If a line is too long, the parser still reads the headers that have arrived before it rejects the
+   request. The error response may depend on a later header, such as Origin.
 """
 
 import re
@@ -97,7 +98,7 @@ class ParserConfig:
 class Parser:
     """Parses one connection's input, and appends the requests to the queue ``requests``.
 
-    ``close`` must be called at the end, because httptools and this object refer to each other.
+    Call ``close`` when the connection ends, to break the reference cycle with the httptools parser.
     """
 
     def __init__(
@@ -132,10 +133,12 @@ class Parser:
         self._llhttp = None
 
     def feed(self, data: bytes, first: ParsedHead | None = None) -> None:
-        """Parse input. If it raises RequestRefused, all earlier requests have been queued.
+        """Parse received bytes, and queue the requests in them.
+
+        Raises RequestRefused for an invalid request. The requests before it are still queued.
 
         Args:
-            first: The request at the start of the input, if the caller has parsed it already.
+            first: The request at the start of ``data``, if the caller has parsed it already.
         """
         if self._unparsed_input:
             data, self._unparsed_input = self._unparsed_input + data, b""
@@ -152,7 +155,10 @@ class Parser:
                 data, at = self._feed_llhttp(data, at)
 
     def expect_body(self, request: Request, length: int) -> Body:
-        """Treat the next ``length`` bytes of input as the body of a natively parsed request."""
+        """Treat the next ``length`` bytes of input as the body of ``request``.
+
+        This is used after the native core has parsed the request's headers.
+        """
         request.body = self.body = body = Body(self._flow, length)
         self.missing_body_bytes, self.is_between_requests = length, False
         return body
@@ -162,10 +168,11 @@ class Parser:
         self.body, self.missing_body_bytes, self.is_between_requests = None, 0, True
 
     def _enqueue_parsed(self, request: Request, surplus: int, missing: int) -> int:
-        """Queue a request that the native core has parsed.
+        """Queue a request that the native core has parsed, and return ``surplus`` unchanged.
 
-        ``missing`` is the number of body bytes still to arrive. Returns ``surplus``, the number of
-        input bytes that follow the request.
+        Args:
+            surplus: The number of input bytes that follow the request.
+            missing: The number of body bytes that have not arrived yet.
         """
         if missing:
             arrived = request.body
@@ -176,7 +183,10 @@ class Parser:
         return surplus
 
     def _feed_body(self, data: bytes, at: int) -> int:
-        """Append input to the body of a natively parsed request. Returns the next input offset."""
+        """Append input from offset ``at`` to the current body, and return the offset after it.
+
+        This is used only if the native core has parsed the request's headers.
+        """
         part = data[at : at + self.missing_body_bytes]
         self.missing_body_bytes -= len(part)
         self.on_body(part)
@@ -185,9 +195,10 @@ class Parser:
         return at + len(part)
 
     def _feed_llhttp(self, data: bytes, at: int) -> tuple[bytes, int]:
-        """Feed httptools the input from offset ``at`` up to the next blank line.
+        """Pass ``data`` to the httptools parser, from offset ``at`` up to the next blank line.
 
-        Returns the input and the offset at which to continue.
+        Returns the buffer and the offset at which parsing continues. The buffer is ``data``, unless
+        the request has an Upgrade header (rule 4).
         """
         assert self._llhttp is not None, "input arrived after the parser was closed"
         end = data.find(_BLANK_LINE, at) + len(_BLANK_LINE)
@@ -289,10 +300,10 @@ class Parser:
         self.body.add(part)
 
     def on_message_complete(self) -> None:
-        """Finish the request's body.
+        """Mark the request's body as complete.
 
-        After an upgrade offer, llhttp calls this before the body has been parsed. That call is
-        ignored.
+        If the request has an Upgrade header, llhttp calls this method too early, before the body.
+        That call is ignored.
         """
         if not self._substitute_head:
             assert self.body is not None
@@ -314,7 +325,10 @@ class Parser:
 
 
 def _unsupported_feature(method: str, version: str, fields: Headers) -> Sequence[str]:
-    """Return the code and detail of the error for a valid but unsupported request, if any."""
+    """Return the error code and detail if a request uses an unsupported HTTP feature.
+
+    Returns an empty tuple if the request is supported.
+    """
     is_http_10, coding = version == "1.0", fields.get("transfer-encoding", "")
     rejections = (
         (version not in {"1.1", "1.0"}, "http-version-not-supported", ""),

@@ -22,5 +22,5 @@ document's replicas. Read the package in this order:
     admin/                the admin API, metrics and the console
     capacity/             limits on clients' connections, memory and open files
 
-``client.py`` is the store of a document service that runs in its own process.
+A standalone document service uses ``client.py`` to send its requests to the nodes.
 """

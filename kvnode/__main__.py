@@ -154,8 +154,9 @@ def _recover(directory: Path, identity: Identity, storage: StorageSettings, log:
 
 
 def _check_tables_after_crash(directory: Path, log: Log) -> None:
-    """Check all tables if the previous process was killed by SIGBUS.
+    """Log a crash of the previous process, and check LevelDB's table files if it was a SIGBUS.
 
+    SIGBUS can mean that a disk read failed. An unreadable table marks the database as corrupt.
     Raises CannotStart.
     """
     if not directory.is_dir():
@@ -177,9 +178,9 @@ def _check_tables_after_crash(directory: Path, log: Log) -> None:
 def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
     """Mark the database as corrupt, and re-execute this process to start with an empty one.
 
-    The new process moves the corrupt files to another directory. If that has happened before on
-    this node, this function only marks the database and returns. The disk may be failing, and an
-    operator must decide whether to keep using it.
+    The new process moves the corrupt files to another directory. If this node's database has been
+    corrupt before, this function only marks it and returns without a restart. The disk may then be
+    failing, and an operator must decide whether to keep using it.
     """
     before = has_unrecovered_database(directory)
     mark_corrupt(directory, reason)

@@ -1,14 +1,14 @@
 """The attributes of a document: the metadata that is stored with its content.
 
-A record holds them as one MessagePack map, which replication and the native core never interpret.
-The API, the clients, export and load pass ``Attributes`` on as one JSON object, so adding an
-attribute only takes a new field in that class.
+A record holds the attributes as one MessagePack map, which replication and the native core never
+interpret. The HTTP API, the clients, ``stele export`` and ``stele load`` all treat ``Attributes``
+as one JSON object. To add an attribute, you therefore only need to add a field to that class.
 
 Rules
 -----
 1. Equal attributes must have equal bytes, because a record's fingerprint hashes them. So fields are
-   in class order, defaults are omitted, and empty attributes are encoded as zero bytes. Add new
-   fields at the end.
+   encoded in declaration order, and default values are omitted. Empty attributes are encoded as an
+   empty byte string. Add new fields at the end.
 2. Decoding ignores unknown fields, so this release can serve documents written by a later one.
 """
 

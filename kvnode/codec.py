@@ -1,27 +1,34 @@
-"""The binary encoding of a record, which is the same on disk, on the wire and in a hint.
+"""Encodes records as bytes. The format is the same on disk, on the wire and in a hint.
 
-The header also determines a record's lifetime. Each record is in one of three families: DELETED if
-it has a tombstone, otherwise EXPIRING if it has a TTL, otherwise LASTING.
+An encoded record is a fixed-size header followed by the document's attributes and content.
+kvnode/storage/FORMAT.md documents the layout (big-endian), with an example.
 
-Rules
------
+The timestamps in the header put each record into one of three *families*: DELETED (it has a
+tombstone), EXPIRING (it has a TTL and no tombstone) or LASTING (it has neither).
+
+Rules for the encoding
+----------------------
 1. The encoding is canonical: equal records have equal bytes, so the bytes can be compared.
-2. The CRC also covers the document id, so a value that a fault moved to another key fails to
-   decode.
-3. The header includes the content's SHA-256, and a fingerprint that covers the attributes. Records
-   with equal headers are therefore equal, and ``header_of`` is a short and exact digest.
-4. EXPIRING and DELETED records are grouped into time buckets by their expiry or purge time. A
-   bucket is removed from disk, and excluded from anti-entropy, as a whole. If one replica removes a
-   bucket earlier than another, repair therefore does not copy the records back.
-5. An EXPIRING bucket is obsolete once its end has passed on every clock. No coordination is needed,
-   because any stale copy expires by itself.
+2. The CRC also covers the document id. If a fault moves a record to another document's key, the
+   record fails to decode.
+3. The header includes the content's SHA-256, and a hash that covers the attributes. Records with
+   equal headers are therefore equal, so replicas only need to compare headers (``header_of``).
+
+Rules for removing old records
+------------------------------
+4. EXPIRING and DELETED records are grouped into time buckets by their expiry or purge time. An
+   obsolete bucket is removed from disk as a whole, and anti-entropy repair skips it. So if one
+   replica removes a bucket earlier than another, repair does not copy the records back.
+5. An EXPIRING bucket is obsolete once its end has passed on every node's clock. No coordination is
+   needed, because any stale copy expires by itself.
 6. A DELETED bucket is obsolete only once the replicas have agreed to purge the partition's
    tombstones up to that bucket (``kvnode.replica.lifecycle``).
-7. A record uses version 1 whenever it fits. Version 2 adds attributes, larger content and erasure.
-   Every version starts with the CRC and the version number, so a record from a later release can be
-   distinguished from a corrupt one.
 
-kvnode/storage/FORMAT.md documents the layout (big-endian), with an example.
+Rule for format versions
+------------------------
+7. A record is encoded in version 1 unless it needs a feature of version 2: attributes, larger
+   content or erasure. Every version starts with the CRC and the version number, so a record from a
+   later release can be distinguished from a corrupt one.
 """
 
 import struct
@@ -71,7 +78,7 @@ _crc32c = crc32c.crc32c
 
 
 def encode(document_id: bytes, record: Record) -> bytes:
-    """Return the canonical bytes of ``record`` under ``document_id``."""
+    """Encode a record as bytes. ``document_id`` is not stored, but is included in the CRC."""
     create = record.create or _NO_CREATE
     tombstone = record.tombstone or _NO_TOMBSTONE
     flags = (_HAS_CREATE if record.create is not None else 0) | (
@@ -172,7 +179,7 @@ def has_tombstone(encoded: bytes) -> bool:
 
 
 def fingerprint_of(encoded: bytes) -> bytes:
-    """Return an encoded record's fingerprint: the hash of its checksum, TTL and attributes."""
+    """Return the header field that hashes the document's checksum, TTL and attributes."""
     return encoded[_FINGERPRINT_OFFSET : _FINGERPRINT_OFFSET + FINGERPRINT_BYTES]
 
 
@@ -250,7 +257,7 @@ class Lifetime(msgspec.Struct, frozen=True, gc=False):
 
 
 def lifetime_of(encoded: bytes) -> Lifetime:
-    """Read the lifetime of an encoded record, which must have been verified."""
+    """Read the timestamps of an encoded record. The record must already have passed ``verify``."""
     flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = (
         _FLAGS_AND_TIMESTAMPS.unpack_from(encoded, _FLAGS_OFFSET)
     )

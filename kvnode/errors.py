@@ -1,9 +1,9 @@
 """The errors that the store raises deliberately. A broken invariant fails an assertion instead.
 
-An error's ``code`` appears in RPC messages, problem pages, logs and metrics, so never rename or
-reuse one. ``retryable`` indicates whether the same request may succeed later. ``outcome`` indicates
-whether a write took effect: ``not_applied``, ``applied``, or ``unknown`` (it may have, or still
-may).
+An error's ``code`` appears in RPC messages, HTTP error responses, logs and metrics, so never rename
+or reuse one. ``retryable`` indicates whether the same request may succeed later. ``outcome``
+indicates whether a write took effect: ``not_applied``, ``applied``, or ``unknown`` (it may have
+taken effect, or may do so later).
 """
 
 from typing import ClassVar, Literal
@@ -42,7 +42,7 @@ class UnsupportedFormat(StoreError):
 
 
 class UpgradeNotFinalized(StoreError):
-    """A write needs a format that the cluster uses only after ``stele upgrade finalize``."""
+    """A write needs a newer data format, which only ``stele upgrade finalize`` enables."""
 
     code = "upgrade-not-finalized"
 
@@ -107,7 +107,10 @@ class KeyReused(StoreError):
 
 
 class VoteNotGranted(StoreError):
-    """A replica did not vote for this request body in the election for its idempotency key."""
+    """A replica did not vote for this request's body.
+
+    The replicas vote on which request body to store for each idempotency key.
+    """
 
     code = "contested"
     retryable = True
@@ -134,9 +137,10 @@ class NotOwner(StoreError):
 
 
 class StaleCopy(StoreError):
-    """A record was quarantined instead of merged, because its document may have been deleted.
+    """A replica suspects that a record is an old copy of a deleted document.
 
-    The tombstone that would prove this may already have been purged.
+    The tombstone that would prove the delete may already have been purged. The replica therefore
+    stores the record separately (in quarantine) instead of merging it.
     """
 
     code = "late-copy"

@@ -10,7 +10,8 @@ Rules
 2. If standard error is a file, each line is appended with a single write, however the file was
    opened. The log can therefore be copied and truncated at any time (logrotate's ``copytruncate``)
    without leaving a hole.
-3. A renamed log file is still written to until ``reopen``, so rotation loses no lines.
+3. If the log file is renamed, the process keeps writing to it until ``reopen`` is called, so
+   rotation loses no lines.
 4. The process keeps running if its log is unwritable (a full disk, or a closed pipe or terminal).
    Lost lines are counted, and the count is logged once writing works again.
 """

@@ -4,17 +4,19 @@ The simulation builds the same node with its own engine, disk, clock and entropy
 shows the start-up order: check that the database belongs to this node, record this start (a new
 *incarnation*), load the stored state, listen, connect to peers, and run the services.
 
-When the layout changes, the node recomputes all state that was derived from it.
+The *layout* assigns partitions to nodes. When it changes, the node recomputes all state that was
+derived from it.
 
-Rules
------
+Rules for layout changes
+------------------------
 1. The recomputation contains no ``await``, so its writes are committed in the same batch as the
    layout itself.
 2. Partitions that this node gains are *fenced*: they serve no reads until they are rebuilt. The
    node may still have old records of them, which can differ from the current replicas' records.
-3. This node may lose a partition while that partition is fenced or its lease has expired. The
-   partition is then marked as fenced, because its records may be outdated. They are handed over as
-   hints, which the receiver checks (``kvnode.services.layout.transfer``, rule 5).
+3. A partition may move away while this node is not allowed to serve it (it is fenced, or its lease
+   has expired). This node's records of it may then be outdated, so the partition is marked as
+   fenced. The records are sent to the new replica as hints, which that replica checks
+   (``kvnode.services.layout.transfer``, rule 5).
 """
 
 import asyncio
@@ -94,7 +96,7 @@ class Node:
     Args:
         certificates: This node's TLS certificate and its trusted CAs. None disables TLS.
         listen: The address to bind to, if it differs from the address that peers connect to.
-        release: The release name for the handshake. It is empty without TLS
+        release: The software version to report in the RPC handshake. It is empty if TLS is disabled
             (``kvnode.rpc.handshake``).
         coalescing: Groups timers that need not be exact, to save wake-ups. None keeps all timers
             exact.
@@ -495,7 +497,8 @@ class Node:
     def _addresses(self) -> dict[NodeId, tuple[str, int]]:
         """Return the host and RPC port of every known node.
 
-        The cluster file overrides the layouts, and addresses set by operators override both.
+        An address that an operator has set takes precedence. Next comes the address in the cluster
+        file, and last the one in the region's layout.
         """
         layouts = self.rings.layouts.values()
         nodes = [*(member for layout in layouts for member in layout.members), *self.settings.node]

@@ -1,9 +1,8 @@
 """The interfaces through which a node uses the clock, randomness and disk space.
 
-The simulation supplies its own implementations and its own storage
-engine (``kvnode.storage.commit``). The network needs no such interface, because the simulation's
-event loop implements ``create_server`` and ``create_connection``, so the RPC code runs there
-unmodified.
+The simulation supplies its own implementations and its own storage engine
+(``kvnode.storage.commit``). The network needs no such interface, because the simulation's event
+loop implements ``create_server`` and ``create_connection``, so the RPC code runs there unmodified.
 """
 
 from collections.abc import Sequence
@@ -54,7 +53,10 @@ class Salvage(NamedTuple):
 
 
 def is_last_page(page: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
-    """Return whether a scan stopped at the end of its range, not at ``limit`` or PAGE_BYTES."""
+    """Return whether a page of scan results is the last one in its key range.
+
+    It is the last if it has fewer than ``limit`` entries and its values total less than PAGE_BYTES.
+    """
     return len(page) < limit and sum(len(value) for _, value in page) < PAGE_BYTES
 
 

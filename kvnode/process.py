@@ -1,11 +1,11 @@
 """Runs a server process: sets up its log, handles signals, and reports why it exits.
 
-Both ``kvnode`` and ``docservice`` use this module. Neither exits without a log line.
+Both ``kvnode`` and ``docservice`` use this module. Both always log why they exit.
 
 Rules
 -----
 1. After SIGTERM the process keeps serving, but ``/readyz`` reports "draining". Connections are
-   closed only after every load balancer has had time to check it and stop sending requests.
+   closed only after every load balancer has had time to poll ``/readyz`` and stop sending requests.
 2. After SIGINT, SIGQUIT or a second SIGTERM, connections are closed without that delay. Requests in
    flight still complete.
 3. SIGHUP and SIGUSR1 reopen the log under its original path. SIGHUP also reloads certificates. If
@@ -129,9 +129,12 @@ def run_program(
     """Run a server until it stops, and return the exit code: 0, or 1 after logging the error.
 
     Args:
-        kind: ``node`` or ``docservice``. It prefixes the event names, and is a key in every line.
-        name: The node's id or the service's port, which is logged as the value of that key.
-        refusal: An additional exception type that is reported like CannotStart.
+        kind: ``node`` or ``docservice``. It is the prefix of the exit events, as in
+            ``node.stopped``.
+        name: The node's id or the service's port. Every log line includes it under the key
+            ``kind``, as in ``"node": "a1"``.
+        refusal: An exception type that, like CannotStart, is logged as a start-up error without a
+            traceback.
     """
     events = EventRing(SystemEntropy().random_bytes(4).hex())
     file = LogFile()

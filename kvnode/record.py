@@ -1,19 +1,23 @@
 """Records, which hold a replica's state of one document, and ``merge``, which combines them.
 
-Records are a state-based CRDT. They form a join-semilattice: ``merge`` returns the least record
-that contains both of its arguments.
+A record contains a *create* (the document as it was written), a *tombstone* (the marker of a
+delete), or both. Records are a state-based CRDT. They form a join-semilattice: ``merge`` returns
+the least record that contains both of its arguments.
 
 Rules
 -----
 1. ``merge`` is the only way in which a stored record changes. It is commutative, associative and
    idempotent, so messages may be late, lost, repeated and reordered.
-2. The create with the smaller (created_at_ms, checksum) wins. One id can have two different creates
-   only if an idempotency key was sent to two nodes that had not seen each other's create.
-3. The tombstone with the larger purge_at_ms wins. Any tombstone hides any create.
+2. Of two creates, the one with the smaller (created_at_ms, checksum) wins. One id can have two
+   different creates only if an idempotency key was sent to two nodes that had not seen each other's
+   create.
+3. Of two tombstones, the one with the larger purge_at_ms wins. A record with a tombstone counts as
+   deleted, whichever create it has.
 4. In rules 2 and 3, the remaining fields break any tie. If the order of arrival decided ties,
    replicas could diverge permanently.
-5. An erasing tombstone drops the create: its content, checksum, fingerprint and attributes. Erasure
-   is a separate flag. A merged tombstone has it if either of the two had it.
+5. A tombstone with the flag ``erased`` removes the create, including its content, checksum,
+   fingerprint and attributes. When two tombstones are merged, the result has the flag if either had
+   it.
 
 Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section 2.2.
 """
@@ -58,7 +62,7 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     attributes: bytes = b""
 
     def order(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
-        """Return the sort key that resolves a conflict between two creates. The smaller wins."""
+        """Return the sort key that decides between two conflicting creates. The smaller wins."""
         return (
             self.created_at_ms,
             self.checksum,
@@ -79,7 +83,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A replica's state of one document: its create, its tombstone, or both."""
+    """A replica's state of one document: the document as created, its tombstone, or both."""
 
     create: Create | None = None
     tombstone: Tombstone | None = None

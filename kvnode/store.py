@@ -2,10 +2,11 @@
 
 It is implemented by ``kvnode.coordinator.coordinator.Coordinator`` inside a node, by
 ``kvnode.client.ClusterClient`` in a standalone document service, and by an in-memory store for
-tests (``docservice.standin``). Another distributed engine would be a further implementation.
+tests (``docservice.standin``). To use a different distributed database, implement this interface
+for it.
 
-This module also defines the options and results of the calls, and checks a create that repeats an
-idempotency key.
+This module also defines the options and results of the calls. ``check_repeated_key`` validates a
+create whose idempotency key was used before.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -210,7 +211,9 @@ class CoordinatorCounts(msgspec.Struct):
 
 
 def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
-    """Format the message for a deleted or expired document, including when its key is reusable.
+    """Format the error message for a deleted or expired document.
+
+    The message states when the document's idempotency key can be used again.
 
     Args:
         until_ms: The tombstone's purge time, or the time at which the document expired.
@@ -250,7 +253,7 @@ class LocalReplica(Protocol):
     """Direct access to the replica in this process, for the fast path of reads."""
 
     def database(self) -> object | None:
-        """Return the native database handle; None if it is currently unavailable."""
+        """Return the database handle for the C++ extension, or None if it is unavailable."""
 
     def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition without consulting others."""
@@ -272,18 +275,19 @@ class LocalReplica(Protocol):
 
 
 class DocumentStore(Protocol):
-    """Creates, reads, deletes and takes records by id.
+    """The storage interface: create, read, delete and take (read once) records by id.
 
-    With a quorum in each region, the counts in a result are sums over the regions.
+    If a request needs a quorum in each region, the replica counts in its result are totals for all
+    regions.
 
-    Deadlines are readings of ``Clock.monotonic_s``. They are passed on, never restarted. Every
-    method may raise Unavailable, Overloaded or DiskLow, which mean that nothing was written. So
-    does UpgradeNotFinalized, for a record that needs a newer cluster format. Each method documents
-    its other errors.
+    Deadlines are readings of ``Clock.monotonic_s``. All steps of a request share its deadline.
+
+    Every method may raise Unavailable, Overloaded, DiskLow or UpgradeNotFinalized. These errors
+    mean that nothing was written. Each method documents its other errors.
     """
 
     def partition_for_new_id(self) -> int | None:
-        """Choose a partition that this process stores, in which to generate a new document id.
+        """Choose the partition for a new document id, preferring one that this process stores.
 
         Returns None if the store has no preference.
         """
@@ -313,16 +317,16 @@ class DocumentStore(Protocol):
     ) -> Sequence[Result]:
         """Store records durably, and return the result of each. Errors are returned, not raised.
 
-        With ``keyed``, a document may already exist. If it has the same body, it is written again
-        instead of the given record, so that a retry also reaches W replicas. KeyReused means that
-        it has a different body, and KeyDeleted that it is deleted or expired.
+        If ``options.keyed`` is set, the ids come from idempotency keys, so a document may already
+        exist. If its body is the same, the existing record is written again, so that a retry also
+        reaches the write quorum. If its body differs, the result is KeyReused. If it is deleted or
+        expired, the result is KeyDeleted.
 
-        WriteTimeout means that fewer than W replicas acknowledged in time, so the outcome is
-        unknown.
+        WriteTimeout means that too few replicas acknowledged in time, so the outcome is unknown.
 
         Args:
-            records: At most BATCH_RECORDS_MAX records with distinct ids. Without ``keyed``, all are
-                in one partition.
+            records: At most BATCH_RECORDS_MAX records with distinct ids. Unless ``options.keyed``
+                is set, all must be in one partition.
         """
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
@@ -351,8 +355,8 @@ class DocumentStore(Protocol):
         call, exactly one of several concurrent callers wins.
 
         Args:
-            record: A record with only an erasing tombstone. It is stored only if the document is
-                live.
+            record: The tombstone to store, with the flag ``erased`` set. It is stored only if the
+                document exists and has not expired or been deleted.
 
         Raises:
             WriteTimeout: The document may have been erased without any caller receiving it.

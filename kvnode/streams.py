@@ -6,8 +6,8 @@ Rules
    code reports the result. Further output is dropped.
 2. A command that runs until it is stopped polls ``stdout_has_reader``, and exits once the pipe is
    broken.
-3. A stream that the caller has closed (``>&-``) is opened on the null device. Otherwise the next
-   file or socket would get its descriptor, and with it all output.
+3. If a stream is closed when the process starts (``>&-``), it is redirected to the null device.
+   Otherwise the next file or socket would reuse its descriptor, and receive all output.
 """
 
 import io

@@ -6,15 +6,15 @@ a duration, attributes, and the id of its parent span.
 Rules
 -----
 1. The sampling decision is made once, where the request enters. ``CURRENT`` holds a task's active
-   span. It is read when a message is built, and the span's context is sent with the message. Code
-   that sends messages later, from a timer or a response callback, must store the span itself,
-   because timers and connections are shared and run in an arbitrary context.
+   span. Each RPC message carries the ids of the span that was active when the message was built.
+   Code that sends from a timer or a response callback must save the span beforehand. Timers and
+   connections are shared between requests, so ``CURRENT`` is arbitrary there.
 2. A span never contains a document's content or an idempotency key.
-3. Ids come from Entropy, and times from Clock. Untraced requests draw no random numbers, so a
-   simulation seed produces the same history with and without tracing.
+3. Ids and times come from the interfaces in ``kvnode.ports``. Untraced requests draw no random
+   numbers, so a simulation seed produces the same history with and without tracing.
 4. A span's start is reported as wall time but measured with the monotonic clock, so a process's
    spans are correctly ordered to the microsecond. If the two clocks drift apart, or the wall clock
-   is set, the offset is corrected at the start of the next trace.
+   is set, the offset between them is corrected at the start of the next trace.
 5. Each process keeps a limited number of its own finished spans (``TraceStore``). It keeps the
    newest traces, and keeps failed and slow ones for longer.
 
@@ -118,7 +118,7 @@ class OpenSpan:
         self.attributes |= attributes
 
     def end(self, error: str = "", *, seconds: float | None = None) -> None:
-        """End the span. Only the first call counts.
+        """End the span. Later calls have no effect.
 
         Args:
             error: The code of an error; empty if nothing failed.
@@ -195,7 +195,10 @@ class Tracer:
         return True
 
     def allows_new_trace(self) -> bool:
-        """Return whether the rate limit allows a new trace, even one that a client requests."""
+        """Return whether the rate limit allows a new trace.
+
+        The limit also applies to traces that a client requests.
+        """
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
     def allows_unsampled_span(self) -> bool:
@@ -342,7 +345,7 @@ def spans_to_wire(spans: Iterable[Span]) -> list[Any]:
 
 
 def spans_from_wire(fields: list[Any]) -> list[Span]:
-    """Decode the spans in a TRACES response. A malformed response yields none."""
+    """Decode the spans in a TRACES response. Return an empty list if it is malformed."""
     try:
         return msgspec.convert(fields, tuple[list[Span]])[0]
     except msgspec.ValidationError:

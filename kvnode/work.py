@@ -1,8 +1,10 @@
 """Runs coroutines directly in event loop callbacks, which avoids the cost of an asyncio task.
 
-Most requests finish at once or wait for one future. A task for each would cost as much as a read,
-and one more iteration of the loop. A coroutine may create tasks of its own. Code that needs the
-current task, such as ``asyncio.timeout``, must run in one of those.
+Most requests finish at once or wait for one future. Creating a task for each request would cost as
+much CPU time as a read, and add one iteration of the event loop.
+
+Such a coroutine has no current task. To use code that needs one, such as ``asyncio.timeout``, it
+must create a task.
 """
 
 import asyncio
@@ -44,7 +46,10 @@ class SuspendedCoroutine(msgspec.Struct, Generic[T], eq=False):
 def start(
     coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]
 ) -> SuspendedCoroutine[T] | None:
-    """Run a coroutine until it has to wait. Returns None if it has finished by then.
+    """Start a coroutine without an asyncio task, and run it until it first has to wait.
+
+    Returns None if the coroutine has already finished. Otherwise it resumes automatically, and the
+    returned object can cancel it.
 
     Args:
         done: Called once with the result, possibly before this function returns. It gets None if

@@ -1,20 +1,21 @@
 """``Batcher`` combines creates or deletes that arrive together into one write.
 
-A write costs about as much for sixty documents as for one. Every protocol gets this batching,
-because it lies behind ``kvnode.store.DocumentStore``.
+A write costs about as much for sixty documents as for one. The batching happens inside the
+``kvnode.store.DocumentStore`` implementation, so all client protocols benefit from it. An *item* is
+one queued create or delete.
 
 Rules
 -----
 1. Items share a batch if they have the same write function and options, and nearly the same
    timeout. The batch gets the earliest of their deadlines.
-2. A batch has at most BATCH_RECORDS_MAX items, and no id twice. A repeated id starts the next
-   batch.
-3. A batch starts in the next iteration of the event loop. Under recent concurrent load it waits
-   BATCH_DELAY_S instead, because clients that got their responses together send their next requests
-   together. The batch regains that time, because its disk commit then starts without waiting for
-   further writes (``kvnode.storage.commit``).
-4. Items with different owners start together, and so share messages and commits. But each set of
-   owners gets a separate write, so a slow node delays only the documents that it owns.
+2. A batch has at most BATCH_RECORDS_MAX items, all with different document ids. A repeated id
+   starts the next batch.
+3. A batch normally starts in the next iteration of the event loop. If a recent batch had several
+   items, the next batch waits BATCH_DELAY_S for more. Clients that got their responses together
+   tend to send their next requests together. The delay is made up later, because the group commit
+   on disk then need not wait for further writes (``kvnode.storage.commit``).
+4. A batch is split into one write per replica set, so a slow node delays only the documents that it
+   stores. These writes start together, so they still share RPC messages and disk commits.
 """
 
 import asyncio
@@ -85,7 +86,8 @@ class Batcher:
         """Queue an item for the next batch, and call ``done`` with its result once it is written.
 
         Args:
-            group: Identifies the owners of an item that has an id (``WritePlan.batch_key``).
+            group: Identifies the document's replica set (``WritePlan.batch_key``). Each group gets
+                a separate write. It is ignored if ``document_id`` is None.
         """
         now_s = self._now_s()
         kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)

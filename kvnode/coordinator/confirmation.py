@@ -1,17 +1,18 @@
-"""The fast path of a read at R=2: one peer confirms that it has the same record as this node.
+"""The fast path of a read with quorum R=2: one peer confirms that it has this node's record.
 
-The caller has read the local record and prepared its response. The nearest peer nearly always has
-the same record, and only needs to compare the record's header. The caller can then send the
-response without creating a ``Read`` or a coroutine, and without decoding the record.
+The caller has already read the local record and prepared the client's response. This node sends the
+record's header to the nearest peer, which nearly always has the same record. If the peer confirms
+that, the caller sends the response without decoding the record or starting a full quorum read
+(``Read``).
 
 Rules
 -----
-1. The request is the FETCH that a ``Read`` would send first, so peers of every release understand
-   it. Equal headers mean equal records (``kvnode.codec``). Two replicas then have the record on
-   disk, and no read repair is needed.
-2. In every other case the caller starts an ordinary read: if the peer has another record, fails,
-   or is slower than usual, or if the partition is moving. That read reuses the FETCH that was
-   already sent (``Read.resume``), so the failed attempt adds no round trip and no delay.
+1. The peer gets the same FETCH request that a full read would send first, so peers of every release
+   understand it. Equal headers mean equal records (``kvnode.codec``). A confirmation therefore
+   shows that two replicas have the record on disk, and no read repair is needed.
+2. The caller falls back to a full read if the peer has a different record, fails, or is slower than
+   usual. It also falls back while the partition is moving between nodes. The full read reuses the
+   FETCH request (``Read.resume``), so the failed attempt adds no round trip and no delay.
 """
 
 from contextvars import copy_context
@@ -31,9 +32,10 @@ _SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
 
 
 class PeerConfirmation:
-    """Asks the nearest peer whether it has the same record. The request is sent at once.
+    """A request that checks whether the nearest peer has the same record as this node.
 
-    ``kvnode.store.LocalReplica.confirm_with_peer`` describes the arguments.
+    The constructor sends the request. ``kvnode.store.LocalReplica.confirm_with_peer`` describes the
+    arguments.
     """
 
     __slots__ = (
@@ -85,7 +87,7 @@ class PeerConfirmation:
         self._hedge_timer_handle = context.hedge_timers.add(self)
 
     def expire(self) -> None:
-        """Stop waiting for the peer, and tell the caller to fall back to an ordinary read.
+        """Stop waiting for the peer, and tell the caller to fall back to a full quorum read.
 
         That read reuses the request that was sent to the peer.
         """

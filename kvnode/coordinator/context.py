@@ -1,6 +1,6 @@
 """``RequestContext`` gives a request access to the clocks, the local replica and other nodes.
 
-Reads, writes and elections hold the context instead of the coordinator that started them.
+Each request in flight gets this shared context, so it needs no reference to the ``Coordinator``.
 """
 
 import asyncio
@@ -81,11 +81,14 @@ class RequestContext:
     def merge_locally(
         self, flat: Sequence[bytes], target: ReplicaTarget, sender: Sender, span: OpenSpan | None
     ) -> MergeDiscrepancies:
-        """Merge records into the local replica, and call ``sender.on_sent`` once they are durable.
+        """Merge records into the local replica, and notify ``sender`` once they are durable.
 
-        ``flat`` is a list of alternating document ids and encoded records. The result maps a
-        record's position to an error if it was rejected, or to the merged record if that differs
-        from the input. Other records are omitted.
+        Args:
+            flat: Alternating document ids and encoded records.
+
+        Returns:
+            An entry for each record that was not stored exactly as given, keyed by the record's
+            position. The entry is the error if the record was rejected, or else the merged record.
         """
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None

@@ -1,9 +1,9 @@
-"""``Coordinator``: creates, reads, deletes and takes documents over several replicas.
+"""``Coordinator`` serves each create, read, delete and take (read-once) from several replicas.
 
 Any node may coordinate any request. A create passes through ``batch``, ``create`` and ``Write``.
-The write stores it locally (``Replica.merge_all``) and sends it to the other replicas (``MERGE``)
-in parallel. A read with R=1 that this node can serve needs only ``read`` and ``Replica.get``,
-without a task, a future or a network hop.
+``Write`` stores the record locally (``Replica.merge_all``), and in parallel sends it to the other
+replicas in a MERGE request. If this node is a replica, a read with quorum R=1 only calls ``read``
+and ``Replica.get``. It needs no task, future or network hop.
 """
 
 import asyncio
@@ -57,7 +57,8 @@ class Coordinator:
     """The implementation of ``kvnode.store.DocumentStore`` inside a node.
 
     Args:
-        other_regions: Reads from other regions; None in a cluster with one region.
+        other_regions: The component that reads documents from other regions. It is None in a
+            cluster with one region.
     """
 
     def __init__(
@@ -80,9 +81,10 @@ class Coordinator:
         self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
     def partition_for_new_id(self) -> int | None:
-        """Choose a random local partition for a new document id, or None if this node has none.
+        """Choose a partition for a new document id, at random among those that this node stores.
 
-        The document's first copy then needs no network hop.
+        The document's first copy then needs no network hop. Returns None if this node serves no
+        partition.
         """
         here = self.context.placement.readable_partitions
         if not here:
@@ -90,7 +92,7 @@ class Coordinator:
         return here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
 
     def can_read_locally(self, partition: int) -> bool:
-        """Return whether this node's replica alone may serve reads of a partition."""
+        """Return whether this node may serve reads of a partition from its own disk."""
         context = self.context
         is_valid = context.placement.serves_reads[partition] and context.replica.is_readable(
             partition
@@ -108,8 +110,9 @@ class Coordinator:
     ) -> None:
         """Queue a write, so that concurrent writes can be sent as one batch.
 
-        An item skips the queue if it is traced, needs a quorum in each region, or needs a full
-        election for its idempotency key (``kvnode.coordinator.idempotency``).
+        An item is written on its own if its request is traced or needs a quorum in each region. So
+        is an item whose idempotency key needs a separate round of votes
+        (``kvnode.coordinator.idempotency``).
         """
         group: Hashable = None
         can_share = not options.each_region and CURRENT.get() is None
@@ -150,10 +153,10 @@ class Coordinator:
     async def _create_if_format_enabled(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create one document, unless its record version needs ``stele upgrade finalize`` first.
+        """Create one document, or return UpgradeNotFinalized if it needs a newer record format.
 
-        The error is returned instead of raised, so that the other documents in the batch still
-        succeed.
+        ``stele upgrade finalize`` enables that format. The error is returned instead of raised, so
+        that the other documents in the batch still succeed.
         """
         records = EncodedRecords.of([(document_id, record)])
         try:
@@ -216,7 +219,7 @@ class Coordinator:
     async def read_in_this_region(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> Fetched:
-        """Read a document from the owners in this region only."""
+        """Read a document from the replicas in this region only."""
         context, required, seen = self.context, options.quorum, options.seen
         partition = partition_of(document_id, self._partitions)
         is_authoritative, held = self._look_up_locally(document_id)
@@ -238,7 +241,11 @@ class Coordinator:
         return fetched
 
     def _look_up_locally(self, document_id: bytes) -> tuple[bool, tuple[Record, bytes] | None]:
-        """Return whether this node may serve a document locally, and the local record if any."""
+        """Read a document from this node's disk, and return ``(is_authoritative, found)``.
+
+        ``is_authoritative`` is False if this node may not serve the partition, or can't decode its
+        record. ``found`` is the record in decoded and encoded form, or None.
+        """
         if self.can_read_locally(partition_of(document_id, self._partitions)):
             try:
                 return True, self.context.replica.get(document_id)
@@ -284,7 +291,7 @@ class Coordinator:
     def _delete_all(
         self, deletions: list[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
     ) -> Awaitable[Sequence[Result]]:
-        # The owners may have changed while the deletes waited for their batch.
+        # The replicas may have changed while the deletes waited for their batch.
         records = EncodedRecords.of(deletions)
         return self.writes.write_per_replica_set(self.writes.start, records, options, deadline_s)
 
@@ -321,7 +328,8 @@ class Coordinator:
         Hints do not count toward that majority.
 
         Args:
-            count_quarantined: Whether a copy in quarantine counts as stored
+            count_quarantined: Whether a replica counts even if it has quarantined the record, which
+                it does if the document may have been deleted long ago
                 (``kvnode.coordinator.write``, rule 6).
         """
         try:

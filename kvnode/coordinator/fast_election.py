@@ -1,20 +1,23 @@
-"""Stores documents with new idempotency keys in one round trip, including the replicas' vote.
+"""The fast path of a create with an idempotency key: voting and writing in one round trip.
 
-When clients send different request bodies with one idempotency key, the replicas elect one body. A
-full election (``kvnode.coordinator.idempotency``) needs one round trip for the votes and another
-for the write. With at most three owners, two votes are a majority. So a coordinator that is itself
-an owner stores its own vote first, and then sends the record with VOTE_MERGE. A peer that votes for
-the same body knows that the body has won, and stores the record in the same commit as its vote.
+Clients may send different request bodies with the same idempotency key, so the replicas *elect* one
+body by majority vote. A *full election* (``kvnode.coordinator.idempotency``) needs one round trip
+for the votes and another for the write.
+
+With at most three replicas, two votes are a majority. A coordinator that is itself a replica stores
+its own vote first, and then sends the record in a VOTE_MERGE request. If a peer votes for the same
+body, it knows that the body has won. It then stores the record in the same commit as its vote.
 
 Rules
 -----
-1. The coordinator's vote is durable before the record is sent. As in a full election, no body is
-   therefore stored before it has won.
+1. The coordinator's vote is durable before the record is sent. So, as in a full election, a body is
+   stored only after it has won.
 2. A peer stores the record only if it votes for that body and has no record for the key.
-3. The first response decides. If that peer has stored all records, the election continues as an
-   ordinary ``Write``, which stores the local copy, fills the outbox and keeps hints.
-4. In every other case the caller holds a full election, which finds the votes cast here. A peer may
-   have stored a record by then, so a later failure has an unknown outcome.
+3. If the first peer to respond has stored all records, the request continues as an ordinary
+   ``Write``. That write stores the local copy and any hints, and queues the records for other
+   regions.
+4. Otherwise the caller holds a full election, in which the votes that were already cast still
+   count. A peer may have stored a record by then, so a later failure has an unknown outcome.
 """
 
 import asyncio
@@ -31,7 +34,7 @@ from kvnode.rpc.operations import Op
 from kvnode.store import EncodedRecords, Result, WriteOptions
 from kvnode.topology.ring import ReplicaTarget
 
-#: With more owners, a peer can't tell from its own vote and the coordinator's that a body has won.
+#: With more replicas, the votes of the coordinator and one peer are not a majority.
 _FAST_ELECTION_REPLICAS_MAX: Final = 3
 
 
@@ -49,7 +52,10 @@ def allows_fast_election(plan: WritePlan) -> bool:
 
 
 class FastElection:
-    """Stores a batch of creates with idempotency keys, and collects votes in the same round trip.
+    """Writes a batch of creates that have idempotency keys, in a single round trip.
+
+    The same round trip collects the replicas' votes, which ensure that only one request body is
+    stored for each key.
 
     Args:
         may_continue: Returns whether ``plan`` is still current and this node may still write.
@@ -83,7 +89,7 @@ class FastElection:
         )
 
     def start(self) -> None:
-        """Store this node's vote for each record, and then send the records to the peers."""
+        """Durably vote for each record's request body, and then send the records to the peers."""
         replica, flat = self._context.replica, self._records.flat
         try:
             is_contested = bool(

@@ -158,7 +158,7 @@ class CoordinatorHandlers:
     def _handle_shipped_batch(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
-        """Store records from another region, and respond once a majority of replicas has each."""
+        """Store records from another region, and respond once each is on a majority of replicas."""
         codec, batch = fields
         pairs = parse_record_pairs(unpack(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s

@@ -1,27 +1,27 @@
 """Lets the replicas elect one request body when different bodies use the same idempotency key.
 
 A document's id is derived from its key (``kvnode.topology.ids``), so a retry on any node finds the
-same record. A retry with the same body gets that record, and a different body is rejected. If the
-write quorum W is more than half of the N replicas, a body is stored only after it has won an
-election. Otherwise an unacknowledged body on a single replica could later displace an acknowledged
-body, because ``merge`` keeps the earlier of two creates.
+same record. A retry with the same body gets that record, and a different body is rejected.
+
+If the write quorum W is more than half of the N replicas, a body is stored only after it has won an
+election. Without the election, an unacknowledged body on a single replica could later displace an
+acknowledged body, because ``merge`` keeps the earlier of two creates.
 
 Rules
 -----
 1. A replica votes for the first body that is proposed to it. It stores its vote durably, and keeps
    it until the key's document is removed (``kvnode.replica.votes``).
-2. Only primaries (the partition's N replicas, not fallback nodes) vote, and a majority of the N
-   primaries elects a body.
-3. If all N have voted and no body has a majority, the body with the most votes wins, and a tie goes
-   to the smaller fingerprint. The votes are final, so every coordinator that sees all of them finds
-   the same winner. This rule does not apply while the partition is moving, because a new replica
-   then votes without having taken part before.
+2. Only the partition's N replicas vote; fallback nodes do not. A body wins with a majority of N.
+3. If all N have voted and no body has a majority, the body with the most votes wins. A tie goes to
+   the body with the smaller hash (its *fingerprint*). The votes are final, so every coordinator
+   that sees all of them finds the same winner. This tie-break is disabled while the partition is
+   moving between nodes, because a new replica has missed the earlier voting.
 4. In any other case the election is undecided. The response is "unavailable", nothing is stored,
    and the client may retry.
-5. While a primary can't vote, the tie-break of rule 3 is unavailable, so concurrent coordinators
-   must avoid splitting the votes. Each first requests the vote of the first responsive primary, and
-   only then the others. A coordinator that loses that first vote waits for the winning body to be
-   stored, but only briefly, because the winner's coordinator may have failed.
+5. While a replica is unavailable, rule 3 can't apply, so concurrent coordinators must avoid a split
+   vote. They all query the same replica first, and the others only afterwards. If that replica has
+   voted for another body, the coordinator waits for that body to be stored. The wait is short,
+   because the other coordinator may have failed.
 
 So at most one body is elected and stored for a key until its document is removed.
 
@@ -56,11 +56,13 @@ _WAIT_FOR_WINNER_TIMEOUT_S: Final = 1.5
 def election_verdict(
     fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False
 ) -> Verdict:
-    """Return whether a request body has won the vote on an idempotency key, lost, or must wait.
+    """Count the replicas' votes on which request body to store for an idempotency key.
 
-    ``fingerprint`` is the hash of the body, and ``votes`` are the hashes voted for so far.
+    Returns REACHED if the caller's body has won, LOST if another body has won, or else PENDING.
 
     Args:
+        fingerprint: The hash of the caller's request body.
+        votes: The hash that each replica has voted for so far.
         voters: The number of replicas that may vote.
         moving: Whether the partition is moving to another node (rule 3).
     """
@@ -81,7 +83,8 @@ async def hold_election(
     """Have one region's replicas vote on which request body to store for an idempotency key.
 
     Returns:
-        None if this body has won, or the record that a replica already holds.
+        The key's existing record if a replica has one. Otherwise None, which means that the body
+        with the hash ``fingerprint`` has won.
 
     Raises:
         KeyReused: Another body has won.
@@ -145,7 +148,8 @@ async def _request_first_vote(
 ) -> None:
     """Request one replica's vote first, so that concurrent elections don't split the votes.
 
-    If that replica has voted for another body, wait briefly for that body to be stored (rule 5).
+    If that replica has voted for another request body, wait briefly for that body to be stored
+    (rule 5).
     """
     now_s, pause_s = context.clock.monotonic_s, _INITIAL_POLL_DELAY_S
     until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)

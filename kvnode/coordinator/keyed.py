@@ -1,14 +1,15 @@
 """``KeyedCreates`` stores documents whose ids come from idempotency keys.
 
 A key may have a document already. The create then returns that document if the request body is the
-same, and is rejected otherwise. When the write quorum W is a majority of the N replicas, they also
-*elect* one body per key, so that concurrent creates can't both succeed. There are three paths, from
-the cheapest to the most general:
+same, and is rejected otherwise. When the write quorum W is a majority of the N replicas, the
+replicas also *elect* one body per key by vote, so that conflicting creates can't both succeed.
 
-1. If W is at most half of N, and this node is a replica with no record for the keys, it writes them
-   as one batch. It checks the replicas' responses for conflicts afterwards.
-2. If W is larger, such a replica votes and writes in one round trip
-   (``kvnode.coordinator.fast_election``).
+There are three paths, from the cheapest to the most general:
+
+1. W is at most half of N, and this node is a replica that has no record for the keys. The node
+   writes the documents as one batch, and checks the replicas' responses for conflicts afterwards.
+2. W is a majority, and this node is a replica that has no record for the keys. The node collects
+   the votes and writes the documents in one round trip (``kvnode.coordinator.fast_election``).
 3. Otherwise each key is handled separately: a lookup, then a full election if W is a majority
    (``kvnode.coordinator.idempotency``), then the write.
 """
@@ -69,7 +70,10 @@ class KeyedCreates:
         self._in_flight: dict[bytes, asyncio.Future[None]] = {}
 
     def needs_election(self, options: WriteOptions) -> bool:
-        """Return whether W is a majority, in which case the replicas vote on a key's body."""
+        """Return whether the replicas must vote on which request body to store for a key.
+
+        They must if the write quorum is a majority of the replicas.
+        """
         return options.quorum > self._context.copies // 2
 
     async def create(
@@ -145,7 +149,7 @@ class KeyedCreates:
     ) -> FastElection | None:
         """Start to vote and write in one round trip, or return None if that is not possible.
 
-        A traced create always uses a full election, so that its trace shows each vote.
+        A traced create always votes in a separate round trip, so that its trace shows each vote.
         """
         plan = self._writes.plan_for_document(records.flat[0], sloppy=options.sloppy)
         is_possible = partial(self._can_use_fast_election, records.flat[0], plan, options)
@@ -189,9 +193,9 @@ class KeyedCreates:
     async def _create_after_failed_fast_election(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Result:
-        """Create one document with a full election, after the one-round-trip attempt failed.
+        """Create one document in two steps (vote, then write), after the combined step failed.
 
-        A peer may have stored the document in that attempt, so a failure now has an unknown
+        A peer may have stored the document in the combined step, so a failure now has an unknown
         outcome.
         """
         try:

@@ -1,13 +1,14 @@
-"""Decides which nodes a request for a partition goes to right now, and in which order.
+"""Chooses the nodes that a read or write is sent to, and the order in which they are tried.
 
 ``Placement`` combines the ring with the state of the nodes: which are reachable, and how fast each
-responds (``Latencies``). It caches its plans by partition and drops them whenever a peer connects
-or disconnects, so a request only looks up a tuple.
+responds (``Latencies``). The resulting list of nodes is called a *plan*. Plans are cached by
+partition, so a request only needs a lookup. The cache is cleared whenever a peer connects or
+disconnects.
 
-``Latencies`` tracks a quantile ``q`` of each peer's response times without storing samples. A
-sample above the estimate moves it up by ``q`` of a step, and a sample below moves it down by
-``1 - q`` of a step. The estimate therefore settles where a share ``q`` of the samples lies below
-it. The step is proportional to the estimate, so it adapts over orders of magnitude.
+``Latencies`` estimates the 95th percentile of each peer's response times without storing samples. A
+slower response raises the estimate by 0.95 steps, and a faster one lowers it by 0.05 steps. The
+estimate therefore converges to the value that 95 % of the responses stay below. The step is
+proportional to the estimate, so it adapts over orders of magnitude.
 
 Source: stochastic approximation (Robbins and Monro, 1951); hedged requests: Dean and Barroso, "The
 Tail at Scale", CACM 2013.
@@ -51,7 +52,10 @@ class Latencies:
         self.estimate_s[node] = estimate_s
 
     def hedge_delay_s(self, node: NodeId) -> float:
-        """Return the 95th percentile of a peer's response times, at least HEDGE_DELAY_MIN_S."""
+        """Return how long a read waits for a peer before it also queries another replica.
+
+        This is the 95th percentile of the peer's response times, but at least HEDGE_DELAY_MIN_S.
+        """
         return max(HEDGE_DELAY_MIN_S, self.estimate_s.get(node, INITIAL_LATENCY_ESTIMATE_S))
 
 
@@ -64,7 +68,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     down_without_fallback: tuple[NodeId, ...]
     #: Fallback nodes that are up and not yet targets. They replace targets that fail.
     fallbacks: tuple[NodeId, ...]
-    #: How many acknowledgements are required beyond W while owners change
+    #: How many acknowledgements are required beyond W while the partition is moving
     #: (``kvnode.topology.layout``).
     extra_acks: int = 0
     #: New primaries that are still receiving the partition. Their acknowledgements don't count.
@@ -89,12 +93,12 @@ class WritePlan(msgspec.Struct, frozen=True):
 
 
 class Placement:
-    """Chooses the nodes that reads and writes are sent to, and caches these plans by partition.
+    """Chooses the nodes that reads and writes are sent to, and caches the choice by partition.
 
     Args:
         zones: The zone of every member of the region.
         is_up: Whether a request to a member can succeed now; always true for ``self_node``.
-        latency_s: Recent response times by node, which order the targets of reads.
+        latency_s: Recent response times by node. Reads use them to prefer faster replicas.
     """
 
     def __init__(
@@ -131,7 +135,10 @@ class Placement:
         self._set_live_nodes(self._find_live_nodes())
 
     def refresh(self) -> None:
-        """Discard the cached read orders, and the write plans too if a peer went up or down."""
+        """Clear the cached read plans, so that reads use the latest latencies.
+
+        The cached write plans are cleared too if a peer has gone up or down.
+        """
         up = self._find_live_nodes()
         if up != self._live_nodes:
             self._set_live_nodes(up)
@@ -153,7 +160,7 @@ class Placement:
         self._read_plans.clear()
 
     def is_fully_replicated(self, copies: int) -> bool:
-        """Return whether every node owns every partition, so that all writes share targets."""
+        """Return whether every node stores every partition, so all writes go to the same nodes."""
         return len(self._zones) == copies and not self.ring.moves
 
     def owns(self, partition: int) -> bool:

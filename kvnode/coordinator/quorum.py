@@ -1,18 +1,19 @@
 """Decides when enough replicas have responded to a read or a write.
 
-A tally is a small state machine: it counts responses, and its ``verdict`` reports whether the
+A write needs W acknowledgements, and a read needs R responses, from a partition's N replicas. A
+*tally* is a small state machine: it counts responses, and its ``verdict`` reports whether the
 request can complete. It uses no sockets, clocks or tasks, so the coordinator, the simulation and
 the property tests run the same code.
 
 Rules
 -----
 1. A verdict never changes once it is REACHED or LOST.
-2. A node counts once, however often it responds and in whichever roles (replica, fallback node).
-3. A fallback node's hint counts toward W unless the request is strict. The write's durability then
+2. A node counts once, even if it responds several times, or as both a replica and a fallback node.
+3. In a sloppy quorum, a hint on a fallback node counts toward W. The write's durability then
    depends on that hint.
 4. A response with a record counts toward R, whichever node sent it. A response of "absent" counts
    only if it comes from a replica that currently serves the partition. The read's result is
-   "absent" only when a majority of the N replicas, and at least R, report that. The remaining
+   "absent" only if the number of such responses is at least R and a majority of N. The remaining
    replicas must also have responded or timed out, because one of them may have the only copy of a
    document that was just acknowledged.
 
@@ -79,10 +80,11 @@ class WriteTally:
 
 
 class ReadTally:
-    """Counts responses toward R.
+    """Counts the replicas' responses toward the read quorum R.
 
     ``pending_count`` is the number of nodes that can still respond, including those not queried
-    yet. The caller sets ``straggler_wait_expired`` once a healthy node would have responded.
+    yet. The caller sets ``straggler_wait_expired`` once it has waited long enough for any healthy
+    node to respond.
     """
 
     def __init__(self, required: int, copies: int, queryable_count: int) -> None:

@@ -1,20 +1,23 @@
 """``Read`` is one quorum read in flight, from the first request to the read repair.
 
+A read collects responses from R replicas, merges their records, and repairs the replicas that are
+behind.
+
 Rules
 -----
-1. A read queries as many replicas as R still needs, nearest first. If one of them lacks the
-   document, it queries all the others before it reports "absent". It then waits for every healthy
-   replica (``RequestContext.straggler_deadline_s``), as a very recent write may be on only one.
-2. If a replica takes longer than its 95th percentile, the read hedges by querying one more. The
-   same applies to repairs that the result waits for (rule 4).
+1. A read queries as many replicas as it needs to reach R, nearest first. If a replica lacks the
+   document, the read queries all the others. Before it reports "absent", it waits for every healthy
+   replica (``RequestContext.straggler_deadline_s``), because a very recent write may have reached
+   only one of them.
+2. If a replica takes longer than its 95th percentile latency, the read also queries another replica
+   (a hedged request). It does the same while it waits for a slow repair (rule 4).
 3. The responses are merged. Replicas that returned an older record or none get the merged record
    afterwards (read repair).
-4. With R > 1, the result waits until R of the responding replicas have the merged record on disk.
-   Otherwise a later quorum could miss what this read has returned. Usually they already have it.
-   For a deleted document, any tombstone counts.
-5. A client that has seen the document gets the same state or a newer one. While the merged record
-   is older than that, the read queries further replicas. It returns an older state only if all
-   owners have responded.
+4. With R > 1, the read returns only once R of the responding replicas have the merged record on
+   disk. Otherwise a later quorum read could miss that record. Usually the replicas already have it.
+   For a deleted document, the replicas may have different tombstones.
+5. If the client's session has seen a newer state than the merged record, the read queries further
+   replicas. It returns the older state only if all replicas have responded.
 
 Source of rule 4: Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems",
 JACM 1995: a reader writes back what it read.
@@ -68,7 +71,7 @@ class Read:
         #: an equal copy need not send it. The merged record may be newer by then.
         self._first_record: Record | None = None
         self._first_record_header: bytes | None = None
-        #: The record of each owner that has responded; None if the owner has none.
+        #: The record of each replica that has responded; None if the replica has none.
         self._owner_records: list[tuple[NodeId, Record | None]] = []
         self._owner_response_count = 0
         self._seen_by_client = seen
@@ -93,7 +96,7 @@ class Read:
         self._advance()
 
     def resume(self, confirmation: PeerConfirmation) -> None:
-        """Start the read, reusing the request to a peer that the R=2 fast path has already sent."""
+        """Start the read, and reuse the request that ``confirmation`` has sent to one peer."""
         is_slow = confirmation.outcome is None
         # The local record or the plan may have changed since. A request that is still outstanding
         # must also fail in time for this read, whose deadline may be earlier.
@@ -112,7 +115,7 @@ class Read:
             self.expire()
 
     def expire(self) -> None:
-        """Handle the timer: hedge, or stop waiting for slow replicas or for repairs."""
+        """Handle the timer: query one more replica, or stop waiting for replicas or repairs."""
         self._hedge_timer_handle = 0
         if self.result.done():
             return
@@ -158,8 +161,8 @@ class Read:
     def _verdict(self) -> Verdict:
         """Return the state of the read quorum, taking the client's session into account.
 
-        If the client has seen a newer state than the merged record, every replica must respond. The
-        read is LOST if one does not.
+        If the client has seen a newer state than the merged record, every replica must respond. If
+        any replica fails to respond, the verdict is LOST and the read fails.
         """
         verdict = self._tally.verdict
         if verdict is not Verdict.REACHED or not self._is_behind_session():
@@ -177,7 +180,7 @@ class Read:
 
     @property
     def _has_only_misses(self) -> bool:
-        """Whether an owner has reported the document absent, and no replica has returned it."""
+        """Whether a replica has reported the document absent, and no node has returned it."""
         return self._tally.absent_count > 0 and not self._tally.found_count
 
     def _stop_timer(self) -> None:
@@ -193,14 +196,18 @@ class Read:
     # Read repair --------------------------------------------------------------------------------
 
     def _has_quorum(self, merged: Record) -> bool:
-        """Whether R of the responding replicas have the merged record, or R have a tombstone."""
+        """Whether a quorum of the responses has the merged record, or a quorum has a tombstone."""
         held = [record for _, record in self._owner_records] + self._fallback_records
         self._up_to_date_replica_count = held.count(merged)
         deleted = sum(record is not None and record.tombstone is not None for record in held)
         return max(self._up_to_date_replica_count, deleted) >= self._tally.required
 
     def _repair(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
-        """Send the merged record to the owners that have returned an older one or none."""
+        """Read repair: send the merged record to each replica that returned an older one or none.
+
+        Args:
+            awaited: 1 if the client's response waits for the repair, or 0 for a background repair.
+        """
         stale = [
             node
             for node, record in self._owner_records
@@ -233,8 +240,8 @@ class Read:
     def _finish_if_repaired(self, merged: Record) -> None:
         """Finish the read if R replicas have the merged record, or else wait for the repairs.
 
-        If no request is left in flight, this queries another replica, or fails the read if there is
-        none.
+        If nothing is in flight, query another replica. If all replicas have been queried, fail the
+        read.
         """
         if self._up_to_date_replica_count >= self._tally.required:
             self._stop_timer()
@@ -262,8 +269,9 @@ class Read:
     def _desired_requests_in_flight(self) -> int:
         """Return how many requests to replicas should be in flight.
 
-        Normally that is the number of responses that R still needs. It is all replicas if the
-        responses so far lack the document, or are older than the client's session.
+        Normally that is the number of responses that the quorum still needs. All replicas are
+        queried if no response so far has the document, or if the client has already seen a newer
+        state.
         """
         tally = self._tally
         responses = tally.found_count + tally.absent_count
@@ -351,7 +359,7 @@ class Read:
         self._tally.add_found()
 
     def _start_timer(self) -> None:
-        """Schedule ``expire`` for the next hedge or time limit, if there is one."""
+        """Set the timer for the next hedged request or timeout, if one is needed."""
         if self._hedge_timer_handle or not (self._requests_in_flight or self._repairs_in_flight):
             return
         context = self._context

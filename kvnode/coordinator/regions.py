@@ -1,16 +1,16 @@
-"""Requests that involve other regions: some reads, and everything at the level ``each_quorum``.
+"""Cross-region requests: reads that fall back to other regions, and ``each_quorum`` requests.
 
 Normally a request involves only the replicas of its own region. ``OtherRegions`` reads a document
 from other regions when this region lacks it and may not have received it yet. ``EachRegion`` serves
-the level ``each_quorum``, which needs a quorum of the replicas in every region.
+the consistency level ``each_quorum``, which needs a quorum of the replicas in every region.
 
-Rules for both
---------------
+Rules for all cross-region requests
+-----------------------------------
 1. A region is queried through one of its nodes. Replicas are tried first, because they can read
    their own disk. If a node does not respond, the next one is tried.
-2. A region that is declared gone is not queried, and "each region" does not include it. Documents
-   that existed only in that region are lost. If a client has already seen such a document, it still
-   never gets an older state (``docservice.documents``).
+2. If an operator has declared a region *gone* (permanently lost), it is not queried and needs no
+   quorum. Documents that existed only in that region are lost. If a client has already seen such a
+   document, it still never gets an older state (``docservice.documents``).
 
 Rules for reads from other regions
 ----------------------------------
@@ -18,35 +18,38 @@ Rules for reads from other regions
    it, and the write may not have arrived yet. Each region sends a *watermark*, a time before which
    all its writes have arrived. So a region is queried only if the timestamp in the id is later than
    its watermark (``kvnode.replica.watermarks``).
-4. An id is generated up to one request timeout before its create is coordinated, on a clock that
-   may be off by the maximum clock skew. The check against the watermark allows for both.
-5. After a miss, all regions that may have created the document are queried in parallel, and the
-   first that has it is enough. If none has it and one of them is unreachable, the response is
-   "unavailable", and the client may retry.
+4. The timestamp in an id can be earlier than the write, by up to one request timeout plus the
+   maximum clock skew. The comparison with the watermark allows for this margin.
+5. After a miss, all regions that may have created the document are queried in parallel. The first
+   response with the document is used. If no region returns it and some region is unreachable, the
+   response is "unavailable", and the client may retry.
 6. An id that is derived from an idempotency key has no timestamp, so a miss queries no other
    region. A client that creates a document under a key and reads it in another region must send a
    session token, or wait for the watermark.
 7. If a client's session has seen a newer state than this region has, the read first queries the
    region in which the client saw it. It queries the others only if that region is also behind or
-   does not respond. A state older than the one that the session has seen is returned only if every
-   region has responded. Otherwise the read is "unavailable".
+   does not respond. The read returns an older state only if every region has responded. Otherwise
+   the result is "unavailable".
 
 Rules for ``each_quorum``
 -------------------------
-8. A write starts as an ordinary write in this region, which puts it into this node's outbox. One
-   node of each other region then writes it there. The outbox ships the same record later anyway,
-   and merging is idempotent, so no region misses the write even if this request fails.
+8. A write starts as an ordinary write in this region, which adds the record to this node's *outbox*
+   (its queue for other regions). The coordinator then sends the record directly to one node in each
+   other region. The outbox sends the same record later anyway, and merging is idempotent, so no
+   region misses the write even if this request fails.
 9. If some region has no connected node, a write is "unavailable" and nothing is stored. If a region
    fails to respond after that check, the outcome is unknown.
 10. A read queries a quorum in each region, and returns the merged record. A document is absent only
-    if every region reports that. A tombstone decides the read, whatever the other regions hold.
-11. With an idempotency key, the replicas of each region elect the body before any region stores it.
-    The regions vote one after the other, in the order of the cluster file. A body that loses in the
-    first region therefore gets no votes in the others, and at most one body per key is ever
-    acknowledged at this level.
-12. Quorums within one region overlap. So a quorum read in any region sees a write at this level,
-    and a read at this level sees the quorum writes of every region.
-13. Neither fallback nodes nor quarantined copies count toward a quorum.
+    if every region reports that. If any region returns a tombstone, the document is deleted, even
+    if other regions fail to respond.
+11. With an idempotency key, each region's replicas vote on which request body to store, before any
+    region stores it. The regions vote one after the other, in the order of the cluster file. A body
+    that loses in the first region therefore gets no votes in the others. So at most one body per
+    key is ever acknowledged at this level.
+12. Quorums within one region overlap. So a quorum read in any region sees an ``each_quorum`` write,
+    and an ``each_quorum`` read sees the quorum writes of every region.
+13. Fallback nodes do not count toward a quorum. A replica also does not count if it has quarantined
+    the record as possibly deleted.
 """
 
 import asyncio
@@ -100,7 +103,7 @@ async def _send_to_region(
     size_bytes: int,
     deadline_s: float,
 ) -> _RegionResult:
-    """Send a request about a document to one other region (rule 1)."""
+    """Send a request to another region, trying its nodes in turn until one responds (rule 1)."""
     nodes = _connected_nodes_in(context, region, document_id)
     response = await request_in_turn(
         context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
@@ -133,7 +136,8 @@ class OtherRegions:
     """Reads documents from other regions when this region may be behind (rules 1 to 7).
 
     Args:
-        slack_ms: How much older than its write an id's timestamp may be (rule 4).
+        slack_ms: The maximum time between the timestamp in a document id and the write of that
+            document (rule 4).
     """
 
     def __init__(self, context: RequestContext, watermarks: Watermarks, slack_ms: int) -> None:
@@ -147,7 +151,7 @@ class OtherRegions:
 
     @property
     def regions(self) -> list[str]:
-        """The other regions, except those that are declared gone."""
+        """The other regions, except those that an operator has declared permanently lost."""
         return self.context.replica.region_states.other_active_regions
 
     def regions_that_may_have_created(self, document_id: bytes) -> list[str]:
@@ -182,14 +186,16 @@ class OtherRegions:
         read_in_this_region: ReadDocument,
         deadline_s: float,
     ) -> Fetched:
-        """Read a document for a session, and query other regions if this one is behind (rule 7).
+        """Read a state of a document that is at least as new as the client's session has seen.
+
+        Other regions are queried if this region has only an older state (rule 7).
 
         Args:
             read_in_this_region: Reads from the replicas of this region only.
 
         Raises:
-            Unavailable, ReadTimeout: A region did not respond, and all the others are behind the
-                session.
+            Unavailable, ReadTimeout: A region did not respond, and all other regions have only an
+                older state.
         """
         seen = options.seen
         assert seen is not None
@@ -235,7 +241,10 @@ class OtherRegions:
         required: int,
         deadline_s: float,
     ) -> tuple[Fetched | None, Unavailable | None]:
-        """Read from ``regions`` in parallel, until a record at least as new as ``seen`` arrives.
+        """Query several regions in parallel, and stop once a recent enough record arrives.
+
+        The record must be at least as new as ``seen``, the version that the client has already
+        read. If ``seen`` is None, any record is enough.
 
         Returns:
             The merged responses, and the error of the first region that failed.
@@ -273,8 +282,8 @@ def _region_error(region: str, lost: Lost) -> Unavailable:
 def _merge(first: Fetched | None, second: Fetched) -> Fetched:
     """Merge the read results of two regions.
 
-    The replica counts come from ``first``, unless merging ``second`` changes the record. In that
-    case they come from ``second``.
+    The result also reports how many replicas responded. These counts are taken from ``second`` if
+    it changes the record, and otherwise from ``first``.
     """
     if first is None or first.record is None or second.record is None:
         return first if first is not None and second.record is None else second
@@ -369,13 +378,15 @@ class EachRegion:
     async def elect(
         self, document_id: bytes, fingerprint: bytes, deadline_s: float
     ) -> Record | None:
-        """Have every region vote on which body to store for an idempotency key (rule 11).
+        """Have every region vote on which request body to store for an idempotency key.
 
         Returns:
-            None if this body has won, or the record that a replica already holds.
+            The key's existing record if a replica has one. Otherwise None, which means that the
+            body with the hash ``fingerprint`` has won in every region (rule 11).
 
         Raises:
-            KeyReused, Unavailable: As for ``hold_election``.
+            KeyReused: Another body has won.
+            Unavailable: The vote in some region is undecided.
         """
         for region in self._rings.by_region:
             if self._context.replica.region_states.is_gone(region):
@@ -414,7 +425,7 @@ def _format_results(results: Sequence[_RegionResult]) -> str:
 
 
 def _combine_region_results(results: Sequence[_RegionResult]) -> Fetched:
-    """Merge the regions' records, and add up their counts."""
+    """Merge the regions' records, and add up their replica and acknowledgement counts."""
     records = [result.record for result in results if result.record is not None]
     return Fetched(
         reduce(merge, records) if records else None,

@@ -1,30 +1,38 @@
-"""Read-once: a take returns a document to at most one caller, and erases it.
+"""Read-once: a *take* returns a document to at most one caller, and erases it.
 
-A take has two phases. First it reserves the document on its replicas and reads it there, which
-changes nothing on any disk. Then it stores a tombstone that erases the content. Each replica whose
-reservation is still valid responds with a vote for this take (``kvnode.replica.reservations``). The
-tombstone is repaired, replicated and purged like any other, so a take leaves no other state.
+A take has two phases. In the first, the coordinator reserves the document on its replicas and reads
+it. This phase writes nothing to disk. In the second, it sends the replicas a tombstone that erases
+the content. If a replica's reservation is still valid, it responds with a *vote* for this take
+(``kvnode.replica.reservations``). The tombstone is repaired, replicated and purged like any other,
+so a take leaves no other state.
 
-Rules
------
-1. A take returns the document only with the votes of a majority of the replicas in every active
-   region. While a partition moves, it needs one more vote, as writes do. A replica votes once, and
-   any two such majorities overlap, so there is at most one winner. Hints and fallback nodes never
-   count.
-2. The second phase starts only with reservations from such a majority, a live document, and enough
-   time to finish. Until then a failure is "unavailable", and the document is intact. From then on a
-   failure is "write-timeout", and the document may be lost.
+Rules for choosing one winner
+-----------------------------
+1. A take returns the document only if a majority of the replicas in every active region votes for
+   it. While the partition is moving between nodes, a take needs one more vote, as writes do. Each
+   replica votes once and any two majorities overlap, so there is at most one winner. Hints and
+   fallback nodes never count.
+2. The second phase starts only if such a majority has granted reservations, the document is live,
+   and enough time remains. A failure in the first phase is "unavailable", and leaves the document
+   intact. A failure in the second phase is "write-timeout", and the document may be lost.
 3. Concurrent takes must not split the reservations between them. So every take tries the replicas
-   one by one in the same order, and contacts the rest only after one has granted a reservation. A
-   take that finds the document reserved releases its own reservations, and retries after a pause.
-4. A tombstone on any replica ends a take with "deleted". The tombstone is first written to a
-   majority in this region, as in a quorum read, so that the caller does not find the document
-   afterwards.
+   one by one, in the same order. Once one replica has granted a reservation, the take contacts all
+   the others. If the document is already reserved, the take releases its own reservations and
+   retries after a pause.
+
+Rules for deleted and absent documents
+--------------------------------------
+4. If any replica has a tombstone, the result is "deleted". The take first copies the tombstone to a
+   majority in this region, so that the caller's later reads do not find the document.
 5. A document is absent if a majority in every region has no record, and all other replicas have
    responded or timed out. Nothing is written for an absent or expired document.
-6. The second phase is also an ordinary delete, which sends the tombstone to the other replicas,
-   stores hints and fills the outbox. The result of that delete does not affect which take wins.
-7. A take finishes within TAKE_TIMEOUT_MAX_S. Rebuilt replicas and layout changes rely on that limit
+
+Rules for finishing
+-------------------
+6. The second phase also runs an ordinary delete. The delete sends the tombstone to the other
+   replicas, stores hints, and queues the tombstone for other regions. Its result does not affect
+   which take wins.
+7. A take finishes within TAKE_TIMEOUT_MAX_S. Rebuilt replicas and rebalancing rely on that limit
    when they wait for earlier takes to finish.
 """
 
@@ -66,7 +74,7 @@ class WriteInRegion(Protocol):
 
 
 class Electorate(NamedTuple):
-    """The replicas in one region that vote on a take (read-once), and the votes required."""
+    """The replicas in one region that vote on a take (read-once), and how many votes it needs."""
 
     region: str
     epoch: int
@@ -146,7 +154,13 @@ class _TakeAttempt:
         self._state_changed: asyncio.Future[None] | None = None
 
     async def run(self, record: Record, reserve_until_s: float) -> Taken | None:
-        """Reserve and erase the document. Returns None if a concurrent request has reserved it."""
+        """Reserve the document, then erase it and return its content.
+
+        Returns None if a concurrent request has reserved the document, so the caller should retry.
+
+        Args:
+            record: The tombstone to store.
+        """
         try:
             await self._reserve(reserve_until_s)
             found = self._merged_record
@@ -259,7 +273,7 @@ class _TakeAttempt:
                 self._request(node, Op.RELEASE, [], lambda _: None)
 
     async def _replicate_tombstone(self, tombstone: Record) -> None:
-        """Copy a replica's tombstone to a majority, and wait briefly for the write (rule 4)."""
+        """Copy an existing tombstone to a majority of the replicas, waiting briefly (rule 4)."""
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
         await self._write(records, self._majority_write_options(), until_s, from_replica=True)
@@ -294,7 +308,10 @@ class _TakeAttempt:
         return self._result(records[0][1], self._voted_nodes, found.create)
 
     def _remaining_s(self) -> float:
-        """Return the seconds until the deadline. Time in system suspend counts too (rule 7)."""
+        """Return the seconds left until the deadline.
+
+        The limit TAKE_TIMEOUT_MAX_S keeps running while the machine is suspended (rule 7).
+        """
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)

@@ -4,11 +4,11 @@ Rules
 -----
 1. A node whose clock is wrong coordinates no writes, and serves only reads whose result does not
    depend on the time.
-2. After all clocks have jumped back, it is unknown whether the old or the new time is right, so a
+2. After all clocks have jumped back, it is unknown whether the old or the new time is right. A
    write must be safe in both cases. A tombstone gets the later of the two times. A document with a
    TTL is rejected, because it would expire early if the clocks jump forward again. A document is
-   also rejected if its creation time falls in a period whose tombstones may have been purged,
-   because its replicas would quarantine it as a stale copy.
+   also rejected if tombstones from its creation time may already have been purged. The replicas
+   would mistake it for an old copy of a deleted document, and quarantine it.
 """
 
 from kvnode.clocks.guard import ClockGuard
@@ -37,14 +37,16 @@ def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: Clo
 def with_safe_timestamps(
     records: EncodedRecords, guard: ClockGuard, maybe_purged_before_ms: int
 ) -> EncodedRecords:
-    """Return a write's records with timestamps that are safe after a clock jump (rule 2).
+    """Prepare a write's records after the clocks have jumped back (rule 2).
+
+    Each tombstone gets the latest time that may be correct. Documents are returned unchanged.
 
     Args:
-        maybe_purged_before_ms: Replicas may quarantine a new document created at or before this
-            time.
+        maybe_purged_before_ms: Tombstones up to this time may have been purged. A document created
+            at or before it is rejected, because replicas could mistake it for a deleted document.
 
     Raises:
-        Unavailable: The clock is wrong, or a document could be lost.
+        Unavailable: The clock is wrong, or a document has a TTL or too early a creation time.
     """
     if guard.is_wrong:
         raise wrong_clock_error(guard)

@@ -1,34 +1,42 @@
-"""``Write`` replicates documents to their owners, counts acknowledgements, and handles failures.
+"""``Write`` sends documents to their replicas, counts acknowledgements, and handles failures.
 
-Nearly all writes go to a partition whose owners are all up. No hints are needed then, so one
-``Write`` tracks a whole batch with a single tally. A document is tracked individually, by a
-``DocumentWrite``, after an error, a missed deadline or a response with a differing record. If an
-owner is down or the partition is moving, all documents are tracked individually from the start.
+A write succeeds once W nodes have it on disk. If a replica is unavailable, a *fallback node* stores
+the write for it as a *hint* (hinted handoff).
 
-Rules
------
-1. The caller gets the results, in the documents' order, as soon as all outcomes are known. Later
-   responses still matter, because an unresponsive replica gets a hint.
-2. For a primary that is known to be down when the write starts, a fallback node keeps a hint. If
-   there is none, the coordinator keeps it, in the same batch as its own copy.
-3. A target that fails before the outcome is known is replaced by the next fallback node, which
-   keeps a hint. Without a fallback node the coordinator keeps the hint itself. With a sloppy
-   quorum, a hint counts toward W, but each node counts only once.
+Usually all replicas are up and no hints are needed, so one ``Write`` counts the acknowledgements
+for a whole batch. A document gets its own ``DocumentWrite`` after an error or a timeout, or if a
+replica returns a different record. If a replica is down or the partition is moving between nodes,
+every document gets a ``DocumentWrite`` from the start.
+
+Rules for results and hints
+---------------------------
+1. The caller gets the results, in the documents' order, as soon as all outcomes are known. The
+   write keeps waiting for the remaining replicas, to store a hint for any that does not respond.
+2. If a replica is known to be down when the write starts, a fallback node stores a hint for it. If
+   there is no fallback node, the coordinator stores the hint, in the same commit as its own copy.
+3. If a node fails before the outcome is known, the next fallback node stores a hint in its place.
+   If there is no fallback node, the coordinator stores the hint. With a sloppy quorum, a hint
+   counts toward W, but each node counts only once.
 4. A failed write is "unavailable" only if no node has stored anything. If a hint was stored or the
    write may have reached a replica, its outcome is "unknown".
-5. A new primary counts toward W only once it is known to have the partition's earlier records.
+
+Rules for acknowledging a write
+-------------------------------
+5. A new replica counts toward W only once it is known to have the partition's earlier records.
    Until then, a hint for it does not count either (``kvnode.topology.layout``).
-6. If there are other regions, the write is in this node's outbox before it is acknowledged
-   (``kvnode.replica.outbox``), unless it only copies records from another replica. Such a write
-   comes from another region, or writes back the result of a read or take. When another region ships
-   its outbox, a copy that a replica has quarantined counts toward W, because it is durable and will
-   be resolved later.
-7. A client's delete that has reached W still waits for all other healthy owners
+6. If there are other regions, a client's write is acknowledged only once it is in this node's
+   *outbox*, the queue for those regions (``kvnode.replica.outbox``). Records that are copied from a
+   replica need no outbox entry. They come from another region, or are written back by a read or a
+   take. For records from another region's outbox, a replica counts toward W even if it
+   *quarantines* the record (stores it separately as possibly deleted). That copy is durable, and
+   will be resolved later.
+7. A client's delete that has reached W still waits for all other healthy replicas
    (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
-   them. A create need not wait, because a read queries all owners before it returns "absent".
+   them. A create need not wait, because a read queries all replicas before it returns "absent".
 8. A client's write is not acknowledged if this node's clock may have given it a wrong timestamp
-   (``kvnode.coordinator.timestamps``). An owner that has quarantined the document or ignored the
-   tombstone does not count. It would treat a hint in the same way, so no hint is stored for it.
+   (``kvnode.coordinator.timestamps``). A replica does not count toward W if it has quarantined the
+   client's document or ignored the client's tombstone. No hint is stored for that replica, because
+   it would treat the hint in the same way.
 """
 
 import asyncio
@@ -55,13 +63,14 @@ _REACHED: Final = Verdict.REACHED
 
 
 class Write:
-    """A batch of documents in flight to the same owners. The caller awaits ``results``.
+    """A batch of documents being written to one replica set. The caller awaits ``results``.
 
     Args:
-        records: Documents with their ids. All have the same owners.
-        from_replica: Whether the records come from a replica in any region, not from a client.
-            They then need no outbox entry (rule 6).
-        count_quarantined: Whether a copy that a replica has quarantined counts toward the quorum.
+        records: Documents with their ids. All have the same replicas.
+        from_replica: Whether the records come from a replica in any region, not from a client. They
+            are then not queued for replication to other regions (rule 6).
+        count_quarantined: Whether a replica counts toward the quorum even if it has quarantined the
+            record as possibly deleted.
     """
 
     def __init__(
@@ -110,11 +119,11 @@ class Write:
         self.results: asyncio.Future[Sequence[Result]] = context.loop.create_future()
 
     def start(self, *, already_sent: bool = False) -> None:
-        """Store the documents locally, and send them to the other owners.
+        """Store the documents locally, and send them to the other replicas.
 
         Args:
-            already_sent: The caller has already sent the documents to the other owners, and will
-                pass each response to ``on_sent``. The plan must have all owners up.
+            already_sent: The caller has already sent the documents to the other replicas, and will
+                pass each response to ``on_sent``. This is allowed only if all replicas are up.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
         if context.clock_guard.is_wrong_or_jumped_back and not self._make_timestamps_safe():
@@ -134,7 +143,10 @@ class Write:
             self._append_to_outbox(absent)
 
     def _start_batch(self, *, already_sent: bool) -> Container[int]:
-        """Send the documents as one batch. Returns the indexes of documents not stored locally."""
+        """Store and send all documents as one batch.
+
+        Returns the positions of the documents that this node has not stored on its own disk.
+        """
         context, plan, flat, span = self.context, self.plan, self.records.flat, self.span
         needed = len(plan.targets) if self.waits_for_all_replicas else self.options.quorum
         absent: Container[int] = ()
@@ -151,9 +163,9 @@ class Write:
         return absent
 
     def _make_timestamps_safe(self) -> bool:
-        """Make the timestamps safe after a clock jump, and return whether the write may start.
+        """Adjust or reject the records after a clock jump (``with_safe_timestamps``).
 
-        If it may not, every document's result is set to the error.
+        Returns whether the write may start. If not, every document in it has already been failed.
         """
         if self._timestamps_checked:
             return True
@@ -170,7 +182,7 @@ class Write:
         return True
 
     def _append_to_outbox(self, absent: Container[int]) -> None:
-        """Append the documents to the outbox, in the same batch as this node's copies.
+        """Queue the documents for other regions, in the same commit as this node's copies.
 
         Args:
             absent: The positions of the documents that this node has not stored.
@@ -207,7 +219,7 @@ class Write:
             write.expire()
 
     def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
-        """Handle an owner's response, or its failure (``kvnode.rpc.merges``)."""
+        """Handle a replica's response to the write, or its failure (``kvnode.rpc.merges``)."""
         if discrepancies or self._document_writes:
             for position in discrepancies:
                 self._track_individually(position)
@@ -276,10 +288,11 @@ class Write:
 
 
 class DocumentWrite:
-    """One document of a ``Write``, with its own tally, fallback nodes and hints.
+    """Tracks the acknowledgements, fallback nodes and hints of one document in a ``Write``.
 
     Args:
-        acked_by: The targets that have the document on disk. No other target has responded yet.
+        acked_by: The nodes that have already acknowledged the batch. All other nodes of the write
+            have yet to respond.
     """
 
     def __init__(self, write: Write, position: int, acked_by: Iterable[NodeId]) -> None:
@@ -287,7 +300,7 @@ class DocumentWrite:
         self._context, self._plan = write.context, write.plan
         self._document_id, self._merged_record = write.records[position]
         self._encoded = write.records.flat[2 * position + 1]
-        #: The record in the latest response. Most owners have the same, so it is merged only once.
+        #: The record in the latest response. Most replicas send the same one, which is merged once.
         self._last_response_record: bytes | None = None
         #: The fallback nodes not used yet; None until the first one is needed.
         self._fallbacks: list[NodeId] | None = None
@@ -358,7 +371,11 @@ class DocumentWrite:
         self.complete_if_decided()
 
     def _was_quarantined_or_ignored(self, held: bytes | Lost | None) -> bool:
-        """Return whether a replica quarantined the document or ignored the tombstone (rule 8)."""
+        """Return whether a replica's response shows that the write took no effect there (rule 8).
+
+        Either the replica quarantined the document as possibly deleted, or it ignored the
+        tombstone.
+        """
         if isinstance(held, Lost):
             return held.code == StaleCopy.code
         return held is not None and has_tombstone(self._encoded) and not has_tombstone(held)
@@ -375,7 +392,7 @@ class DocumentWrite:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
     def _hint_for_failed_target(self, target: ReplicaTarget, lost: Lost) -> None:
-        """Store a hint for a failed target, on a fallback node or on this node (rule 3)."""
+        """Store a hint for a replica that failed, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
             self.tally.add_pending()
@@ -390,7 +407,8 @@ class DocumentWrite:
         """Return the next unused fallback node for this document, or None if there is none.
 
         The node must be a fallback for the document's own partition, because reads search for hints
-        only there. The batch's plan lists the fallbacks of its first document, so it can't be used.
+        only there. The batch's ``WritePlan`` can't be used, because it lists the fallback nodes of
+        the first document's partition.
         """
         if self._fallbacks is None:
             placement, targets = self._context.placement, self._plan.targets
@@ -409,7 +427,10 @@ class DocumentWrite:
             self._pending_non_quorum_hints += 1
 
     def _store_hint_locally(self, primary: NodeId) -> None:
-        """Store a hint for ``primary`` on this node. It counts toward W only in a sloppy quorum."""
+        """Store a hint on this node for the unavailable replica ``primary``.
+
+        The hint counts toward the write quorum only if the quorum is sloppy.
+        """
         target = ReplicaTarget(self._context.node, hint_for=primary)
         on_held = (
             self._on_quorum_hint_stored

@@ -18,7 +18,7 @@ from kvnode.work import run_concurrently
 #: How many writes may be in flight at once. Further writes are rejected.
 WRITES_IN_FLIGHT_MAX: Final = 20_000
 
-#: Stores records that have the same owners, and returns the result of each.
+#: Stores records that have the same replicas, and returns the result of each.
 WriteGroup = Callable[[EncodedRecords, WriteOptions, float], Awaitable[Sequence[Result]]]
 
 
@@ -46,7 +46,7 @@ class Writes:
         from_replica: bool = False,
         count_quarantined: bool = False,
     ) -> "asyncio.Future[Sequence[Result]]":
-        """Start to store records that have the same owners, in this region only."""
+        """Start writing records in this region. All records must have the same replicas."""
         context, records = self._context, EncodedRecords.of(records)
         plan = self.plan_for_document(records.flat[0], sloppy=options.sloppy)
         rejection = self.admission_error(plan, options.quorum + plan.extra_acks)
@@ -67,7 +67,7 @@ class Writes:
     def write_per_replica_set(
         self, write: WriteGroup, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Awaitable[Sequence[Result]]:
-        """Call ``write`` once for each group of records with the same owners."""
+        """Call ``write`` once for each group of records with the same replicas."""
         context = self._context
         if len(records.flat) == 2 or context.placement.is_fully_replicated(context.copies):
             return write(records, options, deadline_s)

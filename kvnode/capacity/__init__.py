@@ -3,7 +3,7 @@
     capacity.py      accounts for connections and memory, and counts rejections
     limits.py        reads the kernel's memory and file limits, and fits the settings to them
     listener.py      the client ports: connection limit, deadlines and draining
-    sockets.py       writes to one client, and closes its connection
+    sockets.py       writes responses to a client's socket, and closes it
     tokenchecks.py   caches token verification, and rate-limits invalid tokens
 
 Invariant: when a resource runs short, the newest client is rejected with a reason. A shortage never

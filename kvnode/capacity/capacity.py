@@ -3,12 +3,12 @@
 Rules
 -----
 1. One limit (``[http] memory_bytes_max``) covers the buffers for incoming requests and for
-   responses that clients have not read yet. A client that would exceed it is rejected, and others
-   are unaffected. Everything else is small and limited in number: connections, parsed requests,
-   events and spans.
-2. When the machine is low on memory, large requests and all but a few new connections are rejected,
-   regardless of the settings. Otherwise the kernel would kill the process, and with it all
-   connections. Existing connections are still served.
+   responses that clients have not read yet. A client that would exceed the limit is rejected, and
+   other clients are unaffected. Connections, parsed requests, events and spans are not counted,
+   because they are small and limited in number.
+2. When the machine is low on memory, large requests are rejected, and the connection limit drops to
+   CONNECTIONS_MIN, regardless of the settings. Otherwise the kernel would kill the process, which
+   would close all connections. Existing connections are still served.
 3. A shortage raises a warning but does not fail the health check. A shortage may hit all nodes at
    once. If they failed the check, the load balancer would remove them all, and even connected
    clients would get no service.
@@ -43,12 +43,13 @@ class Resource(Enum):
 
 
 class Capacity:
-    """The connections and memory that a process's clients are using.
+    """Tracks and limits the connections and memory that a process's clients are using.
 
     Args:
         memory_left: Returns how many more bytes the process can allocate, or None if that is
             unknown.
-        rejection_slots_max: The limit on connections that are open only to receive their rejection.
+        rejection_slots_max: How many connections beyond the limit may stay open just long enough to
+            receive an error response.
     """
 
     def __init__(
@@ -83,9 +84,9 @@ class Capacity:
         return min(self.connections_max, CONNECTIONS_MIN)
 
     def reserve_memory(self, size: int) -> bool:
-        """Reserve ``size`` bytes for a client. If too few are left, count a rejection.
+        """Reserve ``size`` bytes for a client, and return whether that succeeded.
 
-        Returns whether the memory was reserved.
+        A failure is counted as a rejection for lack of memory.
         """
         if self.held_bytes + size > self.held_bytes_max or (
             size > SMALL_REQUEST_BYTES and not self._has_memory(size)
@@ -154,7 +155,7 @@ class Capacity:
 
 
 class MemoryReservation:
-    """One client's share of the memory limit, which can grow and shrink."""
+    """The memory that is reserved for one client's buffers. The amount can grow and shrink."""
 
     __slots__ = ("_capacity", "size")
 

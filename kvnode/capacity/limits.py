@@ -6,13 +6,13 @@ Rules
    container's), and the process's rlimits. The tightest limit applies. The page cache counts as
    free, because the kernel reclaims it on demand.
 2. The usual limit of 1,024 open files is a soft limit that only protects programs that use
-   ``select``. A process raises it to the hard limit at start-up, before it uses LevelDB, which
-   reads the limit only once.
+   ``select``. At start-up, a process raises the soft limit to the hard limit. It must do so before
+   it uses LevelDB, because LevelDB reads the limit only once.
 3. LevelDB uses up to a fifth of the file limit for its tables. Peers and the process itself need
    some more, and the rest is for clients. A node without a free descriptor could not open a table
    or a log, and would exit.
-4. The connection limit is therefore capped at that remainder. If it is very small, the process does
-   not start.
+4. The connection limit is therefore capped at the number of descriptors left for clients. If very
+   few are left, the process does not start.
 
 Sources: proc(5), getrlimit(2); the kernel's admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst;
 LevelDB, util/env_posix.cc (``MaxOpenFiles``).
@@ -134,7 +134,12 @@ def raise_file_limit() -> int:
 
 
 def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> int:
-    """Return how many client connections fit within a file limit. The result may be negative."""
+    """Return how many client connections fit within ``limit`` open files. It may be negative.
+
+    Args:
+        peers: The number of file descriptors to reserve for connections to other nodes.
+        tables: Whether to reserve file descriptors for LevelDB's table files.
+    """
     return limit - (limit // _LEVELDB_FILE_LIMIT_DIVISOR if tables else 0) - peers - _RESERVED_FILES
 
 
@@ -143,8 +148,11 @@ def rejection_slots_within_file_limit(
 ) -> int:
     """Return how many rejected connections may stay open long enough to receive an error.
 
-    These come on top of ``http.connections_max``. ``limit`` is the process's limit on open files,
-    and ``tables`` is whether LevelDB needs a share of that limit.
+    These connections are in addition to ``http.connections_max``.
+
+    Args:
+        limit: The process's limit on open files.
+        tables: Whether to reserve file descriptors for LevelDB's table files.
     """
     available = connections_within_file_limit(limit, len(settings.node), tables=tables)
     return min(
@@ -156,10 +164,13 @@ def rejection_slots_within_file_limit(
 def fit_to_file_limit(
     settings: ClusterSettings, limit: int, log: Log, *, tables: bool
 ) -> ClusterSettings:
-    """Return the settings with ``http.connections_max`` lowered to fit the file limit (rule 4).
+    """Return the settings with ``http.connections_max`` lowered to fit the limit on open files.
+
+    Args:
+        tables: Whether to reserve file descriptors for LevelDB's table files.
 
     Raises:
-        CannotStart: The limit leaves almost no descriptors for clients.
+        CannotStart: The limit leaves almost no descriptors for clients (rule 4).
     """
     wanted = settings.http.connections_max
     available = connections_within_file_limit(limit, len(settings.node), tables=tables)

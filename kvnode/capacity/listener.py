@@ -5,13 +5,13 @@ deadlines of all connections.
 
 Rules
 -----
-1. At the connection limit, a new connection evicts the connection that has been idle longest, if
-   that is at least EVICT_AFTER_IDLE_S. Clients keep connections that they do not need, and could
-   otherwise fill a node without using it.
-2. If none can be evicted, the new connection gets an error, and stays open briefly so that the
-   client can read it. When the number of such connections approaches
-   ``Capacity.rejection_slots_max``, the oldest is closed. Beyond that limit, a new connection is
-   closed without a response.
+1. At the connection limit, a new connection evicts the connection that has been idle longest. That
+   connection must have been idle for at least EVICT_AFTER_IDLE_S. Without eviction, clients that
+   keep unused connections open could lock all others out.
+2. If no connection can be evicted, the new connection gets an error, and stays open briefly so that
+   the client can read it. ``Capacity.rejection_slots_max`` limits the number of these rejected
+   connections. Near that limit, the oldest of them is closed. Beyond it, a new connection is closed
+   without a response.
 """
 
 import asyncio
@@ -117,7 +117,7 @@ class ConnectionLimit:
 
 
 class ClientListener:
-    """Accepts clients on one or more ports. The limits in ``http`` apply to all ports together."""
+    """Accepts clients on one or more ports, which share the limits of the ``[http]`` settings."""
 
     def __init__(self, http: HttpSettings, capacity: Capacity, clock: Clock, log: Log) -> None:
         self.http, self.requests_max = http, http.requests_max

@@ -4,9 +4,9 @@ Rules
 -----
 1. A valid token is cached by its text until it expires or its issuer's keys change.
 2. Invalid tokens are cached briefly and separately, so that they cannot evict valid ones.
-3. Verifying a token costs more than serving a read. So only a few invalid tokens are verified per
-   second, and fewer per address. Beyond that rate no uncached token is verified, and its sender
-   must retry. Cached tokens always work.
+3. Verifying a token costs more than serving a read. So the number of failed verifications per
+   second is limited, both in total and per client address. Once a limit is reached, no uncached
+   token is verified, and its sender must retry. Cached tokens always work.
 4. Clients behind a load balancer share one per-address limit, unless the load balancer is listed in
    ``http.trusted_proxies``.
 """
@@ -43,7 +43,7 @@ class _InvalidToken(msgspec.Struct, frozen=True):
 
 
 class TokenCache:
-    """Verifies tokens through a cache and a rate limit."""
+    """Verifies access tokens, caches the results, and rate-limits failed verifications."""
 
     def __init__(self, verifier: Verifier, clock: Clock) -> None:
         self._verifier = verifier

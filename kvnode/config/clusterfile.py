@@ -66,7 +66,10 @@ def override_settings(
 ) -> ClusterSettings:
     """Return the settings with the overrides in ``tables`` applied.
 
-    Error messages start with ``source``, which names the origin of the overrides.
+    Args:
+        tables: The parsed TOML tables with the new values.
+        source: The origin of the overrides, such as a file name. Error messages start with it.
+        text: The TOML text of the overrides, if any, for line numbers in error messages.
     """
     merged = msgspec.to_builtins(settings)
     for name, table in tables.items():
@@ -86,7 +89,10 @@ def validate_settings(settings: ClusterSettings, source: str) -> ClusterSettings
 
 
 def _convert_and_validate(raw: dict[str, object], source: str, text: str = "") -> ClusterSettings:
-    """Convert and validate parsed TOML. ``text`` is the file's text, for line numbers."""
+    """Convert parsed TOML to ``ClusterSettings``, and validate them. Raises ConfigError.
+
+    ``text`` is the file's text, which is used to find line numbers for error messages.
+    """
     try:
         settings = msgspec.convert(raw, ClusterSettings, strict=True)
     except msgspec.ValidationError as error:

@@ -1,4 +1,4 @@
-"""Writes ``stele`` commands for a local cluster, in a form that works when pasted into a shell."""
+"""Formats suggested ``stele`` commands for a local cluster, so that users can paste them."""
 
 import shlex
 import shutil

@@ -5,8 +5,8 @@ Rules
 1. A byte-order mark determines the encoding, even if the user specified a different one. No text in
    another encoding starts with those bytes. The mark is not part of the text.
 2. UTF-16 without a mark is detected if the text starts with two Latin-1 characters, because one
-   byte of each is NUL (RFC 4627, section 3). That holds for all JSON, and for every table that
-   starts with a ``content`` column.
+   byte of each is NUL (RFC 4627, section 3). All JSON starts with such characters, and so does a
+   CSV file whose first column is ``content``.
 3. A legacy code page is never guessed, because almost any bytes are valid in each of them.
 """
 
@@ -35,7 +35,7 @@ _MAGIC_NUMBERS: Final = {
 
 
 class Unreadable(Exception):
-    """A file, or the rest of it, cannot be read.
+    """An input file cannot be read, either at all or from a certain line on.
 
     Args:
         reason: The problem and the fix, without the file name.

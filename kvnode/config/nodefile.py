@@ -39,7 +39,7 @@ class TrustBundle(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=T
         return decode_secret(self.secret, "trust.secret in a node file")
 
     def credentials_for(self, name: str | None) -> Credentials:
-        """Return the credentials with this name, or the only ones if ``name`` is None."""
+        """Return the credentials with this name. ``name`` may be None if there is only one set."""
         matching = [
             credentials for credentials in self.credentials if name in (None, credentials.name)
         ]

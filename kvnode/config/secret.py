@@ -41,10 +41,10 @@ def permission_problem(path: Path, file_stat: os.stat_result) -> str:
 
 
 class ClusterIdentity(msgspec.Struct, frozen=True):
-    """A cluster's id and secret. Both are random by default.
+    """A cluster's id and secret, which are random by default.
 
-    Document ids depend on both. The cluster id is used to derive a document id from an idempotency
-    key. The secret is used to keep the ids of different tenants apart.
+    Document ids depend on both values. The cluster id is used to derive a document id from an
+    idempotency key. The secret is used to map each tenant's ids to separate storage keys.
     """
 
     cluster_id: str = msgspec.field(default_factory=partial(secrets.token_hex, 16))

@@ -282,8 +282,8 @@ def replace_node_tables(
 ) -> str:
     """Replace the ``[[node]]`` tables in a cluster file's text, and keep everything else.
 
-    The result is wrong if the file lists its nodes in another TOML syntax, so the caller must parse
-    and check it.
+    ``before`` is the current list of nodes, and ``after`` is the new list. The result is wrong if
+    the file lists its nodes in another TOML syntax, so the caller must parse and check it.
     """
     tables = _TABLE_START.split(text)
     others = "".join(table for table in tables if not table.startswith("[[node]]"))

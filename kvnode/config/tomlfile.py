@@ -2,9 +2,10 @@
 
 Rules
 -----
-1. TOML is UTF-8, but editors and PowerShell also write UTF-16 and byte-order marks, so these are
-   accepted too (``kvnode.config.encodings``). Nothing else is guessed: a curly quote, for example,
-   could end a string or be part of it.
+1. TOML requires UTF-8. Editors and PowerShell also write UTF-16 and byte-order marks, so these are
+   accepted too (``kvnode.config.encodings``). Other mistakes are reported rather than corrected,
+   because the intent is unclear. A curly quote, for example, could be meant to end a string or to
+   be part of it.
 2. Only the location is taken from msgspec's error message. The allowed values are derived from the
    setting's type, so a new setting needs no change here.
 """

@@ -3,13 +3,14 @@
     keys.py        the layout of all keys (FORMAT.md describes the values)
     commit.py      group commit: many writes, one batch, one fsync
     leveldb.py     the LevelDB engine; writer.py is the thread that writes its batches
-    tables.py      lists LevelDB's files, to prove that old values have left them
+    tables.py      lists LevelDB's files, to verify that erasure has rewritten them
     database.py    creates and opens databases
     recovery/      handles corrupt files, and writes torn by a power cut
     identity.py    a database's cluster, node and start count
-    notes.py       a few bytes that must become durable even while the disk is full
+    notes.py       saves a few bytes outside the database while the disk is full
     rows.py        packs fixed-layout rows, and detects corrupt ones
-    disk.py        free space, the ballast file, and detection of copied files
+    disk.py        monitors free space, keeps a reserve file, and detects copied files
 
-Invariant: every acknowledged write has passed ``Engine.barrier``, and survives a power cut.
+Invariant: a write is acknowledged only after ``Engine.barrier`` has reported it as durable, so it
+survives a power cut.
 """

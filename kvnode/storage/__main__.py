@@ -100,9 +100,9 @@ def _list_recoverable_databases(arguments: argparse.Namespace) -> None:
 
 
 def _recover_databases(arguments: argparse.Namespace) -> None:
-    """Recover the databases that were wrongly replaced as corrupt, by merging their data.
+    """Merge old databases that were mistaken for corrupt into the node's current database.
 
-    If the current database is corrupt, it is replaced first, as it would be at start-up.
+    If the current database is corrupt, it is first replaced with an empty one, as at start-up.
     """
     from kvnode.replica.takeback import recover_old_databases  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415

@@ -1,32 +1,38 @@
 """``Engine``: an ordered map of byte strings, with durable writes that share one fsync.
 
-This module decides when a batch is committed. A subclass writes it (``_begin``): the LevelDB engine
-in a thread, and the simulation's engine after a timer.
+This is group commit: writes are collected into a batch, and each batch is committed with one fsync.
+This module decides when to commit. A subclass does the writing (``_begin``): the LevelDB engine
+writes in a thread, and the simulation's engine writes after a timer.
 
-Rules
------
+Rules: when a commit starts
+---------------------------
 1. One commit is in flight at a time. All writes that arrive meanwhile form the next batch. An idle
    engine commits at the end of the tick (event loop iteration).
-2. Under concurrent load, commits start at least COMMIT_INTERVAL_S apart, because a commit of one
-   record takes ten times as much CPU time per record as a commit of sixteen. Load counts as
-   concurrent if a client's write arrived while another was being committed, or if a commit held
-   several clients' writes. A single client is therefore never delayed. A large batch of creates is
-   not delayed either, because it has already waited.
+2. Under concurrent load, commits start at least COMMIT_INTERVAL_S apart. This saves CPU time: a
+   record costs ten times as much in a commit of its own as in a commit of sixteen. Load counts as
+   concurrent if a client's write arrived during the commit of another, or if a commit held several
+   clients' writes. A single client is therefore never delayed. A large batch of creates is not
+   delayed either, because it has already waited.
 3. Commits for which no client waits start at least DEFERRED_COMMIT_INTERVAL_S apart, at any load. A
    replica whose copy is not needed for the write quorum (W) can thus write more records per fsync.
-   With three nodes and 32 connections at W=1, the fsyncs of the two other replicas were half of the
-   cost of a create.
-4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
+   Without this delay, the fsyncs of such replicas were half of the cost of a create (three nodes,
+   32 connections, W=1).
+
+Rules: visibility and durability
+--------------------------------
+4. ``latest`` sees writes that are not durable yet, because a read-modify-write must build on them.
    ``get`` reads the database, and never sees a value that a crash could lose.
 5. A *barrier* is a callback that fires when all earlier writes are durable. Barriers fire in order.
    Changes that are made without an ``await`` between them are in one batch, so a crash can't
    separate keys that belong together, such as a record and its hint.
-6. After a failed commit ``failed`` is called, no barrier fires, and nothing more is written. The
-   kernel may drop the dirty pages after a failed fsync, so a second fsync would "succeed" without
-   them.
-7. A full disk does not have to fail the commit. The engine may keep the batch in flight until there
-   is space (``out_of_space``). To its callers that is a very slow disk: reads work, and barriers
-   wait.
+
+Rules: failures
+---------------
+6. If a commit fails, the engine calls the ``failed`` callback. After that no barrier fires, and
+   nothing more is written. A retry would be unsafe: the kernel may drop the dirty pages after a
+   failed fsync, so a second fsync would "succeed" without them.
+7. On a full disk, the engine may keep the batch in flight until there is space (``out_of_space``),
+   instead of failing. To callers, this looks like a very slow disk: reads work, and barriers wait.
 
 Source of rule 6: Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020.
 """
@@ -110,16 +116,16 @@ class Engine(ABC):
 
     @abstractmethod
     def get(self, key: bytes) -> bytes | None:
-        """Return the durable value. Raises CorruptRecord when it can't be read."""
+        """Return a key's durable value, or None. Raises CorruptRecord if it is unreadable."""
 
     @abstractmethod
     def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
-        """Return the readable key-value pairs from ``start`` to ``stop``, and the unreadable gaps.
+        """Scan the range start <= key < stop, skipping corrupt blocks.
 
-        The scan ends after ``limit`` pairs, or once the values add up to ``bytes_max``.
+        Returns the readable key-value pairs, and the key ranges that were skipped.
 
-        If neither limit is reached, the pairs cover the whole range. Otherwise the caller continues
-        after the last key.
+        The scan ends early after ``limit`` pairs, or once the values add up to ``bytes_max``. The
+        caller can then continue after the last key.
         """
 
     @abstractmethod
@@ -154,18 +160,21 @@ class Engine(ABC):
         return None
 
     def old_database_directories(self) -> list[str]:
-        """Return the directories of this node's replaced databases. Erasure does not cover them."""
+        """Return the directories that hold old databases of this node, such as corrupt ones.
+
+        Erasing a document does not remove it from these directories.
+        """
         return []
 
     def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do
-        """Stop any throttling and any wait for free space, so that shutdown is not delayed."""
+        """Stop throttling compactions and waiting for free space, so that shutdown is quick."""
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
-        """Call ``done`` once all writes so far are durable, or earlier if the disk is full.
+        """Like ``barrier``, but call ``done`` even if a full disk prevents the commit.
 
-        On a full disk the writes cannot be committed. The engine then saves ``note``, a few bytes
-        outside the database (``kvnode.storage.notes``), and calls ``done``. The note must describe
-        all changes that ``done`` relies on. Pass None if there are no such changes.
+        In that case the engine first saves ``note``, which is a few bytes that are stored outside
+        the database (``kvnode.storage.notes``). The note must describe all changes that ``done``
+        relies on. Pass None if there are no such changes.
         """
         del note
         self.barrier(done)
@@ -182,10 +191,11 @@ class Engine(ABC):
     def scan(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
     ) -> list[tuple[bytes, bytes]]:
-        """Return at most ``limit`` durable pairs with start <= key < stop, in key order.
+        """Return at most ``limit`` durable key-value pairs with start <= key < stop, in key order.
 
-        The scan also ends once the values add up to ``bytes_max``, which every scan over records
-        must set (``kvnode.ports.PAGE_BYTES``). Raises CorruptRecord when a pair can't be read.
+        The scan also ends once the values add up to ``bytes_max``. Callers that scan document
+        records must pass that limit (``kvnode.ports.PAGE_BYTES``). Raises CorruptRecord if a pair
+        is unreadable.
         """
         pairs, gaps = self.salvage(start, stop, limit, bytes_max)
         if gaps:
@@ -256,7 +266,9 @@ class Engine(ABC):
     def barrier(self, done: Callable[[], None], *, deferrable: bool = False) -> None:
         """Call ``done`` when all writes so far are durable. It is never called synchronously.
 
-        If all callers pass ``deferrable``, the commit waits a few milliseconds for more writes.
+        Args:
+            deferrable: True if no client waits for these writes. If all barriers of a batch are
+                deferrable, its commit may be delayed by a few milliseconds to collect more writes.
         """
         if self._pending:
             self._pending_barriers.append(done)

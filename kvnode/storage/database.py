@@ -1,13 +1,14 @@
 """Creates and opens LevelDB databases, and recognises corrupt ones.
 
-With plyvel's defaults, LevelDB can lose or corrupt data silently, so this module overrides them.
-Each of these effects was measured:
+With the defaults of plyvel (the Python binding), LevelDB can lose or corrupt data silently, so this
+module overrides them. Each of these effects was observed:
 
-- Without ``paranoid_checks``, a log with a flipped bit opens, and shows 1,828 of 2,000 records.
+- Without ``paranoid_checks``, a flipped bit in a log loses records without an error (172 of 2,000).
 - Without ``verify_checksums``, a table with a flipped bit returns a wrong value and no error.
 - With ``create_if_missing``, a missing CURRENT file EMPTIES the database. The option is therefore
   set only when a database is created.
-- plyvel's ordinary iterator treats a corrupt last block as the end. Its raw iterator reports it.
+- plyvel's ordinary iterator treats a corrupt last block as the end of the data. The engine uses the
+  raw iterator, which reports the corruption.
 
 Blocks are not compressed. Snappy took a seventh of the CPU time of bulk creates, and the documents
 are small anyway.
@@ -81,7 +82,8 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
     """Check an existing database for corruption, and open it.
 
     Args:
-        read_only: Write nothing, so that it works on a full disk. Needs ``can_open_read_only``.
+        read_only: Open it without writing, which works even on a full disk. Allowed only if
+            ``can_open_read_only()`` is true.
 
     Raises:
         DatabaseCorrupt: The files are corrupt.
@@ -206,9 +208,10 @@ def check_key_readable(directory: Path, key: bytes) -> None:
 
 
 def is_corruption(error: BaseException) -> bool:
-    """Return whether an error means corrupt files.
+    """Return whether a LevelDB error indicates that the database's files are corrupt.
 
-    Writes also fail with such an error once a compaction has encountered the corruption.
+    The error may come from a write too: once a compaction has encountered corruption, LevelDB fails
+    later writes with that error.
     """
     # EINVAL: a corrupt offset in a table may point past its end.
     if isinstance(error, leveldb.CorruptionError) or _has_errno(error, errno.EINVAL):

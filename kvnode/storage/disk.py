@@ -1,20 +1,23 @@
 """Monitors a node's disk: its free space, and whether the node's files have been copied.
 
-After a write fails for lack of space, LevelDB must be reopened, which itself needs space for the
-content of its logs (``kvnode.storage.leveldb``). Creates are therefore rejected (507) while some
-space remains. If other programs still fill the disk, the *ballast*, a preallocated file, is deleted
-so that deletes can be written. When that space is gone too, the node serves only reads until space
-is freed.
+A full disk is hard to recover from. After a write fails for lack of space, LevelDB must be
+reopened, and reopening needs space too (``kvnode.storage.leveldb``). So a node reacts in three
+stages:
+
+- While some space still remains, it rejects creates (507).
+- If other programs keep filling the disk, it removes the *ballast*, a preallocated reserve file.
+  That makes room for the writes that delete documents.
+- When that space is gone too, it serves only reads until space is freed.
 
 Rules
 -----
 1. While less than ``low_bytes`` is free, creates are rejected, and reads and deletes continue.
    Creates resume at 1.25 times that amount, so that the state does not flap.
 2. The ballast is released when the free space falls below half of its size.
-3. The ballast is reallocated only if that leaves more than ``low_bytes`` free, and enough that rule
-   2 does not release it at the next check.
-4. While the database is unwritable, the disk counts as low and the ballast is not allocated,
-   whatever the file system reports. A quota may be exhausted.
+3. The ballast is allocated again only if the remaining free space would exceed both ``low_bytes``
+   and the threshold of rule 2. Otherwise the next check could release it again.
+4. While the database is waiting for space, the disk counts as low and the ballast is not allocated.
+   This applies even if the file system reports free space, because a disk quota may be exhausted.
 """
 
 import ctypes
@@ -88,7 +91,10 @@ class DiskGuard:
         self.low = self.is_out_of_space or self.free_bytes < enough_bytes
 
     def file_identity(self) -> bytes:
-        """Return an identifier that changes when the files are copied. Raises CannotStart."""
+        """Return an identifier that changes if the database's files are copied or restored.
+
+        Raises CannotStart on an I/O error.
+        """
         try:
             # Some tools restore only files whose size or mtime differs from the backup. ``LOCK`` is
             # always empty, so each start updates its mtime.

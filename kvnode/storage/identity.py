@@ -1,6 +1,6 @@
 """The identity of a database: its cluster, its node, and the number of times the node started.
 
-It is checked at every start, which detects a disk that is attached to the wrong node.
+The identity is checked at every start, to detect a disk that is attached to the wrong node.
 
 The start count is the node's incarnation in ``kvnode.topology.membership``. It is incremented
 durably before the node contacts any peer. Each incarnation also has a random id, and the disk keeps
@@ -27,7 +27,7 @@ _START_NOTE_KIND: Final = "start"
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """The identity row, which is written when a database is created and checked at every start."""
+    """A database's cluster, node and start count. It is stored in one row of that database."""
 
     cluster_id: str
     node: str
@@ -56,7 +56,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplacementMarker(msgspec.Struct, frozen=True, array_like=True):
-    """A marker in a new database that replaces a lost or corrupt one of the same node.
+    """A row that marks a new database as the replacement for a lost or corrupt database.
 
     The new database lacks documents that still exist. The node must therefore not report any
     document as absent until it has been rebuilt from its peers.
@@ -128,7 +128,8 @@ def begin_incarnation(
 def pop_replacement_marker(engine: Engine) -> ReplacementMarker | None:
     """Return and delete the marker that says this database replaces a lost one; None if absent.
 
-    The caller must fence all partitions in the same batch.
+    In the same batch, the caller must fence all partitions (stop them from serving reads until they
+    are rebuilt).
     """
     encoded = engine.get(REPLACEMENT_MARKER_KEY)
     if encoded is None:
@@ -140,9 +141,9 @@ def pop_replacement_marker(engine: Engine) -> ReplacementMarker | None:
 def increase_incarnation(
     engine: Engine, identity: Identity, incarnation_id: bytes, count: int
 ) -> None:
-    """Increase the node's start count to ``count``.
+    """Increase the node's start count (incarnation) to ``count``.
 
-    This is needed when peers know of later starts than this disk does.
+    This is needed if the disk is an old copy, so that peers have seen a higher start count.
     """
     # The format may have been raised since ``identity`` was read.
     raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
@@ -156,7 +157,7 @@ def stored_format(engine: Engine) -> int:
 
 
 def store_format(engine: Engine, number: int) -> None:
-    """Put a new format number in the current batch."""
+    """Add a write of the database's new format version to the pending batch."""
     identity = decode_identity(engine.latest(IDENTITY_KEY))
     engine.put(IDENTITY_KEY, msgspec.structs.replace(identity, format=number).encode())
 

@@ -2,8 +2,8 @@
 
 FORMAT.md lists them, with the values.
 
-A record's key starts with the last 16 bits of its id, which select the partition. So the records of
-a partition are one range of keys, whatever the number of partitions.
+A record's key starts with the last 16 bits of its id (the *tail*), which select the partition. So
+the records of a partition are one range of keys, whatever the number of partitions.
 """
 
 from collections.abc import Iterator
@@ -21,7 +21,11 @@ LEAVES: Final = 1 << 16
 
 
 class Bucket(msgspec.Struct, frozen=True, order=True):
-    """Identifies a time bucket of a partition's EXPIRING or DELETED records (``kvnode.codec``)."""
+    """Identifies a *bucket*: a group of a partition's records that covers one time interval.
+
+    ``family`` says whether the records are EXPIRING or DELETED (``kvnode.codec``), and ``number``
+    identifies the interval.
+    """
 
     family: Family
     partition: int
@@ -61,20 +65,25 @@ def record_key(document_id: bytes) -> bytes:
 
 
 def vote_key(document_id: bytes) -> bytes:
-    """Return the database key of this replica's idempotency vote for a document."""
+    """Return the database key of this replica's vote on a document.
+
+    If several creates use the same idempotency key, the replicas vote on which request body is
+    stored (``kvnode.replica.votes``).
+    """
     return VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 
 def vote_time_key(document_id: bytes) -> bytes:
-    """Return the database key for the time when an election last counted a document's vote.
+    """Return the database key that stores when this replica's vote was last counted.
 
-    Replicas vote on which body is stored for an idempotency key (``kvnode.replica.votes``).
+    If several creates use the same idempotency key, the replicas vote on which request body is
+    stored (``kvnode.replica.votes``).
     """
     return vote_key(document_id) + b"t"
 
 
 def document_id_of(record_key: bytes) -> DocumentId:
-    """Return the document's id from a key that ends with it."""
+    """Extract the document id from the last 16 bytes of a database key."""
     return DocumentId(record_key[-14:] + record_key[-16:-14])
 
 
@@ -102,10 +111,10 @@ def hint_target_of(hint_key: bytes) -> NodeId:
 
 
 def hint_id_tails_between(target: NodeId, start: bytes, stop: bytes) -> range:
-    """Return which document ids the hints for ``target`` in a key range can have.
+    """Return the id tails that the key range ``start`` to ``stop`` covers in a node's hints.
 
-    The result is a range of tails. A tail is the last 16 bits of a document id, which determine its
-    partition.
+    A tail is the last 16 bits of a document id, and determines the document's partition. Only hints
+    that are addressed to ``target`` are considered.
     """
     prefix = hint_prefix(target)
     tail_at = slice(len(prefix), len(prefix) + 2)
@@ -117,7 +126,7 @@ def hint_id_tails_between(target: NodeId, start: bytes, stop: bytes) -> range:
 
 
 def pending_repair_key(target: str, partition: int, prefix: bytes = PENDING_REPAIR_PREFIX) -> bytes:
-    """Return the database key of a pending repair of a partition with ``target``.
+    """Return the database key which records that a partition needs a repair with ``target``.
 
     The target is a node by default. It is a region if ``prefix`` is REGION_REPAIR_PREFIX.
     """
@@ -131,14 +140,15 @@ def parse_pending_repair_key(key: bytes) -> tuple[NodeId, int]:
 
 
 def quarantine_key(document_id: bytes) -> bytes:
-    """Return the key of a document's quarantined copy."""
+    """Return the database key under which a quarantined copy of a document is stored."""
     return QUARANTINE_PREFIX + document_id[14:] + document_id[:14]
 
 
 def first_key_of_leaf(tail: int) -> bytes:
-    """Return the first key of the records whose ids end in the 16 bits ``tail``.
+    """Return the first database key of a Merkle tree leaf.
 
-    For ``tail == LEAVES`` it returns the key after all records.
+    A leaf covers the records whose ids end in the 16 bits ``tail``. For ``tail == LEAVES``, the
+    result is the key that follows all records.
     """
     return (
         RECORD_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else prefix_end_key(RECORD_PREFIX)
@@ -239,7 +249,10 @@ _ROWS_PER_SCAN_PAGE: Final = 1000
 
 
 def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield every durable pair with a prefix, in key order. Raises CorruptRecord."""
+    """Yield the durable key-value pairs whose key has ``prefix``, in key order.
+
+    Raises CorruptRecord if a pair is unreadable.
+    """
     return scan_range(engine, prefix, prefix_end_key(prefix))
 
 
@@ -256,10 +269,10 @@ def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[byte
 def salvage_prefix(
     engine: Engine, prefix: bytes, gaps: list[tuple[bytes, bytes]] | None = None
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield every readable durable pair with a prefix, in key order, skipping corrupt blocks.
+    """Like ``scan_prefix``, but skip corrupt blocks instead of raising an error.
 
     Args:
-        gaps: Receives the key ranges that were skipped (``kvnode.ports.Salvage``).
+        gaps: A list to which the skipped key ranges are appended (``kvnode.ports.Salvage``).
     """
     start, stop = prefix, prefix_end_key(prefix)
     while True:

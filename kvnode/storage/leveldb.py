@@ -128,12 +128,12 @@ class LevelDBEngine(Engine):
         return self._database if leveldb is core else None
 
     def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
-        """Return the readable pairs in a range, and the gaps that corrupt blocks leave.
+        """Scan a key range, and return the readable key-value pairs and the corrupt ranges.
 
-        LevelDB's iterator skips a corrupt block, and then yields older versions of its keys from
-        deeper tables, even deleted ones. So the first key after the corruption is read with a point
-        lookup, which returns either its newest version or an error. A new iterator continues from
-        there.
+        An iterator cannot be trusted after a corrupt block: it skips the block, and then yields
+        older versions of the block's keys from deeper tables, even for deleted keys. So the first
+        key after the corruption is read with a point lookup, which returns either the newest
+        version or an error. A new iterator continues after that key.
         """
         pairs: list[tuple[bytes, bytes]] = []
         gaps: list[tuple[bytes, bytes]] = []
@@ -202,19 +202,20 @@ class LevelDBEngine(Engine):
     async def expunge(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.
 
-        LevelDB's ``CompactRange`` reports no errors and may leave old values on disk (1.23,
-        db_impl.cc), so each step is checked and repeated:
+        LevelDB's ``CompactRange`` reports no errors, and may leave old values on disk (1.23,
+        db_impl.cc). So this method checks each step, and repeats it if necessary. Old values can
+        survive in four ways:
 
-        1. ``CompactRange`` does not flush the write buffer if LevelDB batches the flush request
-           with a concurrent write.
-        2. A flush writes all versions of a key into one table, and the deepest level is rewritten
-           only where a table from above overlaps it. To create such an overlap, one key of each
-           table is written again.
-        3. The compaction stops at the level that was the deepest when it started. Meanwhile LevelDB
-           may move an old value further down.
-        4. A replaced table stays on disk if a read was using it, until the next flush.
+        1. The write buffer is not flushed, because LevelDB has merged the flush request with a
+           concurrent write.
+        2. A table in the deepest level is not rewritten, because no table in a higher level
+           overlaps it. Such a table may hold old values, because a flush writes all versions of a
+           key into one table. To force an overlap, this method writes one key of each table again.
+        3. LevelDB moves an old value to a new, deeper level during the compaction. The compaction
+           stops at the level that was the deepest when it started.
+        4. A replaced table stays on disk until the next flush, because a read was using it.
 
-        Snapshots would keep old values too. The engine takes none.
+        LevelDB snapshots would keep old values too, but the engine never takes one.
         """
         try:
             await self._wait_for_commits()
@@ -359,7 +360,7 @@ class LevelDBEngine(Engine):
         self.delete(b"")
 
     def _on_batch_written(self) -> None:
-        """Collect the writer thread's result."""
+        """Fetch the result of a batch from the writer thread, and complete the commit."""
         os.eventfd_read(self._write_done_eventfd)
         self.finished(self._writer.result())
 

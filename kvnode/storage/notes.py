@@ -1,8 +1,8 @@
 """Saves a few bytes durably, as a *note* outside the database, while the disk is full.
 
-A node must durably record its own start before it contacts its peers. It must also durably record a
-peer's start before it confirms that start. Without notes, a full disk would therefore keep both the
-node and its peers from starting.
+A node must durably record its own start before it contacts its peers. It must also durably record
+that a peer has started, before it confirms this to the peer. Without notes, one node's full disk
+would therefore keep both that node and its peers from starting.
 
 A note is the name of an empty file in the node's directory, so it needs no data block. It is
 removed once the database has the same information. Replaying a note twice must be harmless.

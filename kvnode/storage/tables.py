@@ -1,4 +1,4 @@
-"""Lists LevelDB's tables and logs, so that the engine can prove that a file was rewritten."""
+"""Lists LevelDB's tables and logs, so that the engine can verify that old files are gone."""
 
 import re
 from pathlib import Path

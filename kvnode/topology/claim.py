@@ -1,41 +1,57 @@
 """Assigns partitions to nodes: balanced, spread across zones, and with minimal data movement.
 
-Theory
-------
-A partition's replicas are spread as widely as possible. At most ``host_max`` replicas share a host,
-and at most ``zone_max`` share a zone. Each limit is as low as the nodes allow, and the host limit
-is chosen first. Both are 1 if there are enough zones. The problem splits into three parts, which
-are solved exactly and in sequence. (This works because the sets of nodes that satisfy both limits
-form a laminar matroid.)
+Below, N is the replication factor. An *owner* or *holder* of a partition is a node that stores a
+replica of it. Each partition has N *slots*, one for each replica. A node's *load* is the number of
+partitions that it holds.
 
-1. *Quotas*: the number of partitions for each node. Each replica in turn goes to the node whose
-   load per weight stays lowest, as long as its host and zone have room (the D'Hondt method). Greedy
-   is optimal here: no zone-separated assignment has a lower maximum load. The maximum stays within
-   1.05 of the mean whenever that is possible. If several nodes tie for the last replica, the choice
-   is left to the next part.
-2. *Owners.* Every node keeps as many of its partitions as it may, and the empty slots are filled
-   along cheapest paths (``_Assignment``): an empty slot goes to a node that is already at its
-   quota, one of that node's slots goes to another node, and so on until a node below its quota is
-   reached. Moving a replica to a new node costs 1, and undoing such a move costs -1. This is a
-   minimum-cost flow by successive shortest paths, so no equally balanced assignment moves less.
-   (Among the cheapest paths, one with the fewest steps is taken, which keeps every partition on it
-   valid.) With N zones, exactly the replicas of a leaving node, or the share of a joining one, are
-   moved. With more zones some direct moves are forbidden, and the detours cost a little more.
-3. *First owners.* The same method chooses which owner comes first in each partition's preference
-   list. Every node comes first in 1/N of its partitions, rounded up or down. This moves no data.
+Spreading replicas
+------------------
+At most ``host_max`` replicas of a partition share a host, and at most ``zone_max`` share a zone.
+Each limit is as low as the nodes allow, and the host limit is chosen first. Both are 1 if there are
+enough zones.
+
+Algorithm
+---------
+The algorithm has three parts, which run in sequence, and each finds an exact optimum. (This works
+because the sets of nodes that satisfy both limits form a laminar matroid.)
+
+1. *Quotas*: decide how many partitions each node gets. Replicas are handed out one at a time (the
+   D'Hondt method). Each goes to the node that will then have the lowest load per weight, among the
+   nodes whose host and zone have room. If several nodes tie for the last replica, part 2 chooses
+   between them.
+
+   This greedy method is optimal: no assignment that respects the zones has a lower maximum load.
+   The maximum load is at most 1.05 times the mean whenever that is possible.
+
+2. *Owners*: decide which partitions each node gets (``_Assignment``). Every node keeps as many of
+   its partitions as it may. Each empty slot is then filled by a chain of moves. For example, the
+   slot goes to a node that is already at its quota, and that node passes one of its other slots on.
+   The chain ends at a node that is below its quota.
+
+   The cheapest chain is chosen. Moving a replica to a new node costs 1, and undoing such a move
+   costs -1. Among equally cheap chains the shortest is chosen, which keeps every partition in the
+   chain within the limits. This is a minimum-cost flow by successive shortest paths, so no equally
+   balanced assignment moves less data.
+
+   With N zones, only the replicas of a leaving node, or those for a joining node, are moved. With
+   more zones, the limits forbid some direct moves, so slightly more data is moved.
+
+3. *First owners*: decide which owner comes first in each partition's preference list, with the
+   method of part 2. Every node comes first in 1/N of its partitions, rounded up or down. This moves
+   no data.
 
 Rules
 -----
 1. The result depends only on the arguments, and not on the order of the candidates.
 2. If zones and weights conflict, zones win, because safety matters more than balance. With N = 3 in
-   three zones, each zone holds one replica of everything, and weights only divide that replica
-   among the zone's nodes.
+   three zones, each zone holds one replica of every partition. Weights then only divide the
+   partitions among the nodes of a zone.
 3. A host belongs to one zone: the same host name in two zones counts as two hosts.
-4. With fewer nodes than copies, every node holds every partition.
-5. Nodes are numbers and sets of nodes are bit masks, so a thousand nodes are checked as fast as
-   ten.
-6. Ties between partitions go to the one whose holders changed least recently. Ties between nodes
-   are broken by a deterministic pseudo-random draw.
+4. With fewer than N nodes, every node holds every partition.
+5. For speed, a node is represented as a number, and a set of nodes as a bit mask. Checking a
+   thousand nodes is then as fast as checking ten.
+6. Ties between partitions go to the partition whose holders changed least recently. Ties between
+   nodes are broken by a deterministic pseudo-random draw.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 6.2 (the problem); Balinski and Young, "Fair
 Representation", 1982 (quotas); Schrijver, "Combinatorial Optimization", 2003, sections 41.3 and 42
@@ -132,8 +148,8 @@ def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
 def _initial_assignment(shape: _NodeLocations, partitions: int, copies: int) -> HoldersByPartition:
     """Return the initial assignment of partitions to nodes for a new region.
 
-    The result is cached. It depends on the nodes' zones, hosts and weights (``shape``) but not on
-    their names, and most regions of a cluster have the same shape.
+    The result depends on the nodes' zones, hosts and weights (``shape``), but not on their names.
+    It is cached, because those values are usually the same in all regions of a cluster.
     """
     return _assign_partitions(shape, copies, ((),) * partitions)
 
@@ -238,7 +254,7 @@ def _quotas(
         heapreplace(bids, (load_per_weight(node, quotas[node] + 1), node))
 
     def smallest_full_group(node: int) -> tuple[str, int]:
-        """Return the node's host, zone or region, whichever is the first to have no room left."""
+        """Return the smallest of the node's host, zone and region that takes no more replicas."""
         return next(group for group in groups[node] if not left[group])
 
     won = {
@@ -316,8 +332,8 @@ class _Assignment:
     def fill(self, quotas: Sequence[int]) -> None:
         """Fill empty replica slots until none is left, or every node has reached its quota.
 
-        The quotas must be achievable. Then there is always a chain of moves that fills the next
-        slot.
+        The caller must pass quotas that can be met within the host and zone limits. This method
+        relies on that to find a node for each slot.
         """
         empty = self._slots_per_partition * len(self.holders) - sum(self.loads)
         missing = [max(0, quota - load) for quota, load in zip(quotas, self.loads, strict=True)]
@@ -362,9 +378,11 @@ class _Assignment:
         return known[source]
 
     def _direct_candidates(self, sinks: _NodeMask, cost: int) -> _NodeMask:
-        """Return the nodes in ``sinks`` that can fill an empty slot in one move of this ``cost``.
+        """Return the nodes that can fill an empty replica slot directly, with a single move.
 
-        ``sinks`` is the set of nodes that are below their quota.
+        Args:
+            sinks: The nodes to consider, which are those below their quota of replicas.
+            cost: The cost that the move must have: 1 if it copies data, and 0 if it does not.
         """
         if cost not in _STEP_COSTS:
             return 0
@@ -403,12 +421,14 @@ class _Assignment:
     def _cheapest_paths(
         self, sinks: _NodeMask
     ) -> tuple[dict[_SourceNode, tuple[int, int]], dict[int, tuple[_SourceNode, int]]]:
-        """Find the cheapest chains of moves from an empty slot to a node that is below its quota.
+        """Find the cheapest ways to fill an empty replica slot, with the Bellman-Ford algorithm.
 
-        ``sinks`` is the set of those nodes. The algorithm is Bellman-Ford.
+        A *path* is a chain of moves: one node takes the empty slot and passes another slot to a
+        second node, and so on. The goal is to reach ``sinks``, the nodes that are below their
+        quota.
 
-        Returns two mappings by node. The first gives the cost and length of the node's chain. The
-        second gives the chain's last move, as (node that gives up the slot, partition).
+        Returns two mappings, keyed by the node at which a path ends. The first gives the path's
+        (cost, length). The second gives its last move, as (node that gives up the slot, partition).
         """
         held = defaultdict[_SourceNode, list[int]](
             list, {_EMPTY_SLOT: list(self._unfilled_partitions)}
@@ -478,15 +498,18 @@ def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
 
 
 def _filter_missing_counts(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
-    """Return a copy of the per-node counts ``missing``, with 0 for nodes outside ``nodes``."""
+    """Return how many replicas each node is below its quota, or 0 if it is not in ``nodes``.
+
+    ``nodes`` is a bit mask, and ``missing`` has the counts of all nodes.
+    """
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 
 
 def _draw_weighted_node(missing: Sequence[int]) -> int:
     """Choose a node pseudo-randomly, weighted by how far it is below its quota of replicas.
 
-    Always choosing the node that is furthest below would put all partitions on the same few groups
-    of nodes. A failed node's load would then fall on two nodes instead of on all.
+    Always choosing the node that is furthest below its quota would make the same few nodes share
+    all their partitions. A failed node's load would then fall on two nodes instead of on all.
     """
     cumulative = list(accumulate(missing))
     return bisect(cumulative, stable_hash(cumulative[-1], "urn") % cumulative[-1])

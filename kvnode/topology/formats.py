@@ -5,8 +5,8 @@
 | 4 | record version 1 |
 | 5 | record version 2 (erasure, attributes, binary and large content), and read-and-erase |
 
-The number only grows (``kvnode.services.membership.upgrade``). A release runs at every format from
-``OLDEST_FORMAT`` to ``NEWEST_FORMAT``, so it can share a cluster with the release before it.
+The number never decreases (``kvnode.services.membership.upgrade``). A release supports every format
+from ``OLDEST_FORMAT`` to ``NEWEST_FORMAT``, so it can run in one cluster with the previous release.
 """
 
 from typing import Final, Literal

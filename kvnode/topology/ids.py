@@ -1,17 +1,23 @@
 """Node ids, document ids, and the mapping from a document id to its partition.
 
-Rules
------
+Document ids are UUIDs. To isolate tenants, the id under which a document is stored differs from the
+id that its tenant sees.
+
+Rules: document ids
+-------------------
 1. The last 16 bits of an id (its *tail*) select its partition, so routing needs no lookup.
 2. Ids are pure functions of their inputs (time, random bytes, key), so they are the same on any
    node in any region.
-3. Ids are written as canonical lower-case UUIDs, and parsed in either case.
-4. Each tenant has a mask, and a document is stored under its id XOR that mask. Another tenant's id
-   therefore maps to a key under which nothing is stored. The default tenant's mask is 0.
-5. A mask does not change an id's timestamp, version, variant or last 16 bits. (The timestamp lets a
-   replica tell without a disk read that it has not stored a new id.) The mask covers the other 58
-   bits. That is also enough for an id that is derived from a key, because the tenant's name is part
-   of its hash.
+3. Ids are written as canonical lower-case UUIDs, and parsed in upper or lower case.
+
+Rules: tenant isolation
+-----------------------
+4. Each tenant has a secret bit mask, and a document is stored under its id XOR that mask. If a
+   tenant requests another tenant's id, it therefore finds nothing. The default tenant's mask is 0.
+5. A mask changes only 58 bits of an id, and keeps the timestamp, version, variant and tail. The
+   timestamp is kept because replicas use it to recognise a new id without a disk read. The 58 bits
+   also suffice for an id that is derived from an idempotency key, because that id is a hash that
+   includes the tenant's name.
 6. Anyone who knows an id both masked and unmasked can compute the mask, and can address other
    tenants' documents. So clients must never see stored ids.
 

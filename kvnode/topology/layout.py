@@ -22,16 +22,16 @@ Rules
 
    During a move, a partition has N + 1 replicas. A write that waits for W + 1 of them therefore
    reaches at least W old and W new owners.
-3. A phase ends when every member has done its work and has *settled*, which means that its requests
-   from earlier phases have finished. So concurrent requests are at most one phase apart, and the
-   quorums of adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and RETIRE
-   starts only after all members have settled, so it covers every acknowledged write.
+3. A phase ends when every member has done its work and has *settled*. A member has settled once its
+   requests from earlier phases have finished. So concurrent requests are at most one phase apart,
+   and the quorums of adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and
+   RETIRE starts only after all members have settled, so that it includes every acknowledged write.
 4. Every member must take part, including those that are leaving. So a change waits for a member
    that is down, and a member whose disk is lost must be replaced first.
-5. Layouts are ordered by epoch, then by digest. Only the first member starts a change, so two
-   operators cannot start two at once.
-6. Nothing is purged during a change (``kvnode.services.removal.purge``), so old and new owners have
-   purged the same tombstones.
+5. Of two layouts, the one with the higher epoch is newer, and the digest breaks a tie. Only the
+   first node in the member list may start a change, so two operators cannot start changes at once.
+6. No tombstones are purged during a change (``kvnode.services.removal.purge``), so old and new
+   owners have purged the same tombstones.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1 (one server at a time,
 so that majorities overlap); McKenney and Slingwine, "Read-Copy Update", PDCS 1998 (waiting until
@@ -60,7 +60,7 @@ _Index = Annotated[int, Meta(ge=0)]
 class Phase(IntEnum):
     """The phases of one rebalancing step.
 
-    The numbers are used on the wire and on disk, and the names in the admin API's JSON.
+    The numbers are used on the wire and on disk. The names appear in the admin API's JSON.
     """
 
     #: No rebalancing is in progress.
@@ -159,8 +159,8 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     def encoded(self) -> bytes:
         """The layout, serialized for the network and the disk.
 
-        Owners are encoded as indices into ``members``, so the result fits into an RPC frame with
-        any valid settings.
+        Owners are encoded as indices into ``members``, so that even the largest valid layout fits
+        into one RPC frame.
         """
         indices = {node: index for index, node in enumerate(self.ids)}
 

@@ -4,27 +4,33 @@ A node notices immediately when its connection to a member breaks. If no new con
 gossips a *liveness query*, which asks whether any node has a newer heartbeat of that member. A live
 member responds by raising its heartbeat counter. Otherwise it becomes suspect, and later dead.
 
-Rules
------
-1. A member's state is (incarnation, heartbeat, status), where the incarnation counts its starts.
-   Merging two states keeps the greater one, so messages may be late, lost, repeated or reordered. A
-   member's ring epoch changes only together with its heartbeat.
-2. At the same heartbeat, DEAD beats SUSPECT beats ALIVE, and any newer heartbeat beats them all. A
-   suspicion spreads only among nodes that know nothing newer, so a node that was cut off for an
-   hour and suspects everyone does no harm when it returns.
+Rules: merging states
+---------------------
+1. A member's state is the tuple (incarnation, heartbeat, status). The incarnation is the number of
+   times that the member has started. Merging two states keeps the greater tuple, so messages may be
+   late, lost, repeated or reordered. A member also gossips its ring's epoch, and raises its
+   heartbeat whenever that epoch changes.
+2. A newer heartbeat always wins. At the same heartbeat, DEAD beats SUSPECT, and SUSPECT beats
+   ALIVE. So a node with a newer heartbeat ignores an old suspicion. A node that was cut off for an
+   hour, and suspects everyone, therefore does no harm when it returns.
 3. Only a member itself raises its heartbeat: when it is queried or suspected, and when its ring
    changes. In an idle cluster no heartbeat changes, and all nodes agree. (In SWIM, a member refutes
    a suspicion by raising its incarnation. Here the incarnation is stored on disk, so the in-memory
    heartbeat is raised instead.)
 4. A restart raises the incarnation, which beats every heartbeat of earlier incarnations.
-5. A node never suspects a member that it is connected to. The timeout starts when the connection
-   closes, and restarts with each heartbeat that others relay. So a member that is reachable only
-   indirectly is not suspected.
-6. A pause of this process causes no suspicion. If a check is several intervals late, the pause does
-   not count towards any member's timeout.
-7. The members are those of the current layout. Updates about other nodes are ignored, because they
-   cannot be reached.
 
+Rules: detecting failures
+-------------------------
+5. A node never suspects a member that it is connected to. The failure timeout starts when the
+   connection closes, and restarts whenever another node relays a newer heartbeat. So a member that
+   is reachable only indirectly is not suspected.
+6. If this process is paused, it does not suspect its peers because of that. A timeout check that
+   runs several intervals late indicates a pause, and that time is not counted.
+7. The members are the nodes in the current layout. Updates about other nodes are ignored, because
+   those nodes cannot be reached.
+
+The gossip exchange
+-------------------
 In one exchange, node A sends its ``digest``. Node B responds with the updates that A lacks
 (``updates_for_digest``), and with its own digest. A merges the updates, and sends those that B
 lacks. Nodes with equal ``summary`` hashes skip the exchange.
@@ -93,7 +99,7 @@ class LivenessQuery(
 
 
 class Version(LivenessQuery, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """One row of a gossip digest: the version of a member's state that the sender has."""
+    """One entry of a gossip digest. It says how recent the sender's state of one member is."""
 
     status: Status
 
@@ -138,10 +144,11 @@ class Membership:
         interval_s: float,
         now_s: float,
     ) -> None:
-        """Start with no state. Peers count as alive until they time out.
+        """Create the initial view, in which all peers count as alive until they time out.
 
         Args:
             incarnation: The number of times that this node has started; at least 1.
+            interval_s: The gossip interval. The failure timeouts are multiples of it.
         """
         assert incarnation >= 1
         self.node = node
@@ -215,7 +222,7 @@ class Membership:
         self._summary_hash = b""
 
     def summary(self) -> bytes:
-        """Return a hash of all members' versions. Nodes with equal hashes need no exchange."""
+        """Return a hash of all members' states. Nodes with equal hashes can skip gossiping."""
         if not self._summary_hash:
             rows = msgspec.msgpack.encode(self.digest())
             self._summary_hash = hashlib.blake2b(rows, digest_size=8).digest()
@@ -238,7 +245,11 @@ class Membership:
         )
 
     def answer_liveness_queries(self, queries: Iterable[LivenessQuery]) -> tuple[Member, ...]:
-        """Return the state of each queried member whose heartbeat is newer than in the query."""
+        """Answer queries about whether members are still alive.
+
+        Returns a queried member's state only if this node knows a newer heartbeat than the query
+        has.
+        """
         known = [(query, self._members.get(query.node)) for query in queries]
         return tuple(
             member
@@ -293,7 +304,10 @@ class Membership:
         return has_newer_heartbeat and is_queried
 
     def refute(self, incarnation: int, heartbeat: int) -> None:
-        """Refute a suspicion of this node, by announcing a heartbeat newer than the given one."""
+        """Announce that this node is alive, with a heartbeat newer than the given one.
+
+        This overrides any gossip that suspects this node at the given heartbeat.
+        """
         own = self.own_state()
         if (incarnation, heartbeat) >= own.heartbeat_version:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)

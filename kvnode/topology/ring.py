@@ -109,7 +109,11 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return found
 
     def quorum_share(self, required: int, is_up: Callable[[NodeId], bool]) -> float:
-        """Return the fraction of partitions that have at least ``required`` live read replicas."""
+        """Return the fraction of partitions in which at least ``required`` replicas are up.
+
+        Only replicas that serve reads count. A partition with fewer such replicas than ``required``
+        needs all of them.
+        """
         served = 0
         for partition, primaries in enumerate(self.owners):
             move = self.moves.get(partition)
@@ -127,12 +131,14 @@ def fallback_nodes(
 ) -> tuple[NodeId, ...]:
     """Return the nodes that can substitute for a partition's replicas, in order of use.
 
-    Each next node comes from the zone with the fewest copies so far, counting both the replicas and
-    the nodes earlier in the list. This spreads the copies over more zones. Within a zone, the order
-    differs between partitions, so a failed node's load is spread over all others. In a large
-    region, only an evenly spaced sample of the members is returned.
+    The order spreads the copies over as many zones as possible. Each node in the list comes from
+    the zone that has the fewest copies so far, counting the replicas and the earlier nodes in the
+    list. Within a zone, the order differs between partitions, so a failed node's load is spread
+    over all other nodes.
 
-    This costs one hash per fallback node, so callers cache the result with the ring.
+    In a large region, only an evenly spaced sample of the members is returned.
+
+    This function computes one hash per fallback node, so callers cache the result for each ring.
     """
     primaries = ring.primaries(partition)
     per_zone = Counter(zones[node] for node in primaries)

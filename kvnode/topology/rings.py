@@ -15,11 +15,12 @@ Version = tuple[str, int, bytes]
 class Rings:
     """The newest known layout and ring of each region. All regions have the same partitions.
 
-    A request needs only its own region's ring. Irreversible decisions, such as purging a tombstone
-    or dropping a stale copy, involve the replicas in all regions.
+    A request needs only its own region's ring. The other rings are needed for irreversible
+    decisions, such as purging a tombstone or dropping a stale copy, which involve the replicas in
+    all regions.
 
-    Layouts change while a node runs (``kvnode.topology.layout``), so a cached result is invalid
-    after a call to ``adopt``.
+    Layouts change while a node runs (``kvnode.topology.layout``). After ``adopt`` has installed a
+    new layout, callers must discard any results that they have cached.
 
     Args:
         region_of: The region of each node, including nodes that are not members yet.

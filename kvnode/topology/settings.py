@@ -185,7 +185,7 @@ class AuthSettings(_Table, frozen=True, kw_only=True):
 
 
 class EdgeSettings(_Table, frozen=True, kw_only=True):
-    """``[edge]``: the load balancer's address, and the drain period."""
+    """``[edge]``: the load balancer's address, and how long a node drains before it stops."""
 
     host: str = "127.0.0.1"
     port: _PortOrZero = 0

@@ -4,13 +4,13 @@ Rules
 -----
 1. A region's nodes are arranged in several circles, each ordered by a different hash of their ids.
    A node and its neighbours in each circle monitor each other.
-2. Unreachable nodes are skipped, so the next nodes take their places.
-3. The resulting graph has short paths, and splits only if very many nodes fail. Each node forwards
-   updates to its neighbours, so updates spread quickly, at a constant cost per node.
+2. If a neighbour is unreachable, the next node in the circle is monitored instead.
+3. The graph of neighbours has short paths, and stays connected unless very many nodes fail. Each
+   node forwards updates to its neighbours, so updates spread quickly, at a constant cost per node.
 4. Each node also monitors one node of each other region, to notice immediately when that region is
    cut off. Where possible, no two nodes of a region monitor the same remote node.
-5. In a very large cluster, only a few nodes of a region monitor each remote region. They notify the
-   other nodes when that region is unresponsive.
+5. In a very large cluster, rule 4 applies only to a few nodes for each remote region. These nodes
+   notify the rest of their own region when the remote region is unresponsive.
 
 Source of the circles: Law and Siu, "Distributed Construction of Random Expander Networks", INFOCOM
 2003.
@@ -68,7 +68,12 @@ def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
 def remote_monitoring_order(
     node: NodeId, region: Sequence[NodeId], other: Sequence[NodeId]
 ) -> Sequence[NodeId]:
-    """Return another region's nodes, in the order in which ``node`` prefers to monitor them."""
+    """Return another region's nodes, in the order in which ``node`` prefers to monitor them.
+
+    Args:
+        region: The nodes of the region that ``node`` is in.
+        other: The nodes of the remote region.
+    """
     if node not in region or not other:
         return ()
     position = sorted(region).index(node) % len(other)
@@ -77,9 +82,9 @@ def remote_monitoring_order(
 
 
 def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
-    """Choose the nodes that monitor the remote ``region``, from the local ``nodes``.
+    """Choose which of the local ``nodes`` monitor the remote ``region``.
 
-    The choice differs between remote regions.
+    The choice depends on the region's name, which spreads the work over the local nodes.
     """
     return nsmallest(
         REGION_MONITOR_COUNT,

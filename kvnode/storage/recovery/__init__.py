@@ -3,7 +3,7 @@
     logcheck.py      finds corruption that LevelDB overlooks, and the start of a torn batch
     powercut.py      truncates torn writes
     mapped.py        checks all tables after a crash with SIGBUS
-    replacement.py   sets a corrupt database aside, and creates an empty one
+    replacement.py   moves a corrupt database to a subdirectory, and creates an empty one
 
 Invariant: only unacknowledged writes are truncated, and no file is ever deleted.
 """

@@ -13,14 +13,15 @@ preallocated zeros (``kvnode/native/env.h``).
 
 Rules
 -----
-1. A batch is *torn* if it is invalid and no valid batch follows it. A power cut leaves a write in
-   flight in this state. Its 512-byte sectors may have reached the disk in any order, or not at all,
-   so later records of the same batch may be intact.
-2. Otherwise the log is *corrupt*. A valid batch after the invalid one was written later, so the
-   invalid one was once intact. The log is also corrupt if flipping a single bit or changing the
-   length makes the batch valid. The exception is a bit in a sector of zeros, because that sector
-   may never have been written.
-3. A last batch with more extensive corruption cannot be distinguished from a torn one.
+1. A batch is *torn* if it is invalid and neither case of rule 2 applies. A power cut during a write
+   leaves the batch in this state. Its 512-byte sectors may have reached the disk in any order, or
+   not at all, so later records of the same batch may be intact.
+2. The log is *corrupt* in two cases:
+   (a) A valid batch follows the invalid batch, which must therefore once have been intact.
+   (b) Flipping one bit or changing the length field makes the invalid batch valid. A bit in an
+       all-zero sector does not count, because that sector may never have been written.
+3. If the last batch has more corruption than in rule 2b, it cannot be distinguished from a torn
+   batch.
 
 Source: LevelDB 1.23, doc/log_format.md, db/log_reader.cc and db/version_edit.cc. The formats are
 the same in 1.22, which plyvel bundles.
@@ -127,9 +128,10 @@ def _has_only_zeros_left(rest: bytes, log: BinaryIO) -> bool:
 
 
 def _next_sequence_number(earlier: bytes, latest: bytes) -> int | None:
-    """Return the sequence number expected after the batch ``latest``; None if unknown.
+    """Return the sequence number at which the next batch should start; None if unknown.
 
-    ``earlier`` and ``latest`` are the headers of the last two valid batches.
+    ``latest`` is the header of the last valid batch, and ``earlier`` is the header of the batch
+    before it.
     """
     if len(earlier) < _BATCH_HEADER.size or len(latest) < _BATCH_HEADER.size:
         return None
@@ -143,12 +145,14 @@ def _has_later_batch(
     """Return whether a valid batch follows the invalid record at ``position``.
 
     Such a batch normally starts where the invalid record ends. If that record's length is corrupt
-    too, it may start anywhere. Document content or stale disk content may look like a batch, so a
-    candidate must also have a plausible sequence number. The number cannot have grown by more than
-    the bytes in between, because each change takes at least one byte.
+    too, the batch may start anywhere.
+
+    Document content or stale disk content may look like a batch, so a candidate must also have a
+    plausible sequence number. Each change takes at least one byte. So the sequence number cannot
+    exceed ``number`` by more than the bytes read since ``at``.
 
     Args:
-        number: The lowest sequence number that a later batch can have; None if this log has none.
+        number: The lowest sequence number that a later batch can have; None if it is unknown.
         at: The offset in the log at which the invalid batch starts.
     """
     while len(block) >= position + _RECORD_HEADER.size:

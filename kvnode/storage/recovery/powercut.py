@@ -1,11 +1,11 @@
 """Truncates writes that a power cut has torn, before LevelDB opens the database.
 
-It also detects corruption that LevelDB overlooks: a length that points past the end of a log, zeros
-between batches, and a missing log.
+This module also detects corruption that LevelDB overlooks: a record length that points past the end
+of a log, zeros between batches, and a missing log.
 
-LevelDB itself removes the other remains of a power cut: tables and logs that no manifest lists, and
-a new manifest or ``CURRENT`` file (``*.dbtmp``) that was not yet in use. It syncs each file before
-referring to it. An empty log is intact.
+A power cut can also leave unused files: tables and logs that no manifest lists, a new manifest, or
+a new ``CURRENT`` file (``*.dbtmp``). LevelDB removes those itself. The files in use are complete,
+because LevelDB syncs each file before referring to it. An empty log counts as intact.
 
 Rules
 -----
@@ -18,9 +18,9 @@ Rules
    sector. All later batches are dropped too, so that no write survives without its predecessors.
    For the same reason, the newer log is emptied if there is a gap between the two logs' sequence
    numbers.
-3. The last edit in the manifest may be torn. It is truncated if the files listed by the earlier
-   edits all still exist. LevelDB deletes files only after it has synced an edit, so a missing file
-   shows that the edit was once intact.
+3. The last edit in the manifest may be torn. It is truncated only if all files that the earlier
+   edits list still exist. LevelDB deletes files only after it has synced an edit. So if a file is
+   missing, the last edit was once intact and is now corrupt.
 4. Anything else that is invalid is corruption, in which case no file is changed.
 
 Source: LevelDB 1.23, db/db_impl.cc (Open, MakeRoomForWrite, Write), db/version_set.cc
@@ -149,7 +149,7 @@ def _current_manifest(directory: Path) -> Path | None:
 
 
 def _missing_file(directory: Path, tables: ManifestFiles) -> str | None:
-    """Return the name of a file that the manifest lists but that is missing, or None."""
+    """Describe the first missing file that the manifest lists. Returns None if all exist."""
     log = f"{tables.log_number:06d}.log"
     if tables.log_number and not (directory / log).exists():
         return f"the log {log}"
@@ -160,7 +160,10 @@ def _missing_file(directory: Path, tables: ManifestFiles) -> str | None:
 
 
 def _unflushed_logs(directory: Path, first: int) -> Sequence[Path]:
-    """Return the unflushed logs, oldest first, omitting empty ones at the end."""
+    """Return the logs numbered ``first`` or higher, oldest first, without trailing empty logs.
+
+    These logs hold the writes that have not been flushed to tables yet.
+    """
     numbered = {int(log.stem): log for log in directory.glob("*.log") if log.stem.isdecimal()}
     later = [numbered[number] for number in sorted(numbered) if number >= first]
     while later and not later[-1].stat().st_size:

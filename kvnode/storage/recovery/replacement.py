@@ -10,8 +10,8 @@ Rules
    that directory may be the root of a file system.
 3. The new database has a ``ReplacementMarker``. Without it, the node would treat its missing
    documents as deleted or never created.
-4. A marker file flags the database as corrupt. It is written first and removed last, so an
-   interrupted replacement is repeated at the next start.
+4. A marker file flags the old database as corrupt. The file is written before the replacement and
+   removed after it, so an interrupted replacement is repeated at the next start.
 """
 
 from collections.abc import Iterator, Sequence
@@ -31,7 +31,7 @@ from kvnode.storage.recovery.powercut import Truncation, truncate_torn_batches
 #: The marker file, which contains the reason why the database must not be opened again.
 CORRUPTION_MARKER_NAME: Final = "DAMAGED"
 OLD_DATABASE_DIRECTORY_PREFIX: Final = "damaged-"
-#: A marker file in a set-aside directory whose content has been merged into the live database.
+#: A marker file in an old database's directory, once its data has been merged into the live one.
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: The directory for the working copy that ``kvnode.replica.takeback`` reads. An earlier release
 #: used names with this prefix for a copy that then replaced the database.

@@ -51,7 +51,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
+def _validated_listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
     """Return the address to listen on.
 
     Raises ConfigError if it is not a loopback address and TLS is off.
@@ -66,7 +66,7 @@ def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials)
     return host
 
 
-def _cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
+def _create_cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
     """Create the client through which this process forwards requests to a region's nodes.
 
     Raises ConfigError if the cluster file has no such region.
@@ -112,26 +112,26 @@ def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -
     ]
 
 
-async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
+async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramContext) -> None:
     file, log = arguments.cluster_file, program.log
     credentials = read_credentials(file, None, arguments.secret_file, log)
-    host, certificates = _listen_host(arguments, credentials), credentials.certificates
+    host, certificates = _validated_listen_host(arguments, credentials), credentials.certificates
     process = Process(program, credentials.settings, credentials.secret, certificates, tables=False)
     settings = process.settings
     region = arguments.region or settings.node[0].region
-    client = _cluster_client(process, region, file)
+    client = _create_cluster_client(process, region, file)
     draining, stop = asyncio.Event(), asyncio.Event()
 
-    def checks() -> list[Check]:
+    def health_checks() -> list[Check]:
         return _health_checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:
-        reasons = failure_texts(checks(), CheckSeverity.UNREADY)
+        reasons = failure_texts(health_checks(), CheckSeverity.UNREADY)
         return {
             "region": region,
             "ready": not reasons,
             "reasons": reasons,
-            "warnings": failure_texts(checks(), CheckSeverity.WARNING),
+            "warnings": failure_texts(health_checks(), CheckSeverity.WARNING),
             "capacity": msgspec.to_builtins(process.capacity.view()),
         }
 
@@ -147,7 +147,7 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
             region=region,
             host=host,
             ports=(arguments.port, arguments.ops_port),
-            checks=checks,
+            checks=health_checks,
             routes=[Route("GET", "status", status)],
             home=file.parent,
             drain=draining.set,
@@ -172,7 +172,7 @@ def main() -> int:
     """Serve until stopped. Returns 0, or 1 after logging the reason for a failure."""
     protect_standard_streams()
     arguments = _parse_arguments(sys.argv[1:])
-    serve = partial(_run, arguments)
+    serve = partial(_serve_until_stopped, arguments)
     return run_program("docservice", str(arguments.port), serve, refusal=ConfigError)
 
 

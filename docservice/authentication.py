@@ -61,7 +61,7 @@ class Authenticator:
         )
         verifier.key_change_callbacks.append(self._token_cache.clear)
 
-    def grant(self, token: str, address: str) -> Grant:
+    def verify_token(self, token: str, address: str) -> Grant:
         """Verify a token and return its permissions. ``address`` is the client's IP address.
 
         Raises Unauthorized, TooManyTokens, or Unavailable if the token can't be checked now.
@@ -84,7 +84,7 @@ class Authenticator:
             raise Unauthorized("The token was revoked.")
         return grant
 
-    def require(self, grant: Grant, scope: Scope) -> None:
+    def require_scope(self, grant: Grant, scope: Scope) -> None:
         """Raise ScopeMissing unless the token's permissions (``grant``) include ``scope``."""
         if scope not in grant.scopes:
             self._count_rejection(_REASON_SCOPE, grant.name)

@@ -12,7 +12,7 @@ from kvnode.topology.settings import Quorum, ReplicationSettings, resolve_quorum
 
 #: ``each_quorum`` needs a quorum in each region, the other levels only in the region of the
 #: request.
-QUORUM_OF_LEVEL: Final[Mapping[Consistency, Quorum]] = {
+QUORUM_BY_CONSISTENCY_LEVEL: Final[Mapping[Consistency, Quorum]] = {
     "one": "one",
     "two": 2,
     "quorum": "quorum",
@@ -35,7 +35,7 @@ class Quorums(msgspec.Struct, frozen=True):
     write: WriteOptions
 
 
-def quorums_of(
+def consistency_to_quorums(
     defaults: ReplicationSettings,
     consistency: Consistency | None = None,
     r: Quorum | None = None,
@@ -52,7 +52,7 @@ def quorums_of(
         sloppy: Whether to allow a sloppy quorum.
     """
     if consistency is not None:
-        r = w = QUORUM_OF_LEVEL[consistency]
+        r = w = QUORUM_BY_CONSISTENCY_LEVEL[consistency]
     read_count = resolve_quorum(defaults.read_quorum if r is None else r, defaults.copies)
     write_count = resolve_quorum(defaults.write_quorum if w is None else w, defaults.copies)
     if not (1 <= read_count <= defaults.copies and 1 <= write_count <= defaults.copies):

@@ -42,7 +42,7 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     exclusive: bool = False
 
 
-def is_short_text(new: NewDocument) -> bool:
+def fits_record_v1(new: NewDocument) -> bool:
     """Return whether a document fits version 1 of the record format.
 
     The content must be a ``str`` of at most 2 KiB. The document must have no attributes, and must
@@ -63,7 +63,7 @@ def with_canonical_content(new: NewDocument) -> NewDocument:
     The content becomes ``str`` if the document fits version 1 of the format, and ``bytes`` if it
     needs version 2. Later steps check only this type.
     """
-    content = bytes_of(new.content)
+    content = content_as_bytes(new.content)
     if (
         len(content) <= V1_CONTENT_BYTES_MAX
         and new.attributes == NO_ATTRIBUTES
@@ -74,7 +74,7 @@ def with_canonical_content(new: NewDocument) -> NewDocument:
     return msgspec.structs.replace(new, content=content)
 
 
-def bytes_of(content: str | bytes) -> bytes:
+def content_as_bytes(content: str | bytes) -> bytes:
     return content.encode() if isinstance(content, str) else content
 
 
@@ -121,7 +121,7 @@ def new_documents(
     flat: list[bytes] = []
     built: list[tuple[DocumentId, Create]] = []
     for new in wanted:
-        content, ttl_s, random_part = bytes_of(new.content), new.ttl_s or 0, b""
+        content, ttl_s, random_part = content_as_bytes(new.content), new.ttl_s or 0, b""
         checksum = hashlib.sha256(content).digest()
         if new.key is None or new.exclusive:
             random_part, random = random[:UUID7_RANDOM_BYTES], random[UUID7_RANDOM_BYTES:]
@@ -130,11 +130,11 @@ def new_documents(
         else:
             document_id = uuid8_of_key(cluster_id, tenant, new.key)
         attributes = (
-            b"" if is_short_text(new) else _encode_new_attributes(new, content, random_part)
+            b"" if fits_record_v1(new) else _encode_new_attributes(new, content, random_part)
         )
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:
-            fingerprint = _fingerprint(checksum, ttl_s, attributes)
+            fingerprint = _idempotency_fingerprint(checksum, ttl_s, attributes)
         stored_id = apply_tenant_mask(document_id, int.from_bytes(mask, "big"))
         expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_MS
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
@@ -159,7 +159,7 @@ def _is_utf8(content: bytes) -> bool:
         return False
 
 
-def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
+def _idempotency_fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
     """Return a hash of a document's checksum, TTL and attributes.
 
     If two creates have the same idempotency key, equal hashes mean that the second is a retry.

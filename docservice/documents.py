@@ -44,11 +44,11 @@ from typing import Any, Final
 
 import msgspec
 
-from docservice.consistency import Quorums, quorums_of
+from docservice.consistency import Quorums, consistency_to_quorums
 from docservice.creation import (
     BuiltRecords,
     NewDocument,
-    is_short_text,
+    fits_record_v1,
     new_documents,
     select_record_builder,
     split_into_batches,
@@ -101,7 +101,7 @@ from kvnode.work import run_concurrently
 
 #: A document to create, with its request's session and log fields.
 _CreateItem = tuple[NewDocument, Session, GetLogFields]
-_new_document_of_item: Final = itemgetter(0)
+_get_document_from_item: Final = itemgetter(0)
 
 #: The tenant of clients without a token, and of documents that predate tenants.
 DEFAULT_TENANT: Final = ""
@@ -177,7 +177,7 @@ class Created(msgspec.Struct, frozen=True):
 
     document_id: DocumentId
     create: Create
-    stored: AckCounts
+    acks: AckCounts
     replayed: bool
 
 
@@ -185,7 +185,7 @@ class Found(msgspec.Struct, frozen=True, gc=False):
     """The result of a successful read: the document (``create``) and the store's response."""
 
     create: Create
-    fetched: Fetched
+    read_result: Fetched
 
 
 class DocumentService:
@@ -221,17 +221,17 @@ class DocumentService:
         replication, lifecycle = settings.replication, settings.lifecycle
         self.partitions = replication.partitions
         self.content_bytes_max = settings.documents.content_bytes_max
-        self._retention_ms = int(lifecycle.tombstone_retention_s * 1000)
+        self._tombstone_retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: The minimum time before a record can be purged, unless the document has a TTL.
-        self.purge_delay_min_ms = max(self._retention_ms, self._clock_skew_ms)
+        self.purge_delay_min_ms = max(self._tombstone_retention_ms, self._clock_skew_ms)
         #: The two-byte hash of this region's name.
         self.region_tag = region_tag(region)
         self._secret = secret
         #: The number of copies of each document.
         self.copies = replication.copies
         #: Converts a request's consistency level to quorum sizes.
-        self.resolve_quorums = partial(quorums_of, replication)
+        self.resolve_quorums = partial(consistency_to_quorums, replication)
         self.default_quorums = self.resolve_quorums()
         self._events = events
         self._wall_ms = clock.wall_ms
@@ -241,11 +241,13 @@ class DocumentService:
         self._local_read_histogram = (
             counts.local_quorum_histograms["read"][1] if counts is not None else None
         )
-        self._native_read_live: Any = None
+        self._native_read_live_document: Any = None
         self._native_record_in_session: Any = None
         if native.core is not None:
             terms = self.region_tag, self.purge_delay_min_ms
-            self._native_read_live = partial(native.core.read_live, Create, *terms, self.partitions)
+            self._native_read_live_document = partial(
+                native.core.read_live, Create, *terms, self.partitions
+            )
             self._native_record_in_session = partial(native.core.note_shown, *terms)
 
     def for_tenant(self, tenant: str) -> "DocumentService":
@@ -295,10 +297,10 @@ class DocumentService:
         stored_id = None
         if new.key is not None:
             options, stored_id = (
-                _with_keyed_flag(options),
+                _options_for_keyed_create(options),
                 self._store.stored_id(self.id_of_key(new.key)),
             )
-        if not is_short_text(new):
+        if not fits_record_v1(new):
             new = with_canonical_content(new)
         creation = new, session, get_log_fields
         if type(new.content) is str:
@@ -326,8 +328,8 @@ class DocumentService:
                 key, or none has a key.
         """
         if wanted and wanted[0].key is not None:
-            options = _with_keyed_flag(options)
-        wanted = [new if is_short_text(new) else with_canonical_content(new) for new in wanted]
+            options = _options_for_keyed_create(options)
+        wanted = [new if fits_record_v1(new) else with_canonical_content(new) for new in wanted]
         batches = split_into_batches(wanted)
         writes = (
             self._create_batch(
@@ -365,20 +367,20 @@ class DocumentService:
             rejections = {
                 index: rejection
                 for index, (new, session, _) in enumerate(creations)
-                if (rejection := self._early_rejection(new, session)) is not None
+                if (rejection := self._find_error_before_write(new, session)) is not None
             }
         if rejections:
             creations = [item for index, item in enumerate(creations) if index not in rejections]
         results: list[Created | StoreError] = []
         if creations:
-            flat, built = self._build_ids_and_records([*map(_new_document_of_item, creations)])
+            flat, built = self._build_ids_and_records([*map(_get_document_from_item, creations)])
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
-            results = self._finish_creates(creations, built, stored)
+            results = self._build_and_record_create_results(creations, built, stored)
         for index, rejection in rejections.items():
             results.insert(index, rejection)
         return results
 
-    def _early_rejection(self, new: NewDocument, session: Session) -> StoreError | None:
+    def _find_error_before_write(self, new: NewDocument, session: Session) -> StoreError | None:
         """Return an error if a create can be rejected without contacting the store, or else None.
 
         There are two such cases. The content is too large, or the client's session shows that the
@@ -413,7 +415,7 @@ class DocumentService:
             self.id_mask,
         )
 
-    def _finish_creates(
+    def _build_and_record_create_results(
         self,
         creations: list[_CreateItem],
         built: list[tuple[DocumentId, Create]],
@@ -434,11 +436,11 @@ class DocumentService:
             if isinstance(result, Created):
                 self._record_in_session(session, document_id, result.create, now_ms)
                 if events is not None and not result.replayed:
-                    events.created(
-                        self.tenant, document_id, result.create, result.stored, get_log_fields
+                    events.log_create(
+                        self.tenant, document_id, result.create, result.acks, get_log_fields
                     )
             elif isinstance(result, KeyDeleted):
-                session.add_entry(document_id, self._deleted_entry(None))
+                session.add_entry(document_id, self._session_entry_for_deletion(None))
         return results
 
     async def rewrite_to_quorum(
@@ -451,7 +453,7 @@ class DocumentService:
         """
         records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
         single_result_or_raise(
-            await self._store.create(records, _with_keyed_flag(options), deadline_s)
+            await self._store.create(records, _options_for_keyed_create(options), deadline_s)
         )
 
     def read_local(
@@ -476,7 +478,7 @@ class DocumentService:
             return None
         started_s = self._clock.monotonic_s()
         wanted = document_id, session.added_rows, session.received_rows
-        live = self._native_read_live(database, self.id_mask, self._wall_ms(), wanted)
+        live = self._native_read_live_document(database, self.id_mask, self._wall_ms(), wanted)
         if live is None or not local_replica.can_read_locally(live[0]):
             return None
         _, create, session.added_rows = live
@@ -493,7 +495,7 @@ class DocumentService:
         """
         entry = session.entry_for(document_id)
         if entry is not None and entry.deleted and not self._may_be_purged(entry):
-            raise DocumentDeleted(self._deleted_message(document_id, entry.until_ms))
+            raise DocumentDeleted(self._deleted_error_message(document_id, entry.until_ms))
         if entry is not None:
             options = msgspec.structs.replace(options, seen=entry.seen_create)
         try:
@@ -515,9 +517,9 @@ class DocumentService:
         create = record.create
         forbidden = entry is not None and create is not None and entry.must_hide(create)
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
-            seen = self._deleted_entry(record)
+            seen = self._session_entry_for_deletion(record)
             session.add_entry(document_id, seen)
-            reason = self._deleted_message(document_id, seen.until_ms)
+            reason = self._deleted_error_message(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         self._record_in_session(session, document_id, create, self._wall_ms())
         return Found(create, fetched)
@@ -544,16 +546,18 @@ class DocumentService:
                 the document is already deleted.
         """
         if condition is not None:
-            await self._check_condition(condition, document_id, quorums.read, deadline_s, session)
+            await self._check_delete_condition(
+                condition, document_id, quorums.read, deadline_s, session
+            )
         now_ms = self._clock.wall_ms()
-        record = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erase))
+        record = Record(tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase))
         if await self._is_unused_future_id(document_id, now_ms, deadline_s):
             stored = Stored(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
-            session.add_entry(document_id, self._deleted_entry(stored.record))
+            session.add_entry(document_id, self._session_entry_for_deletion(stored.record))
         if self._events is not None:
-            self._events.deleted(self.tenant, document_id, stored, get_log_fields, erased=erase)
+            self._events.log_delete(self.tenant, document_id, stored, get_log_fields, erased=erase)
         return stored
 
     async def take(
@@ -574,9 +578,11 @@ class DocumentService:
         if entry is not None and self._may_be_purged(entry):
             entry = None
         if entry is not None and entry.deleted:
-            raise DocumentDeleted(self._deleted_message(document_id, entry.until_ms))
+            raise DocumentDeleted(self._deleted_error_message(document_id, entry.until_ms))
         now_ms = self._wall_ms()
-        erasure = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erased=True))
+        erasure = Record(
+            tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erased=True)
+        )
         taken = await self._store.take(document_id, erasure, deadline_s)
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
@@ -585,14 +591,14 @@ class DocumentService:
                     "no replica has received the document yet", acked=acked, required=required
                 )
             raise DocumentNotFound(acked=acked, required=required)
-        seen = self._deleted_entry(record)
+        seen = self._session_entry_for_deletion(record)
         session.add_entry(document_id, seen)
         if taken.create is None:
-            reason = self._deleted_message(document_id, seen.until_ms)
+            reason = self._deleted_error_message(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
             stored = Stored(record, acked, required, taken.copies, 0)
-            self._events.deleted(
+            self._events.log_delete(
                 self.tenant, document_id, stored, get_log_fields, erased=True, taken=True
             )
         return Found(taken.create, Fetched(record, acked, required, taken.copies))
@@ -616,7 +622,7 @@ class DocumentService:
                 return False
         return True
 
-    async def _check_condition(
+    async def _check_delete_condition(
         self,
         condition: Callable[[Create | None], bool],
         document_id: DocumentId,
@@ -659,16 +665,19 @@ class DocumentService:
             if added_rows is not None:
                 session.added_rows = added_rows
                 return
-        limits = {"retention_ms": self._retention_ms, "clock_skew_ms": self._clock_skew_ms}
+        limits = {
+            "retention_ms": self._tombstone_retention_ms,
+            "clock_skew_ms": self._clock_skew_ms,
+        }
         session.add_entry(
             document_id, live_entry(create, region=self.region_tag, now_ms=now_ms, **limits)
         )
 
-    def _deleted_entry(self, record: Record | None) -> SessionEntry:
+    def _session_entry_for_deletion(self, record: Record | None) -> SessionEntry:
         now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms
         return deleted_entry(record, region=self.region_tag, now_ms=now_ms, clock_skew_ms=skew_ms)
 
-    def _deleted_message(self, document_id: DocumentId, until_ms: int) -> str:
+    def _deleted_error_message(self, document_id: DocumentId, until_ms: int) -> str:
         """Return the error message for a request for a deleted document.
 
         If the document has an idempotency key, the message says when the key can be reused.
@@ -693,5 +702,5 @@ def _to_create_result(built: tuple[DocumentId, Create], result: Result) -> Creat
     return Created(document_id, create, result, replayed)
 
 
-def _with_keyed_flag(options: WriteOptions) -> WriteOptions:
+def _options_for_keyed_create(options: WriteOptions) -> WriteOptions:
     return WriteOptions(options.quorum, options.sloppy, options.each_region, keyed=True)

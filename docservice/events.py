@@ -42,7 +42,7 @@ class DocumentEvents:
         """
         return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 
-    def created(
+    def log_create(
         self,
         tenant: str,
         document_id: bytes,
@@ -56,7 +56,7 @@ class DocumentEvents:
             fields = _common_log_fields(tenant, document_id, acks, get_log_fields, unlogged)
             self._log.info("document.created", **fields, **_size_and_expiry_fields(create))
 
-    def deleted(
+    def log_delete(
         self,
         tenant: str,
         document_id: bytes,

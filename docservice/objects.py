@@ -10,7 +10,7 @@ import hashlib
 import msgspec
 
 from docservice.consistency import Quorums
-from docservice.creation import NewDocument, bytes_of
+from docservice.creation import NewDocument, content_as_bytes
 from docservice.documents import Created, DocumentDeleted, DocumentNotFound, DocumentService
 from docservice.events import GetLogFields
 from docservice.session import Session
@@ -89,7 +89,7 @@ async def _compare_with_stored(
     options = ReadOptions(write.quorum, write.sloppy, write.each_region)
     try:
         create = (await documents.read(document_id, options, deadline_s, session)).create
-        if create.checksum != hashlib.sha256(bytes_of(new.content)).digest():
+        if create.checksum != hashlib.sha256(content_as_bytes(new.content)).digest():
             return conflict
         await documents.rewrite_to_quorum(document_id, create, write, deadline_s)
     except DocumentNotFound:

@@ -156,7 +156,7 @@ class Process:
                 counts=counts,
                 local_replica=local_replica,
             )
-            self.registry.register(MetricCollector(partial(access_metrics, service)))
+            self.registry.register(MetricCollector(partial(auth_and_quota_metrics, service)))
             listener = await serve_documents(
                 service,
                 settings.http,
@@ -221,7 +221,7 @@ class Process:
         )
 
 
-def access_metrics(service: Service) -> Iterator[Metric]:
+def auth_and_quota_metrics(service: Service) -> Iterator[Metric]:
     """Yield the metrics for rejected tokens and per-tenant usage, if the cluster uses tokens."""
     if service.authenticator is None or service.quotas is None:
         return
@@ -247,6 +247,6 @@ def access_metrics(service: Service) -> Iterator[Metric]:
     yield counter(
         "stele_tenant_throttled",
         "Requests rejected for exceeding the tenant's quota.",
-        {tenant: used.refused_count for tenant, used in usage},
+        {tenant: used.rejected_request_count for tenant, used in usage},
         by="tenant",
     )

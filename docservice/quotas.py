@@ -47,31 +47,31 @@ class Usage(msgspec.Struct):
 
     request_count: int = 0
     byte_count: int = 0
-    refused_count: int = 0
+    rejected_request_count: int = 0
 
 
 class _TokenBucket:
     """A token bucket that limits either requests per second or bytes per second."""
 
-    __slots__ = ("_capacity", "_last_refill_s", "_rate_per_s", "_unit_name", "available")
+    __slots__ = ("_capacity", "_last_refill_s", "_rate_per_s", "_unit_name", "available_tokens")
 
     def __init__(self, per_s: float, unit: str, now_s: float) -> None:
         self._rate_per_s, self._unit_name = per_s, unit
-        self._capacity = self.available = max(1.0, per_s)
+        self._capacity = self.available_tokens = max(1.0, per_s)
         self._last_refill_s = now_s
 
-    def wait_s(self, now_s: float) -> float:
+    def seconds_until_token(self, now_s: float) -> float:
         """Refill the bucket, and return the seconds to wait until a token is available.
 
         The result is zero or negative if a token is available now.
         """
         if not self._rate_per_s:
             return -math.inf
-        self.available = min(
-            self._capacity, self.available + (now_s - self._last_refill_s) * self._rate_per_s
+        self.available_tokens = min(
+            self._capacity, self.available_tokens + (now_s - self._last_refill_s) * self._rate_per_s
         )
         self._last_refill_s = now_s
-        return (1.0 - self.available) / self._rate_per_s
+        return (1.0 - self.available_tokens) / self._rate_per_s
 
     def __str__(self) -> str:
         return f"{self._rate_per_s:,g} {self._unit_name}"
@@ -100,10 +100,13 @@ class QuotaAccount:
         """Count one request against the quota, or raise QuotaExceeded if the quota is used up."""
         if self._is_limited:
             now_s = self._clock.monotonic_s()
-            if self._request_bucket.wait_s(now_s) > 0 or self._byte_bucket.wait_s(now_s) > 0:
-                raise self._reject(now_s)
+            if (
+                self._request_bucket.seconds_until_token(now_s) > 0
+                or self._byte_bucket.seconds_until_token(now_s) > 0
+            ):
+                raise self._count_and_build_rejection(now_s)
         self._usage.request_count += 1
-        self._request_bucket.available -= 1
+        self._request_bucket.available_tokens -= 1
 
     def charge(self, size: int, requests: int = 0) -> None:
         """Deduct ``size`` bytes from the tenant's quota.
@@ -113,15 +116,19 @@ class QuotaAccount:
         """
         usage = self._usage
         usage.byte_count += size
-        self._byte_bucket.available -= size
+        self._byte_bucket.available_tokens -= size
         if requests:
             usage.request_count += requests
-            self._request_bucket.available -= requests
+            self._request_bucket.available_tokens -= requests
 
-    def _reject(self, now_s: float) -> QuotaExceeded:
-        self._usage.refused_count += 1
-        bucket = max(self._request_bucket, self._byte_bucket, key=lambda limit: limit.wait_s(now_s))
-        wait_s = math.ceil(bucket.wait_s(now_s))
+    def _count_and_build_rejection(self, now_s: float) -> QuotaExceeded:
+        self._usage.rejected_request_count += 1
+        bucket = max(
+            self._request_bucket,
+            self._byte_bucket,
+            key=lambda limit: limit.seconds_until_token(now_s),
+        )
+        wait_s = math.ceil(bucket.seconds_until_token(now_s))
         return QuotaExceeded(
             f"The tenant's quota on this node is {bucket} per second; retry in {wait_s} s.",
             wait_s,

@@ -31,7 +31,7 @@ from kvnode.topology.settings import ClusterSettings
 
 _CALLER_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The memory that a cached caller needs at most, not counting its token.
-_CACHED_CALLER_BYTES: Final = 2048
+_BYTES_PER_CACHED_CALLER: Final = 2048
 
 
 class Caller(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class Service:
         #: This process's replica, if it has one.
         self.local_replica = local_replica
         #: The metrics of calls to the store, if they are collected.
-        self.counts = counts
+        self.store_metrics = counts
         #: Encodes and decodes session tokens.
         self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
@@ -110,7 +110,7 @@ class Service:
         Args:
             token: The bearer token, or an empty string if the client has sent none.
             scope: The permission that the request needs. If it is None, the protocol adapter must
-                check each operation later with ``require``.
+                check each operation later with ``require_scope``.
             address: Returns the client's address. It is called only for a token that is not cached.
         """
         if self.anonymous_caller is not None:
@@ -120,22 +120,22 @@ class Service:
             cached = self._authenticate(token, address())
         caller, grant, account = cached
         if scope is not None and scope not in grant.scopes:
-            self.require(caller, scope)
+            self.require_scope(caller, scope)
         account.admit()
         return caller
 
-    def require(self, caller: Caller, scope: Scope) -> None:
+    def require_scope(self, caller: Caller, scope: Scope) -> None:
         """Raise ScopeMissing unless the caller's token includes the scope."""
         if self.authenticator is not None and caller.grant is not None:
-            self.authenticator.require(caller.grant, scope)
+            self.authenticator.require_scope(caller.grant, scope)
 
     def _authenticate(self, token: str, address: str) -> tuple[Caller, Grant, QuotaAccount]:
         assert self.authenticator is not None
         assert self.quotas is not None
-        grant = self.authenticator.grant(token, address)
+        grant = self.authenticator.verify_token(token, address)
         account = self.quotas.account(grant.tenant)
         cached = Caller(self.documents.for_tenant(grant.tenant), grant, account), grant, account
-        self._callers_by_token.put(token, cached, len(token) + _CACHED_CALLER_BYTES)
+        self._callers_by_token.put(token, cached, len(token) + _BYTES_PER_CACHED_CALLER)
         return cached
 
     def _evict_callers(self) -> None:

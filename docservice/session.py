@@ -137,9 +137,15 @@ def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     if a.deleted != b.deleted:
         return a if a.deleted else b
     if a.deleted:
-        return min(a, b, key=lambda entry: (-entry.until_ms, *_recency_key(entry)))
+        return min(a, b, key=lambda entry: (-entry.until_ms, *_newest_first_sort_key(entry)))
     return min(
-        a, b, key=lambda entry: (entry.created_at_ms, entry.checksum_prefix, *_recency_key(entry))
+        a,
+        b,
+        key=lambda entry: (
+            entry.created_at_ms,
+            entry.checksum_prefix,
+            *_newest_first_sort_key(entry),
+        ),
     )
 
 
@@ -250,7 +256,7 @@ class SessionTokenCodec:
         return outer.digest()[:TAG_BYTES]
 
 
-def _recency_key(entry: SessionEntry) -> tuple[int, int, bytes]:
+def _newest_first_sort_key(entry: SessionEntry) -> tuple[int, int, bytes]:
     return -entry.observed_at_s, entry.until_ms, entry.region
 
 

@@ -58,10 +58,10 @@ _SHUTDOWN_GRACE_S: Final = 1.0
 class _AdjustableClock(SystemClock):
     """The system's clock, with a wall time that a test can move forward."""
 
-    advanced_ms = 0
+    offset_ms = 0
 
     def wall_ms(self) -> int:
-        return super().wall_ms() + self.advanced_ms
+        return super().wall_ms() + self.offset_ms
 
 
 class Url(str):
@@ -75,14 +75,12 @@ class Url(str):
 
     def advance(self, seconds: float) -> None:
         """Advance the server's clock, for example to expire documents. The token stays valid."""
-        advanced_s = self._clock.advanced_ms / 1000 + arguments.number(
-            seconds, "seconds", zero=True
-        )
+        advanced_s = self._clock.offset_ms / 1000 + arguments.number(seconds, "seconds", zero=True)
         if advanced_s > arguments.TTL_SECONDS_MAX:
             raise ValueError(
                 f"cannot advance the clock by {seconds} seconds; the limit is 100 years in total"
             )
-        self._clock.advanced_ms += math.ceil(1000 * seconds)
+        self._clock.offset_ms += math.ceil(1000 * seconds)
 
 
 class MemoryStore:
@@ -229,7 +227,7 @@ async def _serve_until_stopped(
     stopped = asyncio.Event()
     stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)
     try:
-        async with _serving(secure, documents) as url:
+        async with _run_http_server(secure, documents) as url:
             started.set_result((url, stop))
             await stopped.wait()
     except Exception as error:
@@ -239,7 +237,7 @@ async def _serve_until_stopped(
 
 
 @asynccontextmanager
-async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[Url]:
+async def _run_http_server(secure: bool, documents: DocumentSettings) -> AsyncIterator[Url]:
     clock, entropy, log = _AdjustableClock(), SystemEntropy(), _new_logger()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
     settings = ClusterSettings(cluster_id=cluster_id, documents=documents, node=())

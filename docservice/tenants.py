@@ -32,7 +32,7 @@ from kvnode.tracing import CURRENT, OpenSpan, use_span
 
 T = TypeVar("T")
 #: None for a take, which has no options.
-_Options = ReadOptions | WriteOptions | None
+_ReadOrWriteOptions = ReadOptions | WriteOptions | None
 
 
 class TenantStore:
@@ -82,7 +82,7 @@ class TenantStore:
                 count.add_all([seconds] * len(results))
             else:
                 for result in results:
-                    _record_call(count, seconds, result)
+                    _record_call_duration(count, seconds, result)
         return results
 
     def read(
@@ -109,7 +109,7 @@ class TenantStore:
         return self._await_with_metrics("take", document_id, None, taking)
 
     async def _await_with_metrics(
-        self, name: str, document_id: bytes, options: _Options, call: Awaitable[T]
+        self, name: str, document_id: bytes, options: _ReadOrWriteOptions, call: Awaitable[T]
     ) -> T:
         started_s = self._now_s()
         if CURRENT.get() is not None:
@@ -123,12 +123,12 @@ class TenantStore:
         return result
 
     def _record_metrics(
-        self, name: str, options: _Options, started_s: float, result: object
+        self, name: str, options: _ReadOrWriteOptions, started_s: float, result: object
     ) -> None:
         if self._metrics is not None:
-            _record_call(self._histogram(name, options), self._now_s() - started_s, result)
+            _record_call_duration(self._histogram(name, options), self._now_s() - started_s, result)
 
-    def _histogram(self, name: str, options: _Options) -> DurationHistogram:
+    def _histogram(self, name: str, options: _ReadOrWriteOptions) -> DurationHistogram:
         counts = self._metrics
         assert counts is not None
         if options is None or options.each_region:
@@ -136,7 +136,7 @@ class TenantStore:
         return counts.local_quorum_histograms[name][options.quorum]
 
     async def _await_with_spans(
-        self, name: str, ids: Sequence[bytes], options: _Options, call: Awaitable[T]
+        self, name: str, ids: Sequence[bytes], options: _ReadOrWriteOptions, call: Awaitable[T]
     ) -> T:
         """Await a store call, and record a trace span for each document in ``ids``.
 
@@ -156,7 +156,7 @@ class TenantStore:
                 _end_span(span, outcome)
         return result
 
-    def _start_span(self, name: str, document_id: bytes, options: _Options) -> OpenSpan:
+    def _start_span(self, name: str, document_id: bytes, options: _ReadOrWriteOptions) -> OpenSpan:
         request = CURRENT.get()
         assert request is not None, "a span can only be started within a traced request"
         span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
@@ -174,7 +174,7 @@ class TenantStore:
         return span
 
 
-def _record_call(count: DurationHistogram, seconds: float, result: object) -> None:
+def _record_call_duration(count: DurationHistogram, seconds: float, result: object) -> None:
     if isinstance(result, StoreError):
         count.add_failure(seconds, result.code)
     else:

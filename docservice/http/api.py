@@ -36,25 +36,25 @@ from docservice.http.creates import CreateApi
 from docservice.http.headers import (
     IDEMPOTENCY_KEY,
     ORIGIN,
-    SESSION,
-    log_fields,
+    SESSION_HEADER,
     parse_consistency,
     parse_session,
-    pop_erase,
-    pop_key,
+    parse_timeout_ms,
+    request_log_fields,
     require_json_accepted,
     require_json_body,
-    timeout_ms,
+    split_erase_from_query,
+    split_key_from_query,
 )
 from docservice.http.objects import ObjectApi
 from docservice.http.pages import DocsPages
-from docservice.http.problems import method_not_allowed, rejection
+from docservice.http.problems import method_not_allowed, rejection_with_advice
 from docservice.http.replies import (
-    BULK,
-    DOCUMENT,
-    DOCUMENTS,
-    OBJECT,
-    TAKE_BY_KEY,
+    BULK_ROUTE,
+    DOCUMENT_BY_ID_ROUTE,
+    DOCUMENTS_ROUTE,
+    OBJECT_ROUTE,
+    TAKE_BY_KEY_ROUTE,
     TAKE_SUFFIX,
     Reply,
     ReplyWriter,
@@ -113,7 +113,7 @@ class DocumentApi:
         #: Parses a query string.
         self.parse_quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
         self._object_api = ObjectApi(service, replies, self.parse_quorums, clock)
-        self.creates = CreateApi(
+        self.create_api = CreateApi(
             service, replies, self._routing_hints, self.parse_quorums, self.timeout_ms_max, clock
         )
 
@@ -124,92 +124,94 @@ class DocumentApi:
         path: str,
         query: str,
         caller: CallerOrError,
-        attempt: FastPathMiss | None = None,
+        fast_path_miss: FastPathMiss | None = None,
     ) -> Reply | None:
         """Serve a request for any route. Returns None if the client has disconnected.
 
         Args:
             caller: The authenticated client, or the authentication error to respond with. It is
                 None if the request needs no token.
-            attempt: The parsed read options and deadline, if the fast path was tried first.
+            fast_path_miss: The parsed read options and deadline, if the fast path was tried first.
         """
         request, replies = exchange.request, self.replies
         method, headers, session, cors = request.method, request.headers, None, replies.cors
-        if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
+        if route is DOCUMENTS_ROUTE and method == "POST" and isinstance(caller, Caller):
             # Only a traced create takes this path, because its span needs a coroutine.
-            return await await_callback(partial(self.creates.respond, exchange, caller, query))
+            return await await_callback(partial(self.create_api.respond, exchange, caller, query))
         try:
             if isinstance(caller, Caller):
                 session_tokens = self._service.session_tokens
                 session = (
-                    parse_session(headers, session_tokens) if SESSION in headers else Session()
+                    parse_session(headers, session_tokens)
+                    if SESSION_HEADER in headers
+                    else Session()
                 )
-                if route is DOCUMENT or route is DOCUMENTS:
-                    reply = await self._read_or_delete(
-                        request, caller.documents, session, path, query, attempt
+                if route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE:
+                    reply = await self._serve_read_or_delete(
+                        request, caller.documents, session, path, query, fast_path_miss
                     )
-                elif route is BULK:
-                    reply = await self._bulk(exchange, caller, session, query)
-                elif route is OBJECT:
+                elif route is BULK_ROUTE:
+                    reply = await self._serve_bulk(exchange, caller, session, query)
+                elif route is OBJECT_ROUTE:
                     reply = await self._object_api.respond(exchange, caller, session, path, query)
                 else:
-                    reply = await self._take(request, caller, session, path, query)
+                    reply = await self._serve_take(request, caller, session, path, query)
             elif caller is not None:
-                reply = replies.error(caller, headers)
-            elif cors is not None and (lines := cors.preflight(method, headers)):
+                reply = replies.error_response(caller, headers)
+            elif cors is not None and (lines := cors.preflight_header_lines(method, headers)):
                 return replies.no_content(lines + cors.header_lines(headers))
             else:
                 reply = self._pages.respond(method, path, headers)
         except ClientGone:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
-            reply = replies.error(error, headers, session)
+            reply = replies.error_response(error, headers, session)
         account = caller.account if isinstance(caller, Caller) else None
         return replies.finalize(reply, route, request, account)
 
-    async def _read_or_delete(
+    async def _serve_read_or_delete(
         self,
         request: Request,
         documents: DocumentService,
         session: Session,
         path: str,
         query: str,
-        attempt: FastPathMiss | None,
+        fast_path_miss: FastPathMiss | None,
     ) -> Reply:
         """Read or delete a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
-        by_key = path == DOCUMENTS
+        by_key = path == DOCUMENTS_ROUTE
         if method not in _DOCUMENT_METHODS:
             allowed = "GET, HEAD, POST, DELETE" if by_key else "GET, HEAD, DELETE"
             raise method_not_allowed(method, allowed)
         if by_key:
-            key, query = pop_key(query)
+            key, query = split_key_from_query(query)
             document_id = documents.id_of_key(key)
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
         if method == "DELETE":
-            reply = await self._delete(documents, document_id, query, session, headers)
+            reply = await self._serve_delete(documents, document_id, query, session, headers)
             reply.head += self._routing_hints.header_line(document_id, documents.tenant)
             return replies.add_content_location(reply, document_id) if by_key else reply
-        if attempt is None:
+        if fast_path_miss is None:
             options = self.parse_quorums(query).read
-            deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
+            deadline_s = self._now_s() + parse_timeout_ms(headers, self.timeout_ms_max) / 1000
             require_json_accepted(headers)
             found = documents.read_local(document_id, options, session)
         else:
-            options, deadline_s, found = attempt.options, attempt.deadline_s, None
+            options, deadline_s, found = fast_path_miss.options, fast_path_miss.deadline_s, None
         is_local = found is not None
         if found is None:
             found = await documents.read(document_id, options, deadline_s, session)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(headers, found.create):
-            reply = replies.not_modified(found, session, by_key=by_key)
+            reply = replies.not_modified_response(found, session, by_key=by_key)
         else:
-            reply = replies.document(document_id, found, session, by_key=by_key)
+            reply = replies.document_response(document_id, found, session, by_key=by_key)
         reply.used_native_core = is_local
         reply.head += self._routing_hints.header_line(document_id, documents.tenant)
         return replies.add_content_location(reply, document_id) if by_key else reply
 
-    async def _delete(
+    async def _serve_delete(
         self,
         documents: DocumentService,
         document_id: DocumentId,
@@ -217,22 +219,22 @@ class DocumentApi:
         session: Session,
         headers: Headers,
     ) -> Reply:
-        erase, query = pop_erase(query) if query else (False, "")
+        erase, query = split_erase_from_query(query) if query else (False, "")
         quorums, effective_timeout_ms = (
             self.parse_quorums(query),
-            timeout_ms(headers, self.timeout_ms_max),
+            parse_timeout_ms(headers, self.timeout_ms_max),
         )
         condition, request_id = parse_delete_condition(headers), self.replies.new_request_id()
         deadline_s, get_log_fields = (
             self._now_s() + effective_timeout_ms / 1000,
-            partial(log_fields, headers, request_id),
+            partial(request_log_fields, headers, request_id),
         )
         stored = await documents.delete(
             document_id, quorums, deadline_s, session, condition, get_log_fields, erase=erase
         )
-        return self.replies.deleted(stored, session, request_id)
+        return self.replies.deleted_response(stored, session, request_id)
 
-    async def _take(
+    async def _serve_take(
         self, request: Request, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
         """Serve a *take* request, which returns a document and erases it in one step.
@@ -242,15 +244,15 @@ class DocumentApi:
         headers, documents, replies = request.headers, caller.documents, self.replies
         if request.method != "POST":
             raise method_not_allowed(request.method, "POST")
-        self._service.require(caller, Scope.READ)
-        self._service.require(caller, Scope.DELETE)
-        if path == TAKE_BY_KEY:
-            key, query = pop_key(query)
+        self._service.require_scope(caller, Scope.READ)
+        self._service.require_scope(caller, Scope.DELETE)
+        if path == TAKE_BY_KEY_ROUTE:
+            key, query = split_key_from_query(query)
             document_id = documents.id_of_key(key)
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_SUFFIX)])
         if query:
-            raise rejection(
+            raise rejection_with_advice(
                 "invalid-query",
                 "Unexpected query parameter: /documents/take accepts only key, "
                 "and /documents/{id}/take accepts none",
@@ -263,14 +265,16 @@ class DocumentApi:
             # Without this, any web page could send a take with no CORS preflight.
             require_json_body(headers)
         require_json_accepted(headers)
-        deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
-        get_log_fields = partial(log_fields, headers, None)
+        deadline_s = self._now_s() + parse_timeout_ms(headers, self.timeout_ms_max) / 1000
+        get_log_fields = partial(request_log_fields, headers, None)
         found = await documents.take(document_id, deadline_s, session, get_log_fields)
         # As after a read by key, no cache may store the response.
-        reply = replies.document(document_id, found, session, by_key=True)
-        return replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY else reply
+        reply = replies.document_response(document_id, found, session, by_key=True)
+        return (
+            replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY_ROUTE else reply
+        )
 
-    async def _bulk(
+    async def _serve_bulk(
         self, exchange: Exchange, caller: Caller, session: Session, query: str
     ) -> Reply:
         method, headers = exchange.request.method, exchange.request.headers
@@ -284,22 +288,24 @@ class DocumentApi:
                 "Idempotency-Key is not allowed here; set idempotency_key in each operation",
             )
         quorums = self.parse_quorums(query)
-        effective_timeout_ms = timeout_ms(headers, self.timeout_ms_max)
+        effective_timeout_ms = parse_timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback(
             partial(exchange.read_body, BULK_BYTES_MAX, cost=estimate_bulk_memory_bytes)
         )
-        operations = self._body_reader.bulk(body)
+        operations = self._body_reader.decode_bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
         deadline_s, get_log_fields = (
             self._now_s() + effective_timeout_ms / 1000,
-            partial(log_fields, headers, None),
+            partial(request_log_fields, headers, None),
         )
         bulk = BulkRequest(
             caller, session, quorums, deadline_s, headers, get_log_fields, exchange.reserve_memory
         )
-        reply = self.replies.bulk(await self._bulk_runner.run(operations, bulk), session)
-        reply.used_native_core = self.replies.bodies.is_native and not bulk.used_python_path
+        reply = self.replies.bulk_response(await self._bulk_runner.run(operations, bulk), session)
+        reply.used_native_core = (
+            self.replies.body_writer.uses_native_core and not bulk.used_python_path
+        )
         return reply
 
     def _parse_query(self, query: str) -> Quorums:

@@ -14,20 +14,26 @@ from docservice.http.credentials import TrustedProxies, bearer_token
 from docservice.http.headers import HEADER_NAMES, TRACEPARENT
 from docservice.http.localreads import LocalReads
 from docservice.http.replies import (
-    BULK,
-    DOCUMENT,
-    DOCUMENTS,
+    BULK_ROUTE,
+    DOCUMENT_BY_ID_ROUTE,
+    DOCUMENTS_ROUTE,
     METHODS,
-    OBJECT,
-    OTHER_METHOD,
-    TAKE,
-    TAKE_BY_KEY,
+    OBJECT_ROUTE,
+    OTHER_METHOD_LABEL,
+    TAKE_BY_ID_ROUTE,
+    TAKE_BY_KEY_ROUTE,
     UNMATCHED_ROUTE,
     Reply,
     ReplyWriter,
     route_of,
 )
-from docservice.http.server.messages import Exchange, Headers, Outcome, Request, RequestRefused
+from docservice.http.server.messages import (
+    Exchange,
+    HandlerResult,
+    Headers,
+    Request,
+    RequestRefused,
+)
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
@@ -44,9 +50,16 @@ _SCOPE_BY_METHOD: Final[Mapping[str, Scope]] = {
     "DELETE": Scope.DELETE,
 }
 #: The routes that need a token in a secure cluster. All others are public pages.
-_DOCUMENT_ROUTES: Final = (DOCUMENT, DOCUMENTS, BULK, OBJECT, TAKE, TAKE_BY_KEY)
+_DOCUMENT_ROUTES: Final = (
+    DOCUMENT_BY_ID_ROUTE,
+    DOCUMENTS_ROUTE,
+    BULK_ROUTE,
+    OBJECT_ROUTE,
+    TAKE_BY_ID_ROUTE,
+    TAKE_BY_KEY_ROUTE,
+)
 #: ``DocumentApi`` checks the scopes here: a take needs two, and each bulk operation has its own.
-_MULTI_SCOPE_ROUTES: Final = (BULK, TAKE, TAKE_BY_KEY)
+_MULTI_SCOPE_ROUTES: Final = (BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE)
 
 
 class DocumentApplication:
@@ -67,7 +80,7 @@ class DocumentApplication:
         self._replies = replies
         self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
-        self._respond_to_create = self._api.creates.respond
+        self._respond_to_create = self._api.create_api.respond
         self._tracer, self._traces = tracer, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
@@ -77,38 +90,42 @@ class DocumentApplication:
                 service, service.local_replica, self._api, self._traces, metrics
             )
 
-    def respond(self, exchange: Exchange, end: bytes) -> Outcome[Reply]:
+    def respond(self, exchange: Exchange, header_suffix: bytes) -> HandlerResult[Reply]:
         """Route, authenticate and serve a request, using a fast path where possible."""
         request = exchange.request
         path, _, query = request.target.partition("?")
         route = route_of(path)
         if route is UNMATCHED_ROUTE and not path.startswith("/"):
-            path = _path_of_absolute_form(path)
+            path = _strip_scheme_and_host(path)
             route = route_of(path)
         method, caller = request.method, self._anonymous_caller
         if route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
         elif caller is None:
-            caller = self._admit(exchange, route)
+            caller = self._authenticate_and_check_quota(exchange, route)
         if (TRACEPARENT in request.headers or self._tracer.should_sample()) and (
-            span := self._traces.begin(request.headers)
+            span := self._traces.start_root_span(request.headers)
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)
-            return self._traces.trace(span, request, serve)
-        if (route is DOCUMENT or route is DOCUMENTS) and type(caller) is Caller:
-            if method == "GET" and end and self._local_reads is not None:
-                outcome = self._local_reads.respond(exchange, caller, route, path, query, end)
+            return self._traces.serve_in_span(span, request, serve)
+        if (route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE) and type(caller) is Caller:
+            if method == "GET" and header_suffix and self._local_reads is not None:
+                outcome = self._local_reads.respond(
+                    exchange, caller, route, path, query, header_suffix
+                )
                 if outcome is not None:
                     return outcome
-            elif method == "POST" and route is DOCUMENTS:
+            elif method == "POST" and route is DOCUMENTS_ROUTE:
                 return partial(self._respond_to_create, exchange, caller, query)
         return self._api.respond(exchange, route, path, query, caller)
 
     def _is_preflight(self, request: Request) -> bool:
         cors = self._replies.cors
-        return cors is not None and bool(cors.preflight(request.method, request.headers))
+        return cors is not None and bool(
+            cors.preflight_header_lines(request.method, request.headers)
+        )
 
-    def _admit(self, exchange: Exchange, route: str) -> CallerOrError:
+    def _authenticate_and_check_quota(self, exchange: Exchange, route: str) -> CallerOrError:
         request = exchange.request
         scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPE_BY_METHOD.get(request.method)
         address = partial(self._proxies.client_address, exchange)
@@ -119,17 +136,17 @@ class DocumentApplication:
 
     def reject(self, error: RequestRefused, headers: Headers, target: str) -> Reply:
         """Build the error response to a request that the server has rejected."""
-        reply = self._replies.error(error, headers)
+        reply = self._replies.error_response(error, headers)
         reply.route = route_of(target.partition("?")[0]) if target else UNMATCHED_ROUTE
         return reply
 
     def observe(self, request: Request | None, response: Reply, started_s: float) -> None:
         """Add a response to the metrics, and record a trace span if it was slow or a 5xx error."""
         seconds, status = self._now_s() - started_s, response.status
-        method = request.method if request and request.method in METHODS else OTHER_METHOD
+        method = request.method if request and request.method in METHODS else OTHER_METHOD_LABEL
         self._metrics.observe(method, response.route, status, seconds, response.used_native_core)
-        if (seconds >= self._traces.slow_s or status >= 500) and request:
-            self._traces.record_untraced(request, response, started_s, seconds)
+        if (seconds >= self._traces.slow_threshold_s or status >= 500) and request:
+            self._traces.record_slow_or_failed_request(request, response, started_s, seconds)
 
     def tick(self) -> None:
         """Add the buffered durations of fast-path reads to the metrics. Called periodically."""
@@ -137,7 +154,7 @@ class DocumentApplication:
             self._local_reads.flush_metrics()
 
 
-def _path_of_absolute_form(target: str) -> str:
+def _strip_scheme_and_host(target: str) -> str:
     """Return the path of a target such as ``http://host/path``, and other targets unchanged."""
     _, scheme_end, rest = target.partition("://")
     _, slash, path = rest.partition("/")

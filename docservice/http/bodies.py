@@ -10,8 +10,8 @@ Rules
    module detects duplicates by counting the JSON strings in the body. The decoded fields determine
    how many strings there should be, and a duplicate field adds at least one more.
 3. A rejected body is parsed a second time, to distinguish malformed JSON (400) from a wrong type
-   (422). JSON that is nested deeper than DEPTH_MAX counts as malformed. DEPTH_MAX is below the
-   recursion limit of every Python version, so all versions give the same response.
+   (422). JSON that is nested deeper than JSON_DEPTH_MAX counts as malformed. JSON_DEPTH_MAX is
+   below the recursion limit of every Python version, so all versions give the same response.
 4. A bulk request is parsed completely before any operation starts. Malformed JSON anywhere rejects
    the entire request. If an element is valid JSON but not a valid operation, only that operation
    fails, so each element is decoded separately.
@@ -33,7 +33,7 @@ from msgspec import UNSET, Meta, UnsetType
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.creation import NewDocument
 from docservice.http import diagnostics
-from docservice.http.problems import Problem, quoted, rejection
+from docservice.http.problems import Problem, quote_safely, rejection_with_advice
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, decode_attributes
@@ -46,15 +46,15 @@ _DocumentEncoder = Callable[[bytes, Create], bytes]
 #: The size limit of a create with the default ``documents.content_bytes_max``.
 SMALL_CREATE_BODY_BYTES_MAX: Final = 16 * 1024
 #: The longest that one byte of content can be in JSON, as in ``\u0000``.
-_JSON_ESCAPE_BYTES: Final = 6
+_JSON_ESCAPE_SEQUENCE_BYTES: Final = 6
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 OPERATIONS_MAX: Final = 1000
 #: The maximum nesting depth of objects and arrays.
-DEPTH_MAX: Final = 100
+JSON_DEPTH_MAX: Final = 100
 _DUPLICATE_FIELD_MESSAGE: Final = "An object has the same field twice"
 _DECODER_MESSAGE_LENGTH_MAX: Final = 160
 #: The number of JSON strings in an operation's tag, such as ``"op": "get"``.
-_OP_TAG_STRING_COUNT: Final = 2
+_JSON_STRINGS_IN_OP_FIELD: Final = 2
 
 _CONTENT_LIMIT_TEXT: Final = (
     f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
@@ -85,7 +85,9 @@ _Key = Annotated[
         extra_json_schema=_KEY_SCHEMA,
     ),
 ]
-_Erase = Annotated[bool, Meta(description="Drop the content at once, so it cannot be recovered.")]
+_EraseFlag = Annotated[
+    bool, Meta(description="Drop the content at once, so it cannot be recovered.")
+]
 _Id = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _LookupKey = Annotated[
     str,
@@ -134,7 +136,7 @@ class GetOperation(_IdOrKeyOperation, frozen=True, tag="get"):
 class DeleteOperation(_IdOrKeyOperation, frozen=True, tag="delete"):
     """Delete a document, by its id or by the key that it was created with."""
 
-    erase: _Erase | UnsetType | None = UNSET
+    erase: _EraseFlag | UnsetType | None = UNSET
 
 
 Operation = CreateOperation | GetOperation | DeleteOperation
@@ -161,7 +163,7 @@ _TIMESTAMP_CACHE_SIZE: Final = 4096
 _Time = Annotated[
     str, Meta(description="UTC, with milliseconds.", extra_json_schema={"format": "date-time"})
 ]
-_DeleteAt = Annotated[
+_ExpiryTime = Annotated[
     str | None,
     Meta(
         description="When the document expires; null if it has no TTL.",
@@ -180,7 +182,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
     created_at: _Time
-    delete_at: _DeleteAt
+    delete_at: _ExpiryTime
     checksum: _Checksum
 
 
@@ -193,7 +195,7 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
     attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
     created_at: _Time
-    delete_at: _DeleteAt
+    delete_at: _ExpiryTime
     checksum: _Checksum
 
 
@@ -206,7 +208,7 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     id: _Id | UnsetType = UNSET
     # After a create:
     created_at: _Time | UnsetType = UNSET
-    delete_at: _DeleteAt | UnsetType = UNSET
+    delete_at: _ExpiryTime | UnsetType = UNSET
     checksum: _Checksum | UnsetType = UNSET
     #: True if an earlier request with the same key had created the document.
     replayed: Literal[True] | UnsetType = UNSET
@@ -258,13 +260,13 @@ class BodyWriter:
 
     def __init__(self) -> None:
         core = native.core
-        self.is_native = core is not None
+        self.uses_native_core = core is not None
         self._encode_text_document: _DocumentEncoder = core.document_json if core else document_json
         self.encode_bulk_create_result: _DocumentEncoder = (
             core.create_result_json if core else create_result_json
         )
 
-    def document(self, document_id: bytes, create: Create) -> bytes:
+    def encode_document(self, document_id: bytes, create: Create) -> bytes:
         """Encode a document as JSON. The native core is not used for a document with attributes."""
         return (document_json if create.attributes else self._encode_text_document)(
             document_id, create
@@ -276,12 +278,12 @@ def create_body_bytes_max(content_bytes_max: int) -> int:
 
     The limit is large enough even if every byte of the content is written as a JSON escape.
     """
-    return SMALL_CREATE_BODY_BYTES_MAX + _JSON_ESCAPE_BYTES * (
+    return SMALL_CREATE_BODY_BYTES_MAX + _JSON_ESCAPE_SEQUENCE_BYTES * (
         content_bytes_max - V1_CONTENT_BYTES_MAX
     )
 
 
-def new_document(create: CreateRequest, key: str | None) -> NewDocument:
+def to_new_document(create: CreateRequest, key: str | None) -> NewDocument:
     """Convert a decoded create into the service's ``NewDocument``. Raises RequestRefused."""
     return NewDocument(
         _decode_base64(create.content) if create.encoding else create.content,
@@ -314,11 +316,11 @@ def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
 
 def _format_time(wall_ms: int) -> str:
     """Format a time as in RFC 3339, with milliseconds."""
-    return f"{_format_second(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
+    return f"{_format_time_to_seconds(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
 
 
 @lru_cache(_TIMESTAMP_CACHE_SIZE)
-def _format_second(second: int) -> str:
+def _format_time_to_seconds(second: int) -> str:
     return datetime.fromtimestamp(second, UTC).replace(tzinfo=None).isoformat()
 
 
@@ -333,21 +335,25 @@ class BodyReader:
             count_json_strings if native.core is None else native.core.strings_in
         )
 
-    def create(self, body: bytes) -> CreateRequest:
+    def decode_create(self, body: bytes) -> CreateRequest:
         """Decode the body of POST /documents. Raises RequestRefused."""
-        request = _decode(self._create_decoder, body, len(body), diagnostics.explain_create)
+        request = _decode_or_reject(
+            self._create_decoder, body, len(body), diagnostics.explain_invalid_create
+        )
         strings = self._count_json_strings(body)
         if strings != (2 if request.ttl_seconds is UNSET else 3):
-            _check_create(request, body, strings)
+            _validate_create_request(request, body, strings)
         return request
 
-    def bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
+    def decode_bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
         """Decode the body of a bulk request, and return its operations.
 
         The list has a RequestRefused error in place of each invalid operation. The error is raised
         instead if the request as a whole is invalid.
         """
-        given = _decode(self._bulk_decoder, body, len(body), diagnostics.explain_bulk).operations
+        given = _decode_or_reject(
+            self._bulk_decoder, body, len(body), diagnostics.explain_invalid_bulk
+        ).operations
         if len(given) > OPERATIONS_MAX:
             count = f"The request has {len(given):,} operations"
             raise RequestRefused("body-too-large", f"{count}; send at most {OPERATIONS_MAX:,}")
@@ -356,8 +362,8 @@ class BodyReader:
         strings = 1
         for raw in given:
             try:
-                operation = _decode(
-                    self._operation_decoder, raw, len(body), diagnostics.explain_operation
+                operation = _decode_or_reject(
+                    self._operation_decoder, raw, len(body), diagnostics.explain_invalid_operation
                 )
             except RequestRefused as error:
                 if error.code == "malformed-json":
@@ -369,25 +375,27 @@ class BodyReader:
                 strings += _expected_string_count(operation, raw)
         if strings != self._count_json_strings(body):
             named = (diagnostics.explain_duplicate_field(bytes(raw)) for raw in given)
-            raise rejection("malformed-json", next(filter(None, named), _DUPLICATE_FIELD_MESSAGE))
+            raise rejection_with_advice(
+                "malformed-json", next(filter(None, named), _DUPLICATE_FIELD_MESSAGE)
+            )
         return operations
 
 
-def _check_create(request: CreateRequest, body: bytes, strings: int) -> None:
+def _validate_create_request(request: CreateRequest, body: bytes, strings: int) -> None:
     """Reject a create that has a duplicate field or an invalid key. Raises RequestRefused.
 
     ``strings`` is the number of JSON strings in the body.
     """
-    if strings != _expected_string_count(request, body) - _OP_TAG_STRING_COUNT:
-        raise rejection(
+    if strings != _expected_string_count(request, body) - _JSON_STRINGS_IN_OP_FIELD:
+        raise rejection_with_advice(
             "malformed-json", diagnostics.explain_duplicate_field(body) or _DUPLICATE_FIELD_MESSAGE
         )
     if isinstance(request.idempotency_key, str) and not is_key(request.idempotency_key):
-        detail = diagnostics.explain_create(body) or f"idempotency_key must be {KEY_RULE}."
+        detail = diagnostics.explain_invalid_create(body) or f"idempotency_key must be {KEY_RULE}."
         raise RequestRefused("invalid-document", detail)
 
 
-def _decode(
+def _decode_or_reject(
     decoder: msgspec.json.Decoder[T],
     part: bytes | msgspec.Raw,
     length: int,
@@ -403,18 +411,18 @@ def _decode(
     try:
         return decoder.decode(part)
     except msgspec.ValidationError as error:
-        if cause := _syntax_error(bytes(part), length):
-            raise rejection("malformed-json", cause) from None
+        if cause := _describe_syntax_error(bytes(part), length):
+            raise rejection_with_advice("malformed-json", cause) from None
         # The decoder's message may contain a field name that the client has chosen.
-        message = quoted(str(error), _DECODER_MESSAGE_LENGTH_MAX)[1:-1]
+        message = quote_safely(str(error), _DECODER_MESSAGE_LENGTH_MAX)[1:-1]
         detail = explain(bytes(part)) or f"{message}; see /docs for the fields"
         raise RequestRefused("invalid-document", detail) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        cause = diagnostics.explain_encoding(bytes(part)) or str(error)
-        raise rejection("malformed-json", cause) from None
+        cause = diagnostics.explain_encoding_error(bytes(part)) or str(error)
+        raise rejection_with_advice("malformed-json", cause) from None
 
 
-def _syntax_error(part: bytes, length: int) -> str:
+def _describe_syntax_error(part: bytes, length: int) -> str:
     """Describe the syntax error in a rejected JSON text. Returns "" if its syntax is valid."""
     try:
         if length > SMALL_CREATE_BODY_BYTES_MAX:
@@ -424,14 +432,14 @@ def _syntax_error(part: bytes, length: int) -> str:
         value = msgspec.json.decode(part)
         json.loads(part, object_pairs_hook=_dict_without_duplicates, parse_int=str)
         return (
-            f"JSON is nested over {DEPTH_MAX} levels deep"
-            if _nesting_depth(value) > DEPTH_MAX
+            f"JSON is nested over {JSON_DEPTH_MAX} levels deep"
+            if _nesting_depth(value) > JSON_DEPTH_MAX
             else ""
         )
     except _RepeatedField:
         return diagnostics.explain_duplicate_field(part) or _DUPLICATE_FIELD_MESSAGE
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        return diagnostics.explain_encoding(part) or str(error)
+        return diagnostics.explain_encoding_error(part) or str(error)
 
 
 def _nesting_depth(value: object) -> int:
@@ -463,7 +471,7 @@ def _expected_string_count(operation: Operation | CreateRequest, raw: bytes | ms
     If the actual JSON contains more strings, it has a duplicate field.
     """
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    count = _OP_TAG_STRING_COUNT + len(given) + sum(isinstance(value, str) for value in given)
+    count = _JSON_STRINGS_IN_OP_FIELD + len(given) + sum(isinstance(value, str) for value in given)
     if isinstance(operation, CreateRequest) and operation.attributes:
         # The struct does not distinguish a null attribute from an omitted one.
         attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes

@@ -34,9 +34,9 @@ from docservice.http.bodies import (
     Operation,
     encode_json,
     metadata_fields,
-    new_document,
+    to_new_document,
 )
-from docservice.http.problems import quoted, rejection
+from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
 from docservice.service import Caller, Service
@@ -56,7 +56,7 @@ IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
-SMALL_RESULT_BYTES: Final = 512
+SMALL_RESULT_BYTES_MAX: Final = 512
 #: The length of a short operation, and the memory needed to execute one.
 _OPERATION_JSON_BYTES_MIN: Final = 50
 _OPERATION_MEMORY_BYTES: Final = 2 * 1024
@@ -67,7 +67,7 @@ _SCOPE_BY_OPERATION: Final = {
     DeleteOperation: Scope.DELETE,
 }
 
-_Result = BulkResult | bytes | Exception
+_OperationResult = BulkResult | bytes | Exception
 #: A placeholder for a result that is not known yet.
 _PENDING_RESULT: Final = b"pending"
 
@@ -120,8 +120,10 @@ class BulkRunner:
                 )
                 # If the client has disconnected, the remaining operations are not started.
                 if free_slots > 0 and at < len(operations) and request.reserve_memory(0):
-                    group = _next_group(operations[at : at + min(free_slots, BATCH_RECORDS_MAX)])
-                    running = self._run_group(group, request)
+                    group = _next_operation_group(
+                        operations[at : at + min(free_slots, BATCH_RECORDS_MAX)]
+                    )
+                    running = self._execute_and_encode_group(group, request)
                     in_flight.append((len(group), loop.create_task(running)))
                     at += len(group)
                     count += len(group)
@@ -138,11 +140,11 @@ class BulkRunner:
         has_errors = b"true" if request.has_errors else b"false"
         return b'{"errors":%b,"results":[%b]}' % (has_errors, b",".join(results))
 
-    async def _run_group(
+    async def _execute_and_encode_group(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
     ) -> list[bytes]:
         """Execute consecutive operations of the same type, and return each result as JSON."""
-        results: Sequence[_Result]
+        results: Sequence[_OperationResult]
         try:
             results = await self._execute_group(operations, request)
         except Exception as error:  # noqa: BLE001 (see rule 2)
@@ -151,18 +153,18 @@ class BulkRunner:
 
     async def _execute_group(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
-    ) -> Sequence[_Result]:
+    ) -> Sequence[_OperationResult]:
         first = operations[0]
         if isinstance(first, RequestRefused):
             raise first
-        self._service.require(request.caller, _SCOPE_BY_OPERATION[type(first)])
+        self._service.require_scope(request.caller, _SCOPE_BY_OPERATION[type(first)])
         if isinstance(first, CreateOperation):
-            return await self._create(operations, request)
+            return await self._execute_creates(operations, request)
         if isinstance(first, GetOperation):
-            return await self._read(operations, request)
+            return await self._execute_gets(operations, request)
         request.used_python_path = True
         documents = request.caller.documents
-        document_id = _id_of(first, documents)
+        document_id = _target_document_id(first, documents)
         await documents.delete(
             document_id,
             request.quorums,
@@ -173,13 +175,15 @@ class BulkRunner:
         )
         return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
 
-    async def _read(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
+    async def _execute_gets(
+        self, operations: Sequence[Any], request: BulkRequest
+    ) -> Sequence[_OperationResult]:
         documents, session, options = (
             request.caller.documents,
             request.session,
             request.quorums.read,
         )
-        encode = self._replies.bodies.document
+        encode = self._replies.body_writer.encode_document
 
         def encode_found(document_id: DocumentId, found: Found) -> bytes:
             result = b'{"status":200,"document":%b}' % encode(document_id, found.create)
@@ -187,16 +191,16 @@ class BulkRunner:
             _check_response_size(request)
             return result
 
-        async def read(document_id: DocumentId) -> _Result:
+        async def read(document_id: DocumentId) -> _OperationResult:
             try:
                 found = await documents.read(document_id, options, request.deadline_s, session)
                 return encode_found(document_id, found)
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 return error
 
-        results: list[_Result] = []
+        results: list[_OperationResult] = []
 
-        def remote_reads() -> Iterator[Coroutine[Any, Any, _Result]]:
+        def read_locally_or_yield() -> Iterator[Coroutine[Any, Any, _OperationResult]]:
             """Serve reads from the local database, and yield a coroutine for each remaining read.
 
             The caller starts each coroutine before it advances this generator. The session
@@ -204,7 +208,7 @@ class BulkRunner:
             """
             for operation in operations:
                 try:
-                    document_id = _id_of(operation, documents)
+                    document_id = _target_document_id(operation, documents)
                     _check_response_size(request)
                     found = documents.read_local(document_id, options, session)
                     results.append(
@@ -217,18 +221,20 @@ class BulkRunner:
                     request.used_python_path = True
                     yield read(document_id)
 
-        remote_results = iter(await run_concurrently(remote_reads()))
+        remote_results = iter(await run_concurrently(read_locally_or_yield()))
         return [next(remote_results) if result is _PENDING_RESULT else result for result in results]
 
-    async def _create(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
+    async def _execute_creates(
+        self, operations: Sequence[Any], request: BulkRequest
+    ) -> Sequence[_OperationResult]:
         wanted, invalid = [], []
         for at, operation in enumerate(operations):
             try:
-                wanted.append(new_document(operation, operation.idempotency_key or None))
+                wanted.append(to_new_document(operation, operation.idempotency_key or None))
             except RequestRefused as error:
                 invalid.append((at, error))
-        encode = self._replies.bodies.encode_bulk_create_result
-        results: list[_Result] = []
+        encode = self._replies.body_writer.encode_bulk_create_result
+        results: list[_OperationResult] = []
         for created in await request.caller.documents.create_all(
             wanted,
             request.quorums.write,
@@ -247,15 +253,17 @@ class BulkRunner:
             results.insert(at, rejected)
         return results
 
-    def _encode_result(self, result: _Result, request: BulkRequest) -> bytes:
+    def _encode_result(self, result: _OperationResult, request: BulkRequest) -> bytes:
         """Encode one operation's result or error as JSON."""
         if isinstance(result, BulkResult | bytes):
             result_json = encode_json(result) if isinstance(result, BulkResult) else result
-            if len(result_json) <= SMALL_RESULT_BYTES or request.reserve_memory(len(result_json)):
+            if len(result_json) <= SMALL_RESULT_BYTES_MAX or request.reserve_memory(
+                len(result_json)
+            ):
                 return result_json
             result = RequestRefused("short-of-memory")
         request.has_errors = request.used_python_path = True
-        problem = self._replies.problem(result, request.headers)
+        problem = self._replies.build_problem(result, request.headers)
         return encode_json(BulkResult(status=problem.status, problem=problem))
 
 
@@ -264,7 +272,7 @@ def _check_response_size(request: BulkRequest) -> None:
         raise RequestRefused("response-full")
 
 
-def _next_group(
+def _next_operation_group(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
     """Return the operations at the start of the list that can run together as one task.
@@ -289,7 +297,9 @@ def _next_group(
     return operations[: count or 1]
 
 
-def _id_of(operation: GetOperation | DeleteOperation, documents: DocumentService) -> DocumentId:
+def _target_document_id(
+    operation: GetOperation | DeleteOperation, documents: DocumentService
+) -> DocumentId:
     """Return the document id that an operation names by id or by key. Raises RequestRefused."""
     if operation.key:
         return documents.id_of_key(operation.key)
@@ -312,5 +322,7 @@ def require_document_id(text: str) -> DocumentId:
     """Parse an id from a client. Raises RequestRefused."""
     document_id = parse_document_id(text)
     if document_id is None:
-        raise rejection("invalid-id", f"{quoted(text)} is not a valid document id")
+        raise rejection_with_advice(
+            "invalid-id", f"{quote_safely(text)} is not a valid document id"
+        )
     return document_id

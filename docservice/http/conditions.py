@@ -25,9 +25,9 @@ from docservice.http.headers import (
     IF_MODIFIED_SINCE,
     IF_NONE_MATCH,
     IF_UNMODIFIED_SINCE,
-    joined_values,
+    joined_header_values,
 )
-from docservice.http.problems import quoted
+from docservice.http.problems import quote_safely
 from docservice.http.server.messages import Headers, RequestRefused
 from kvnode.record import Create
 
@@ -40,7 +40,9 @@ CONDITIONAL_HEADERS: Final = frozenset(
 )
 
 _ENTITY_TAG = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
-_ENTITY_TAGS = re.compile(rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})*[ \t,]*")
+_ENTITY_TAG_LIST_PATTERN = re.compile(
+    rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})*[ \t,]*"
+)
 _ENTITY_TAG_FINDER = re.compile(r'(?:W/)?"[^"]*"')
 _WILDCARD: Final = "*"
 _TIME_OF_DAY_PATTERN = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
@@ -107,15 +109,15 @@ def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     If the header is invalid, the function raises RequestRefused in ``strict`` mode, and otherwise
     returns no tags.
     """
-    value = joined_values(headers, name)
+    value = joined_header_values(headers, name)
     if value.strip() == _WILDCARD:
         return (_WILDCARD,)
-    if _ENTITY_TAGS.fullmatch(value):
+    if _ENTITY_TAG_LIST_PATTERN.fullmatch(value):
         return _ENTITY_TAG_FINDER.findall(value)
     if strict:
         raise RequestRefused(
             "invalid-header",
-            f"{name.title()} is {quoted(value)}; it must be * or ETags in quotation marks",
+            f"{name.title()} is {quote_safely(value)}; it must be * or ETags in quotation marks",
         )
     return ()
 

@@ -13,7 +13,7 @@ Source: Fetch Standard, section 3.3 (CORS protocol).
 
 from typing import Final
 
-from docservice.http.headers import ORIGIN, REQUEST_METHOD, first_value
+from docservice.http.headers import CORS_REQUEST_METHOD, ORIGIN, first_header_value
 from docservice.http.server.messages import Headers
 
 _ANY_ORIGIN: Final = "*"
@@ -45,19 +45,20 @@ class Cors:
             return f"Access-Control-Allow-Origin: *\r\n{_EXPOSE_HEADERS_LINE}"
         # Caches must know that the response depends on the origin.
         varies = "Vary: Origin\r\n"
-        origin = first_value(headers.get(ORIGIN, ""))
+        origin = first_header_value(headers.get(ORIGIN, ""))
         if origin not in self._origins:
             return varies
         return f"{varies}Access-Control-Allow-Origin: {origin}\r\n{_EXPOSE_HEADERS_LINE}"
 
-    def preflight(self, method: str, headers: Headers) -> str:
+    def preflight_header_lines(self, method: str, headers: Headers) -> str:
         """Return the CORS header lines with which to respond to a preflight request.
 
         Returns an empty string if the request is not a preflight, or if its origin is not allowed.
         """
-        if method != "OPTIONS" or REQUEST_METHOD not in headers:
+        if method != "OPTIONS" or CORS_REQUEST_METHOD not in headers:
             return ""
         allowed = (
-            _ANY_ORIGIN in self._origins or first_value(headers.get(ORIGIN, "")) in self._origins
+            _ANY_ORIGIN in self._origins
+            or first_header_value(headers.get(ORIGIN, "")) in self._origins
         )
         return _PREFLIGHT_HEADER_LINES if allowed else ""

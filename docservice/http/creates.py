@@ -15,24 +15,24 @@ from docservice.http.bodies import (
     SMALL_CREATE_BODY_BYTES_MAX,
     BodyReader,
     create_body_bytes_max,
-    new_document,
+    to_new_document,
 )
 from docservice.http.headers import (
     ACCEPT,
     IDEMPOTENCY_KEY,
     PREFER,
-    SESSION,
-    TIMEOUT_MS,
+    SESSION_HEADER,
+    TIMEOUT_HEADER,
     idempotency_key,
-    log_fields,
     parse_session,
+    parse_timeout_ms,
+    request_log_fields,
     require_json_accepted,
     require_json_body,
-    timeout_ms,
-    wants_representation,
+    wants_content_in_response,
 )
 from docservice.http.objects import CONTENT_COPIES_IN_MEMORY
-from docservice.http.replies import DOCUMENTS, Reply, ReplyWriter
+from docservice.http.replies import DOCUMENTS_ROUTE, Reply, ReplyWriter
 from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, Exchange, Request, RequestRefused
 from docservice.service import Caller, Service
@@ -48,7 +48,7 @@ class CreateApi:
     """Serves POST /documents, and holds the state that all such requests share.
 
     Args:
-        quorums: A function that parses a query string into read and write quorums.
+        parse_quorums: A function that parses a query string into read and write quorums.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class CreateApi:
         service: Service,
         replies: ReplyWriter,
         routing_hints: RoutingHints,
-        quorums: Callable[[str], Quorums],
+        parse_quorums: Callable[[str], Quorums],
         timeout_ms_max: int,
         clock: Clock,
     ) -> None:
@@ -65,8 +65,8 @@ class CreateApi:
         self.body_reader: Final = BodyReader()
         self.now_s: Final = clock.monotonic_s
         self._service = service
-        self._quorums = quorums
-        self._default_write_options = quorums("").write
+        self._parse_quorums = parse_quorums
+        self._default_write_options = parse_quorums("").write
         self._timeout_ms_max = timeout_ms_max
         self._body_bytes_max = create_body_bytes_max(service.documents.content_bytes_max)
 
@@ -77,7 +77,7 @@ class CreateApi:
         try:
             session = (
                 parse_session(headers, self._service.session_tokens)
-                if SESSION in headers
+                if SESSION_HEADER in headers
                 else Session()
             )
             require_json_body(headers)
@@ -89,16 +89,16 @@ class CreateApi:
                 caller,
                 session,
                 idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None,
-                self._quorums(query).write if query else self._default_write_options,
-                timeout_ms(headers, self._timeout_ms_max)
-                if TIMEOUT_MS in headers
+                self._parse_quorums(query).write if query else self._default_write_options,
+                parse_timeout_ms(headers, self._timeout_ms_max)
+                if TIMEOUT_HEADER in headers
                 else self._timeout_ms_max,
                 replies.new_create_request_id(),
                 done,
             )
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
-            reply = replies.error(error, headers, session)
-            done(replies.finalize(reply, DOCUMENTS, request, caller.account))
+            reply = replies.error_response(error, headers, session)
+            done(replies.finalize(reply, DOCUMENTS_ROUTE, request, caller.account))
             return
         if type(body) is bytes and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
             call.on_body(body)
@@ -117,25 +117,25 @@ class _CreateCall(msgspec.Struct):
     request: Request
     caller: Caller
     session: Session
-    key_in_header: str | None
+    idempotency_key_in_header: str | None
     options: WriteOptions
     timeout_ms: int
     request_id: str
-    done: _OnReply
+    on_reply: _OnReply
 
     def on_body(self, body: bytes | Exception) -> None:
         """Decode the complete body, and pass its document to the service."""
         if not isinstance(body, bytes):
             self.on_result(body)
             return
-        api, caller, key = self.api, self.caller, self.key_in_header
+        api, caller, key = self.api, self.caller, self.idempotency_key_in_header
         if caller.account is not None:
             caller.account.charge(len(body))
         try:
-            fields = api.body_reader.create(body)
+            fields = api.body_reader.decode_create(body)
             if fields.idempotency_key:
-                key = _reconcile_keys(key, fields.idempotency_key)
-            new = new_document(fields, key)
+                key = _reconcile_idempotency_keys(key, fields.idempotency_key)
+            new = to_new_document(fields, key)
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             self.on_result(error)
             return
@@ -150,26 +150,28 @@ class _CreateCall(msgspec.Struct):
         headers = request.headers
         if isinstance(result, Created):
             try:
-                representation = PREFER in headers and wants_representation(headers)
-                reply = replies.created(result, self.session, self.request_id, representation)
-                if self.key_in_header is not None:
+                representation = PREFER in headers and wants_content_in_response(headers)
+                reply = replies.created_response(
+                    result, self.session, self.request_id, representation
+                )
+                if self.idempotency_key_in_header is not None:
                     tenant = self.caller.documents.tenant
                     reply.head += self.api.routing_hints.header_line(result.document_id, tenant)
             except Exception as error:  # noqa: BLE001 (every exception becomes a response)
-                reply = replies.error(error, headers, self.session)
+                reply = replies.error_response(error, headers, self.session)
         elif isinstance(result, ClientGone):
-            self.done(None)
+            self.on_reply(None)
             return
         else:
-            reply = replies.error(result, headers, self.session)
-        self.done(replies.finalize(reply, DOCUMENTS, request, self.caller.account))
+            reply = replies.error_response(result, headers, self.session)
+        self.on_reply(replies.finalize(reply, DOCUMENTS_ROUTE, request, self.caller.account))
 
     def log_fields(self) -> dict[str, str | None]:
         """Return the fields that identify this request in the log."""
-        return log_fields(self.request.headers, self.request_id)
+        return request_log_fields(self.request.headers, self.request_id)
 
 
-def _reconcile_keys(in_header: str | None, in_body: str) -> str:
+def _reconcile_idempotency_keys(in_header: str | None, in_body: str) -> str:
     if in_header not in (None, in_body):
         raise RequestRefused(
             "invalid-header",

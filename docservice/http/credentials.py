@@ -12,27 +12,32 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, Unauthorized
-from docservice.http.headers import AUTHORIZATION, FORWARDED_FOR, first_value, joined_values
+from docservice.http.headers import (
+    AUTHORIZATION,
+    FORWARDED_FOR,
+    first_header_value,
+    joined_header_values,
+)
 from docservice.http.server.messages import Exchange, Headers
 
-_CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="stele"'
+_WWW_AUTHENTICATE_BEARER: Final = 'WWW-Authenticate: Bearer realm="stele"'
 
 
 def bearer_token(headers: Headers) -> str:
     """Return the token, or an empty string if the request has none."""
-    scheme, _, token = first_value(headers.get(AUTHORIZATION, "")).partition(" ")
+    scheme, _, token = first_header_value(headers.get(AUTHORIZATION, "")).partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def challenge(error: Exception) -> str:
+def www_authenticate_header(error: Exception) -> str:
     """Return the WWW-Authenticate line for an error, or an empty string if it needs none."""
     if isinstance(error, TokenMissing):
         # RFC 6750 recommends no error code if no token was sent.
-        return f"{_CHALLENGE}\r\n"
+        return f"{_WWW_AUTHENTICATE_BEARER}\r\n"
     if isinstance(error, Unauthorized):
-        return f'{_CHALLENGE}, error="invalid_token", error_description="{error}"\r\n'
+        return f'{_WWW_AUTHENTICATE_BEARER}, error="invalid_token", error_description="{error}"\r\n'
     if isinstance(error, ScopeMissing):
-        return f'{_CHALLENGE}, error="insufficient_scope", scope="{error.scope}"\r\n'
+        return f'{_WWW_AUTHENTICATE_BEARER}, error="insufficient_scope", scope="{error.scope}"\r\n'
     return ""
 
 
@@ -45,7 +50,9 @@ class TrustedProxies:
     def client_address(self, exchange: Exchange) -> str:
         """Return the client's IP address, using X-Forwarded-For if the peer is a trusted proxy."""
         address = exchange.address()
-        for earlier in reversed(joined_values(exchange.request.headers, FORWARDED_FOR).split(",")):
+        for earlier in reversed(
+            joined_header_values(exchange.request.headers, FORWARDED_FOR).split(",")
+        ):
             if not address or not self._is_proxy(address):
                 break
             try:

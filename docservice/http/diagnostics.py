@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
-from docservice.http.problems import quoted
+from docservice.http.problems import quote_safely
 from kvnode.attributes import Attributes
 
 #: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
@@ -38,12 +38,12 @@ _JSON_TYPE_BY_FIRST_BYTE: Final = {
 }
 _TTL_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,11}")
 #: Within a string, the quotation mark after the name would have a backslash before it.
-_FIELD_NAME: Final = re.compile(
+_FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase)"\s*:'
 )
 
 
-def explain_encoding(body: bytes) -> str:
+def explain_encoding_error(body: bytes) -> str:
     """Return an error message if a body is empty or is not plain UTF-8, or else ""."""
     if not body.strip():
         return "The body is empty"
@@ -60,55 +60,55 @@ def explain_encoding(body: bytes) -> str:
 
 def explain_duplicate_field(part: bytes) -> str:
     """Return a message that names a duplicate field in a JSON object, or "" if none is found."""
-    names = _FIELD_NAME.findall(part[:_DIAGNOSED_BODY_BYTES_MAX])
+    names = _FIELD_NAME_PATTERN.findall(part[:_DIAGNOSED_BODY_BYTES_MAX])
     name = next((name for name in dict.fromkeys(names) if names.count(name) > 1), None)
     return f"The field {name.decode()} appears twice" if name else ""
 
 
-def explain_create(body: bytes) -> str:
+def explain_invalid_create(body: bytes) -> str:
     """Explain why a well-formed JSON body is invalid for POST /documents."""
-    return _explain_object(body, _CREATE_FIELD_CHECKS, "content")
+    return _explain_invalid_object(body, _CREATE_FIELD_CHECKS, "content")
 
 
-def explain_bulk(body: bytes) -> str:
+def explain_invalid_bulk(body: bytes) -> str:
     """Explain why a well-formed JSON body is invalid for a bulk request."""
-    return _explain_object(body, {"operations": _check_array}, "operations")
+    return _explain_invalid_object(body, {"operations": _check_array}, "operations")
 
 
-def explain_operation(part: bytes) -> str:
+def explain_invalid_operation(part: bytes) -> str:
     """Explain why a well-formed JSON value is invalid as an operation of a bulk request."""
-    fields = _split_object(part)
+    fields = _split_into_raw_fields(part)
     if fields is None:
-        return _explain_object(part, {}, "op")
+        return _explain_invalid_object(part, {}, "op")
     if "op" not in fields:
         return (
             f"The field op is missing. It must be one of: {', '.join(_FIELD_CHECKS_BY_OPERATION)}."
         )
-    if problem := _check_op(fields["op"]):
+    if problem := _check_operation_name(fields["op"]):
         return f"op {problem}."
     op = _decode_json_string(fields["op"])
-    checks = {"op": _check_op, **_FIELD_CHECKS_BY_OPERATION[op]}
+    checks = {"op": _check_operation_name, **_FIELD_CHECKS_BY_OPERATION[op]}
     if op == "create":
-        return _explain_object(part, checks, "content")
-    return _explain_object(part, checks, "op") or f"A {op} needs exactly one of id and key."
+        return _explain_invalid_object(part, checks, "content")
+    return _explain_invalid_object(part, checks, "op") or f"A {op} needs exactly one of id and key."
 
 
-def _explain_object(part: bytes, checks: Mapping[str, _FieldCheck], required: str) -> str:
+def _explain_invalid_object(part: bytes, checks: Mapping[str, _FieldCheck], required: str) -> str:
     if not part.lstrip().startswith(b"{"):
         return f"Expected an object with {required}, not {_json_type_name(part.lstrip())}."
-    fields = _split_object(part)
+    fields = _split_into_raw_fields(part)
     if fields is None:
         return ""
     for name, value in fields.items():
         if name not in checks:
-            return f"Unknown field {quoted(name)}. Allowed fields: {', '.join(checks)}."
+            return f"Unknown field {quote_safely(name)}. Allowed fields: {', '.join(checks)}."
         is_omitted = value == _NULL and name != required
         if not is_omitted and (problem := checks[name](value)):
             return f"{name} {problem}."
     return "" if required in fields else f"The field {required} is missing."
 
 
-def _split_object(part: bytes) -> dict[str, bytes] | None:
+def _split_into_raw_fields(part: bytes) -> dict[str, bytes] | None:
     """Split a JSON object into a dict from each field's name to its raw JSON value.
 
     Returns None if ``part`` is not an object, or is too large to examine.
@@ -171,7 +171,7 @@ def _check_ttl(value: bytes) -> str:
     return f"is {_describe_value(value)}; it must be {allowed}"
 
 
-def _check_op(value: bytes) -> str:
+def _check_operation_name(value: bytes) -> str:
     if _decode_json_string(value) in _FIELD_CHECKS_BY_OPERATION:
         return ""
     return (
@@ -199,7 +199,7 @@ def _describe_value(value: bytes) -> str:
     if len(value) > _QUOTED_VALUE_BYTES_MAX or value.startswith((b"[", b"{")):
         return _json_type_name(value)
     return (
-        f"the string {quoted(_decode_json_string(value))}"
+        f"the string {quote_safely(_decode_json_string(value))}"
         if value.startswith(b'"')
         else value.decode()
     )

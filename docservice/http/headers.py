@@ -26,7 +26,7 @@ from urllib.parse import unquote_to_bytes
 
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
-from docservice.http.problems import quoted, rejection
+from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
 from docservice.session import TOKENS_MAX, InvalidToken, Session, SessionTokenCodec
 from kvnode.tracing import CURRENT, TRACE_ID_BYTES
@@ -44,17 +44,17 @@ IF_NONE_MATCH: Final = "if-none-match"
 IF_UNMODIFIED_SINCE: Final = "if-unmodified-since"
 ORIGIN: Final = "origin"
 PREFER: Final = "prefer"
-REQUEST_METHOD: Final = "access-control-request-method"
-SESSION: Final = "stele-session"
-TIMEOUT_MS: Final = "stele-timeout-ms"
+CORS_REQUEST_METHOD: Final = "access-control-request-method"
+SESSION_HEADER: Final = "stele-session"
+TIMEOUT_HEADER: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
-TTL: Final = "stele-ttl"
+TTL_HEADER: Final = "stele-ttl"
 #: All fields that the API reads. The parser drops every other one, so a new field must be added
 #: here.
 HEADER_NAMES: Final = (
     *(ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, FORWARDED_FOR, IDEMPOTENCY_KEY),
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
-    *(REQUEST_METHOD, SESSION, TIMEOUT_MS, TRACEPARENT, CONTENT_RANGE, TTL),
+    *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
 )
 
 _JSON: Final = "application/json"
@@ -65,25 +65,25 @@ _JSON_RANGE_SPECIFICITY: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
 #: Parsing a browser's Accept header takes longer than a read, so results are cached. These are the
 #: number of entries, and the length limit of a cached value.
 _ACCEPT_CACHE_SIZE: Final = 64
-_ACCEPT_CACHED_LENGTH_MAX: Final = 512
+_CACHEABLE_ACCEPT_LENGTH_MAX: Final = 512
 
 _QUOTED_STRING_PATTERN = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
 _BACKSLASH_ESCAPE_PATTERN = re.compile(r"\\(.)")
-_DIGITS = re.compile(r"[0-9]+")
+_DIGITS_PATTERN = re.compile(r"[0-9]+")
 #: A timeout or TTL with more digits exceeds every limit, so it is not converted.
-_DIGITS_MAX: Final = 12
+_DURATION_DIGITS_MAX: Final = 12
 _JSON_CONTENT_TYPE_PATTERN = re.compile(
     r'application/json[ \t]*(?:;[ \t]*charset=(?:utf-8|"utf-8")[ \t]*)?', re.IGNORECASE
 )
 _Q_VALUE_PATTERN = re.compile(r"q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
 #: Version 00 ends with the flags. Later versions may have more fields after them.
-_TRACEPARENT = re.compile(
+_TRACEPARENT_PATTERN = re.compile(
     r"(?!ff)(?:00|((?!00)[0-9a-f]{2}))-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})"
     r"(?(1)(?:-.*)?)"
 )
 _TRACE_FLAG_SAMPLED: Final = 0x01
 #: A query that starts with its only key, which needs no decoding.
-_UNESCAPED_KEY_QUERY = re.compile(
+_SIMPLE_KEY_QUERY_PATTERN = re.compile(
     rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII
 )
 _INVALID_PERCENT_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
@@ -101,12 +101,12 @@ _CONSISTENCY_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 
-def first_value(value: str) -> str:
+def first_header_value(value: str) -> str:
     """Return the first value of a header that the client may have sent more than once."""
     return value.partition(REPEATED_HEADER_SEPARATOR)[0]
 
 
-def joined_values(headers: Headers, name: str) -> str:
+def joined_header_values(headers: Headers, name: str) -> str:
     """Return all values of a repeatable header, joined by commas; "" if the header is absent."""
     return headers.get(name, "").replace(REPEATED_HEADER_SEPARATOR, ",")
 
@@ -115,7 +115,7 @@ def idempotency_key(headers: Headers) -> str | None:
     """Return the idempotency key, or None if there is none. Raises RequestRefused."""
     if IDEMPOTENCY_KEY not in headers:
         return None
-    key = _single_value(headers, IDEMPOTENCY_KEY)
+    key = _require_single_header_value(headers, IDEMPOTENCY_KEY)
     if key.startswith('"'):
         inner = _QUOTED_STRING_PATTERN.fullmatch(key)
         key = _BACKSLASH_ESCAPE_PATTERN.sub(r"\1", inner[1]) if inner else ""
@@ -130,33 +130,37 @@ def idempotency_key(headers: Headers) -> str | None:
     return key
 
 
-def timeout_ms(headers: Headers, ms_max: int) -> int:
+def parse_timeout_ms(headers: Headers, ms_max: int) -> int:
     """Return the timeout in the Stele-Timeout-Ms header, but at most ``ms_max``.
 
     Returns ``ms_max`` if the header is absent.
     """
-    if TIMEOUT_MS not in headers:
+    if TIMEOUT_HEADER not in headers:
         return ms_max
-    value = _single_value(headers, TIMEOUT_MS)
+    value = _require_single_header_value(headers, TIMEOUT_HEADER)
     digits = value.lstrip("0")
-    if not digits or not _DIGITS.fullmatch(digits):
+    if not digits or not _DIGITS_PATTERN.fullmatch(digits):
         raise RequestRefused(
             "invalid-header",
-            f"Stele-Timeout-Ms is {quoted(value)}; it must be a whole number of milliseconds, "
-            "at least 1",
+            f"Stele-Timeout-Ms is {quote_safely(value)}; it must be a whole number of "
+            "milliseconds, at least 1",
         )
-    return min(int(digits), ms_max) if len(digits) <= _DIGITS_MAX else ms_max
+    return min(int(digits), ms_max) if len(digits) <= _DURATION_DIGITS_MAX else ms_max
 
 
-def ttl_s(headers: Headers, default_s: int) -> int | None:
+def parse_ttl_s(headers: Headers, default_s: int) -> int | None:
     """Return the TTL in the Stele-TTL header, or else ``default_s``. A TTL of 0 gives None."""
-    if TTL not in headers:
+    if TTL_HEADER not in headers:
         return default_s or None
-    value = _single_value(headers, TTL)
-    if not _DIGITS.fullmatch(value) or len(value) > _DIGITS_MAX or int(value) > TTL_SECONDS_MAX:
+    value = _require_single_header_value(headers, TTL_HEADER)
+    if (
+        not _DIGITS_PATTERN.fullmatch(value)
+        or len(value) > _DURATION_DIGITS_MAX
+        or int(value) > TTL_SECONDS_MAX
+    ):
         raise RequestRefused(
             "invalid-header",
-            f"Stele-TTL is {quoted(value)}; it must be a whole number of seconds up to "
+            f"Stele-TTL is {quote_safely(value)}; it must be a whole number of seconds up to "
             f"{TTL_SECONDS_MAX}, or 0 for no expiry",
         )
     return int(value) or None
@@ -164,29 +168,31 @@ def ttl_s(headers: Headers, default_s: int) -> int | None:
 
 def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:
     """Decode the Stele-Session field, which must be present. Raises RequestRefused."""
-    value = joined_values(headers, SESSION)
+    value = joined_header_values(headers, SESSION_HEADER)
     try:
         return tokens.read(value)
     except InvalidToken:
         cause = "The session token is from another cluster, or was modified or truncated"
         if value.count(",") >= TOKENS_MAX:
             cause = f"Stele-Session has more than {TOKENS_MAX} tokens"
-        raise rejection("invalid-session", cause) from None
+        raise rejection_with_advice("invalid-session", cause) from None
 
 
 def require_json_body(headers: Headers) -> None:
     """Reject a request whose body is not declared as uncompressed JSON in UTF-8."""
     if CONTENT_ENCODING in headers:
-        coding = first_value(headers[CONTENT_ENCODING])
-        raise rejection(
-            "unsupported-media-type", f"Content-Encoding {quoted(coding)} is not supported"
+        coding = first_header_value(headers[CONTENT_ENCODING])
+        raise rejection_with_advice(
+            "unsupported-media-type", f"Content-Encoding {quote_safely(coding)} is not supported"
         )
     value = headers.get(CONTENT_TYPE, "")
     if value != _JSON and not _JSON_CONTENT_TYPE_PATTERN.fullmatch(value):
-        raise rejection("unsupported-media-type", f"Content-Type {quoted(value)} is not supported")
+        raise rejection_with_advice(
+            "unsupported-media-type", f"Content-Type {quote_safely(value)} is not supported"
+        )
 
 
-def _single_value(headers: Headers, name: str) -> str:
+def _require_single_header_value(headers: Headers, name: str) -> str:
     """Return the value of a field that must not be repeated. Raises RequestRefused."""
     value = headers[name]
     if REPEATED_HEADER_SEPARATOR in value:
@@ -203,16 +209,18 @@ def require_json_accepted(headers: Headers) -> None:
     if value is None or value in _COMMON_ACCEPT_VALUES:
         return
     accepts = (
-        _accepts_json if len(value) <= _ACCEPT_CACHED_LENGTH_MAX else _accepts_json.__wrapped__
+        _accepts_json if len(value) <= _CACHEABLE_ACCEPT_LENGTH_MAX else _accepts_json.__wrapped__
     )
     if not accepts(value):
-        raise rejection("not-acceptable", f"The request has Accept: {quoted(first_value(value))}")
+        raise rejection_with_advice(
+            "not-acceptable", f"The request has Accept: {quote_safely(first_header_value(value))}"
+        )
 
 
 @lru_cache(_ACCEPT_CACHE_SIZE)
 def _accepts_json(value: str) -> bool:
     """Whether an Accept value includes JSON. The most specific media range decides."""
-    if first_value(value).strip() in {"", "*/*", _JSON}:
+    if first_header_value(value).strip() in {"", "*/*", _JSON}:
         return True
     best, accepted = -1, False
     for item in value.replace(REPEATED_HEADER_SEPARATOR, ",").split(","):
@@ -226,14 +234,14 @@ def _accepts_json(value: str) -> bool:
 
 def prefers_html(headers: Headers) -> bool:
     """Whether the client is a browser. Only browsers list text/html in their Accept header."""
-    return "text/html" in first_value(headers.get(ACCEPT, "")).lower()
+    return "text/html" in first_header_value(headers.get(ACCEPT, "")).lower()
 
 
-def wants_representation(headers: Headers) -> bool:
+def wants_content_in_response(headers: Headers) -> bool:
     """Whether the client sent ``Prefer: return=representation``, to get the content back."""
     if PREFER not in headers:
         return False
-    for item in joined_values(headers, PREFER).split(","):
+    for item in joined_header_values(headers, PREFER).split(","):
         preference = item.split(";")[0].replace(" ", "").replace('"', "").lower()
         if preference.startswith("return="):
             return preference == "return=representation"
@@ -244,15 +252,17 @@ class TraceParent(NamedTuple):
     """A parsed W3C traceparent header, which identifies the client's trace and span."""
 
     #: The ids of the trace and of the span, as in ``kvnode.tracing``.
-    context: bytes
+    trace_and_span_id: bytes
     #: Whether the client records the trace, in which case this server records it too.
     sampled: bool
 
 
-def trace_parent(headers: Headers) -> TraceParent | None:
+def parse_traceparent(headers: Headers) -> TraceParent | None:
     """Parse the traceparent. Returns None if it is missing, invalid or repeated."""
     value = headers.get(TRACEPARENT, "")
-    found = _TRACEPARENT.fullmatch(value) if REPEATED_HEADER_SEPARATOR not in value else None
+    found = (
+        _TRACEPARENT_PATTERN.fullmatch(value) if REPEATED_HEADER_SEPARATOR not in value else None
+    )
     if not found:
         return None
     return TraceParent(
@@ -260,7 +270,7 @@ def trace_parent(headers: Headers) -> TraceParent | None:
     )
 
 
-def log_fields(headers: Headers, request_id: str | None) -> dict[str, str | None]:
+def request_log_fields(headers: Headers, request_id: str | None) -> dict[str, str | None]:
     """Return the request id and the trace id, as fields for a log line."""
     return {"request_id": request_id, "trace_id": trace_id(headers)}
 
@@ -273,24 +283,26 @@ def trace_id(headers: Headers) -> str | None:
     span = CURRENT.get()
     if span is not None:
         return span.trace_id.hex()
-    parent = trace_parent(headers)
-    return parent.context[:TRACE_ID_BYTES].hex() if parent is not None else None
+    parent = parse_traceparent(headers)
+    return parent.trace_and_span_id[:TRACE_ID_BYTES].hex() if parent is not None else None
 
 
-def pop_key(query: str) -> tuple[str, str]:
+def split_key_from_query(query: str) -> tuple[str, str]:
     """Return the ``key`` parameter of a query string, and the remaining parameters.
 
     As in HTML forms, a plus sign stands for a space. Raises RequestRefused.
     """
-    if simple := _UNESCAPED_KEY_QUERY.fullmatch(query):
+    if simple := _SIMPLE_KEY_QUERY_PATTERN.fullmatch(query):
         return simple[1], simple[2] or ""
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
     if len(values) != 1:
-        raise rejection("invalid-query", "The parameter key is missing or repeated")
+        raise rejection_with_advice("invalid-query", "The parameter key is missing or repeated")
     key = decode_key(values[0].replace("+", " "))
     if key is None:
-        raise rejection("invalid-query", f"The parameter key must be {KEY_RULE}, percent-encoded")
+        raise rejection_with_advice(
+            "invalid-query", f"The parameter key must be {KEY_RULE}, percent-encoded"
+        )
     return key, "&".join(item for item in items if item.partition("=")[0] != "key")
 
 
@@ -301,12 +313,12 @@ def decode_key(text: str) -> str | None:
     return key if is_key(key) and not _INVALID_PERCENT_ESCAPE.search(text) else None
 
 
-def pop_erase(query: str) -> tuple[bool, str]:
+def split_erase_from_query(query: str) -> tuple[bool, str]:
     """Return the ``erase`` parameter of a delete's query string, and the remaining parameters."""
     items = query.split("&")
     given = [item for item in items if item.partition("=")[0] == "erase"]
     if given not in ([], ["erase=true"], ["erase=false"]):
-        raise rejection(
+        raise rejection_with_advice(
             "invalid-query", "The parameter erase must be true or false, and appear only once"
         )
     return given == ["erase=true"], "&".join(item for item in items if item not in given)
@@ -320,7 +332,7 @@ def drop_unknown_parameters(query: str) -> str:
 
 
 def parse_consistency(query: str) -> dict[str, Any]:
-    """Parse a query string's consistency parameters into keyword arguments for ``quorums_of``.
+    """Parse a query string into keyword arguments for ``consistency_to_quorums``.
 
     Raises RequestRefused for an unknown, repeated or contradictory parameter.
     """
@@ -330,14 +342,14 @@ def parse_consistency(query: str) -> dict[str, Any]:
         allowed = _CONSISTENCY_PARAMETERS.get(name, {})
         if name in given or value not in allowed:
             # The value of an unknown parameter may be a key, which must never be quoted.
-            wrong = quoted(item if allowed else name)
-            raise rejection(
+            wrong = quote_safely(item if allowed else name)
+            raise rejection_with_advice(
                 "invalid-query", f"The parameter {wrong} is unknown, invalid or repeated"
             )
         given[name] = allowed[value]
     level = given.get("consistency")
     if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and given.get("sloppy")):
-        raise rejection(
+        raise rejection_with_advice(
             "invalid-query",
             "consistency can't be combined with r or w, and consistency=each_quorum can't be "
             "combined with sloppy=true",

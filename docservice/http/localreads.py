@@ -24,9 +24,15 @@ from typing import Any, Final
 
 from docservice.http.api import DocumentApi, FastPathMiss
 from docservice.http.conditions import CONDITIONAL_HEADERS
-from docservice.http.headers import SESSION, TIMEOUT_MS, pop_key, require_json_accepted, timeout_ms
-from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, acks_header
-from docservice.http.server.messages import Exchange, Outcome, RequestRefused
+from docservice.http.headers import (
+    SESSION_HEADER,
+    TIMEOUT_HEADER,
+    parse_timeout_ms,
+    require_json_accepted,
+    split_key_from_query,
+)
+from docservice.http.replies import DOCUMENT_BY_ID_ROUTE, DOCUMENTS_ROUTE, Reply, acks_header
+from docservice.http.server.messages import Exchange, HandlerResult, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
@@ -36,7 +42,7 @@ from kvnode.store import LocalReplica, ReadOptions
 from kvnode.work import start
 
 #: The read quorum of rule 3: this node and one peer.
-_QUORUM_WITH_ONE_PEER: Final = 2
+_QUORUM_OF_TWO: Final = 2
 
 
 class LocalReads:
@@ -58,7 +64,9 @@ class LocalReads:
         self._traces, self._metrics = traces, metrics
         self._clock, self._now_s = clock, clock.monotonic_s
         self._read_histograms = (
-            None if service.counts is None else service.counts.local_quorum_histograms["read"]
+            None
+            if service.store_metrics is None
+            else service.store_metrics.local_quorum_histograms["read"]
         )
         self._native_responder = native.core.ReadResponder(
             service.session_tokens.key,
@@ -67,14 +75,23 @@ class LocalReads:
             documents.partitions,
             *api.replies.native_read_response_parts(),
             acks_header(1, 1, documents.copies),
-            acks_header(_QUORUM_WITH_ONE_PEER, _QUORUM_WITH_ONE_PEER, documents.copies),
+            acks_header(_QUORUM_OF_TWO, _QUORUM_OF_TWO, documents.copies),
         )
         #: The durations of reads at R=1 that the metrics don't have yet, by route.
-        self._unflushed_durations_s: dict[str, list[float]] = {DOCUMENT: [], DOCUMENTS: []}
+        self._unflushed_durations_s: dict[str, list[float]] = {
+            DOCUMENT_BY_ID_ROUTE: [],
+            DOCUMENTS_ROUTE: [],
+        }
 
     def respond(  # noqa: C901, PLR0912 (every call would add to the cost of a read)
-        self, exchange: Exchange, caller: Caller, route: str, path: str, query: str, end: bytes
-    ) -> Outcome[Reply] | None:
+        self,
+        exchange: Exchange,
+        caller: Caller,
+        route: str,
+        path: str,
+        query: str,
+        header_suffix: bytes,
+    ) -> HandlerResult[Reply] | None:
         """Serve a GET from the local database, or fall back to a quorum read.
 
         Returns None if the request is invalid or unsuitable for the fast path. The caller must then
@@ -82,8 +99,8 @@ class LocalReads:
 
         Args:
             route: The route for a read by id (``/documents/{id}``) or by key (``/documents``).
-            end: The server's own header lines and the blank line, to append to the response
-                headers.
+            header_suffix: The server's own header lines and the blank line, to append to the
+                response headers.
         """
         # Python 3.11 calls a local variable faster than an attribute.
         now_s = self._now_s
@@ -96,17 +113,17 @@ class LocalReads:
         try:
             if query:
                 parameters = query
-                if route is DOCUMENTS:
-                    key, parameters = pop_key(query)
+                if route is DOCUMENTS_ROUTE:
+                    key, parameters = split_key_from_query(query)
                     name = caller.documents.id_of_key(key)
                 options = self._api.parse_quorums(parameters).read
             if headers:
-                session = headers.get(SESSION)
+                session = headers.get(SESSION_HEADER)
                 if not CONDITIONAL_HEADERS.isdisjoint(headers) or (session and "," in session):
                     return None
                 require_json_accepted(headers)
-                if TIMEOUT_MS in headers:
-                    effective_timeout_ms = timeout_ms(headers, effective_timeout_ms)
+                if TIMEOUT_HEADER in headers:
+                    effective_timeout_ms = parse_timeout_ms(headers, effective_timeout_ms)
         except (RequestRefused, StoreError):
             return None
         local_replica = self._local_replica
@@ -116,26 +133,30 @@ class LocalReads:
         mask, now_ms = caller.documents.id_mask, self._clock.wall_ms()
         if options.quorum == 1:
             if self._cors is not None:
-                end = self._cors.header_lines(headers).encode() + end
-            found = self._native_responder.respond(database, mask, now_ms, name, session, end)
+                header_suffix = self._cors.header_lines(headers).encode() + header_suffix
+            found = self._native_responder.respond(
+                database, mask, now_ms, name, session, header_suffix
+            )
             if found is not None and local_replica.can_read_locally(found[0]):
                 _, response, body_bytes = found
                 if caller.account is not None:
                     caller.account.charge(body_bytes)
                 seconds = now_s() - started_s
                 self._unflushed_durations_s[route].append(seconds)
-                if seconds >= self._traces.slow_s:
+                if seconds >= self._traces.slow_threshold_s:
                     reply = Reply(200, response[:-body_bytes], route=route)
-                    self._traces.record_untraced(exchange.request, reply, started_s, seconds)
+                    self._traces.record_slow_or_failed_request(
+                        exchange.request, reply, started_s, seconds
+                    )
                 return response  # type: ignore[no-any-return]
-        elif options.quorum == _QUORUM_WITH_ONE_PEER:
+        elif options.quorum == _QUORUM_OF_TWO:
             found = self._native_responder.prepare(database, mask, now_ms, name, session)
             if found is not None and local_replica.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
                 return partial(self._confirm_with_peer, read, found, options, started_s, deadline_s)
-        attempt = FastPathMiss(options, started_s + effective_timeout_ms / 1000)
-        return self._api.respond(exchange, route, path, query, caller, attempt)
+        fast_path_miss = FastPathMiss(options, started_s + effective_timeout_ms / 1000)
+        return self._api.respond(exchange, route, path, query, caller, fast_path_miss)
 
     def _confirm_with_peer(
         self,
@@ -154,17 +175,17 @@ class LocalReads:
         exchange, route, _, _, caller = read
         partition, stored_id, header, head, body = prepared
 
-        def on_confirmed(retry: ReadOptions | None) -> None:
+        def on_peer_response(retry: ReadOptions | None) -> None:
             if retry is not None:
                 start(self._api.respond(*read, FastPathMiss(retry, deadline_s)), done)
                 return
             if self._read_histograms is not None:
-                self._read_histograms[_QUORUM_WITH_ONE_PEER].add(self._now_s() - started_s)
+                self._read_histograms[_QUORUM_OF_TWO].add(self._now_s() - started_s)
             reply = Reply(200, head, body, True)
             done(self._api.replies.finalize(reply, route, exchange.request, caller.account))
 
         self._local_replica.confirm_with_peer(
-            partition, stored_id, header, options, deadline_s, on_confirmed
+            partition, stored_id, header, options, deadline_s, on_peer_response
         )
 
     def flush_metrics(self) -> None:

@@ -32,13 +32,13 @@ from docservice.http.headers import (
     IF_NONE_MATCH,
     decode_key,
     drop_unknown_parameters,
-    first_value,
-    log_fields,
-    pop_erase,
-    timeout_ms,
-    ttl_s,
+    first_header_value,
+    parse_timeout_ms,
+    parse_ttl_s,
+    request_log_fields,
+    split_erase_from_query,
 )
-from docservice.http.problems import method_not_allowed, quoted
+from docservice.http.problems import method_not_allowed, quote_safely
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
 from docservice.http.server.messages import Exchange, Headers, Request, RequestRefused
 from docservice.objects import Unchanged, put, with_majority_writes
@@ -54,49 +54,49 @@ from kvnode.work import await_callback
 #: How many copies of its content a create holds at once: the buffer, the body, the record, and the
 #: messages to two other replicas.
 CONTENT_COPIES_IN_MEMORY: Final = 5
-_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
+_ALLOWED_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
 
 
 class ObjectApi:
     """Serves the requests for ``/objects/KEY``, whose body is a document's raw content.
 
     Args:
-        quorums: A function that parses a query string into read and write quorums.
+        parse_quorums: A function that parses a query string into read and write quorums.
     """
 
     def __init__(
         self,
         service: Service,
         replies: ReplyWriter,
-        quorums: Callable[[str], Quorums],
+        parse_quorums: Callable[[str], Quorums],
         clock: Clock,
     ) -> None:
         self._replies = replies
-        self._parse_query = quorums
+        self._parse_quorums = parse_quorums
         self._now_s = clock.monotonic_s
         self._timeout_ms_max = service.settings.http.request_timeout_ms
         self._default_ttl_s = service.settings.documents.object_ttl_s
-        self._default_quorums = with_majority_writes(quorums(""), service.documents.copies)
+        self._default_quorums = with_majority_writes(parse_quorums(""), service.documents.copies)
 
     async def respond(
         self, exchange: Exchange, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
         """Serve a request. Raises RequestRefused, ClientGone or an error of the service."""
         request, documents = exchange.request, caller.documents
-        if request.method not in _METHODS:
-            raise method_not_allowed(request.method, ", ".join(_METHODS))
+        if request.method not in _ALLOWED_METHODS:
+            raise method_not_allowed(request.method, ", ".join(_ALLOWED_METHODS))
         key = decode_key(path[len(OBJECTS_PREFIX) :])
         if key is None:
             detail = f"The path after {OBJECTS_PREFIX} must be a key of {KEY_RULE}, percent-encoded"
             raise RequestRefused("invalid-id", detail)
         known = drop_unknown_parameters(query) if query else ""
-        quorums = self._parse_query(known) if known else self._default_quorums
+        quorums = self._parse_quorums(known) if known else self._default_quorums
         if request.method == "PUT":
             return await self._put(exchange, caller, session, key, quorums)
         document_id = documents.id_of_key(key)
         try:
             if request.method == "DELETE":
-                erase, _ = pop_erase(query)
+                erase, _ = split_erase_from_query(query)
                 reply = await self._delete(request, documents, session, document_id, quorums, erase)
             else:
                 reply = await self._get(request, documents, session, document_id, quorums.read)
@@ -117,9 +117,9 @@ class ObjectApi:
         local = documents.read_local(document_id, options, session)
         found = local or await documents.read(document_id, options, deadline_s, session)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(headers, found.create):
-            reply = self._replies.not_modified(found, session, by_key=True)
+            reply = self._replies.not_modified_response(found, session, by_key=True)
         else:
-            reply = self._replies.content(found, session)
+            reply = self._replies.raw_content_response(found, session)
         reply.used_native_core = local is not None
         return reply
 
@@ -127,8 +127,8 @@ class ObjectApi:
         self, exchange: Exchange, caller: Caller, session: Session, key: str, quorums: Quorums
     ) -> Reply:
         headers, documents, replies = exchange.request.headers, caller.documents, self._replies
-        attributes, exclusive = _attributes_of(headers), _is_create_only(headers)
-        ttl_seconds, timeout_s = ttl_s(headers, self._default_ttl_s), self._timeout_s(headers)
+        attributes, exclusive = _attributes_from_headers(headers), _is_create_only(headers)
+        ttl_seconds, timeout_s = parse_ttl_s(headers, self._default_ttl_s), self._timeout_s(headers)
         content = await _read_content(exchange, documents.content_bytes_max)
         if caller.account is not None:
             caller.account.charge(len(content))
@@ -138,7 +138,7 @@ class ObjectApi:
         )
         deadline_s, get_log_fields = (
             self._now_s() + timeout_s,
-            partial(log_fields, headers, request_id),
+            partial(request_log_fields, headers, request_id),
         )
         try:
             result: Created | Unchanged = await await_callback(
@@ -155,8 +155,8 @@ class ObjectApi:
         except KeyDeleted as deleted:
             raise RequestRefused("object-conflict", str(deleted)) from None
         if isinstance(result, Unchanged):
-            return replies.unchanged(result.document_id, result.create, session)
-        return replies.created(result, session, request_id, False)
+            return replies.unchanged_put_response(result.document_id, result.create, session)
+        return replies.created_response(result, session, request_id, False)
 
     async def _delete(
         self,
@@ -177,14 +177,14 @@ class ObjectApi:
             # The content of a deleted document is still recoverable, so it can be erased.
             if not erase:
                 raise
-        get_log_fields = partial(log_fields, headers, request_id)
+        get_log_fields = partial(request_log_fields, headers, request_id)
         stored = await documents.delete(
             document_id, quorums, deadline_s, session, condition, get_log_fields, erase=erase
         )
-        return self._replies.deleted(stored, session, request_id)
+        return self._replies.deleted_response(stored, session, request_id)
 
     def _timeout_s(self, headers: Headers) -> float:
-        return timeout_ms(headers, self._timeout_ms_max) / 1000
+        return parse_timeout_ms(headers, self._timeout_ms_max) / 1000
 
 
 async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
@@ -203,13 +203,13 @@ async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
     return content
 
 
-def _attributes_of(headers: Headers) -> Attributes:
+def _attributes_from_headers(headers: Headers) -> Attributes:
     """Convert a PUT's Content-Type to document attributes.
 
     Raises RequestRefused if it is invalid, or if Content-Encoding or Content-Range is set.
     """
     if CONTENT_ENCODING in headers:
-        coding = quoted(first_value(headers[CONTENT_ENCODING]))
+        coding = quote_safely(first_header_value(headers[CONTENT_ENCODING]))
         detail = f"Content-Encoding is {coding}; leave it out to store the bytes as they are"
         raise RequestRefused("unsupported-media-type", detail)
     if CONTENT_RANGE in headers:
@@ -226,8 +226,8 @@ def _attributes_of(headers: Headers) -> Attributes:
     except (msgspec.ValidationError, UnicodeError):
         raise RequestRefused(
             "invalid-header",
-            f"Content-Type is {quoted(media_type)}; it must be a media type such as image/png, "
-            "in at most 255 ASCII characters",
+            f"Content-Type is {quote_safely(media_type)}; it must be a media type such as "
+            "image/png, in at most 255 ASCII characters",
         ) from None
 
 

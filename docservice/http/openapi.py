@@ -26,7 +26,7 @@ from docservice.http.problems import MEDIA_TYPE, SECURE_ONLY_CODES, Problem
 
 _JSON: Final = "application/json"
 _BINARY_MEDIA_TYPE: Final = "application/octet-stream"
-_NULL: Final = {"type": "null"}
+_NULL_SCHEMA: Final = {"type": "null"}
 _JsonObject = dict[str, Any]
 
 # The codes of problems that several calls can have.
@@ -66,10 +66,10 @@ def openapi_json(*, secure: bool) -> bytes:
             "description": "Documents are created, read and deleted; they are never updated. "
             "Errors are application/problem+json (RFC 9457); `outcome` decides retries.",
         },
-        "paths": _paths([*_COMMON_ERROR_CODES, *(SECURE_ONLY_CODES if secure else ())]),
+        "paths": _build_paths([*_COMMON_ERROR_CODES, *(SECURE_ONLY_CODES if secure else ())]),
         "components": {
             "schemas": {name: _simplify_schema(schema) for name, schema in schemas.items()},
-            "headers": _HEADERS,
+            "headers": _RESPONSE_HEADERS,
             "parameters": _PARAMETERS,
         },
     }
@@ -95,8 +95,8 @@ def _simplify_schema(schema: _JsonObject) -> _JsonObject:
         simplified["type"] = "boolean"
     elif "enum" in simplified:
         simplified["type"] = "string"
-    if _NULL in simplified.get("anyOf", ()):
-        (value,) = (variant for variant in simplified.pop("anyOf") if variant != _NULL)
+    if _NULL_SCHEMA in simplified.get("anyOf", ()):
+        (value,) = (variant for variant in simplified.pop("anyOf") if variant != _NULL_SCHEMA)
         # A reference has no type of its own to add null to. Clients omit such a field.
         simplified |= value | ({"type": [value["type"], "null"]} if "type" in value else {})
     if "discriminator" in simplified:
@@ -104,13 +104,13 @@ def _simplify_schema(schema: _JsonObject) -> _JsonObject:
     return simplified
 
 
-def _paths(common_codes: Sequence[str]) -> _JsonObject:
-    create = _operation(
+def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
+    create = _build_operation(
         "createDocument",
         "Create a document",
-        [_ref("parameters", "idempotencyKey"), _PREFER_PARAMETER],
+        [_component_reference("parameters", "idempotencyKey"), _PREFER_PARAMETER],
         {
-            "201": _response(
+            "201": _build_response(
                 "Created. A repeated key gets the original response again.",
                 ("Location", "ETag", "Idempotency-Replayed", *_DOCUMENT_HEADERS),
                 CreatedDocument,
@@ -124,7 +124,7 @@ def _paths(common_codes: Sequence[str]) -> _JsonObject:
         body=CreateRequest,
     )
     headers = ("ETag", "Cache-Control", *_DOCUMENT_HEADERS)
-    read = _operation(
+    read = _build_operation(
         "readDocument",
         "Read a document",
         [
@@ -142,15 +142,15 @@ def _paths(common_codes: Sequence[str]) -> _JsonObject:
             ),
         ],
         {
-            "200": _response("The document.", headers, Document),
-            "304": _response(
+            "200": _build_response("The document.", headers, Document),
+            "304": _build_response(
                 "If-None-Match names its ETag, or it is no newer than If-Modified-Since.", headers
             ),
         },
         [*common_codes, *_READ_ERROR_CODES, "not-acceptable", "not-found", "deleted"],
     )
-    head = _head_variant(read, "headDocument")
-    delete = _operation(
+    head = _derive_head_operation(read, "headDocument")
+    delete = _build_operation(
         "deleteDocument",
         "Delete a document",
         [
@@ -161,18 +161,18 @@ def _paths(common_codes: Sequence[str]) -> _JsonObject:
             _header_parameter("If-None-Match", "The document must have none of these ETags."),
             _ERASE_PARAMETER,
         ],
-        {"204": _response("Deleted.", _DOCUMENT_HEADERS)},
+        {"204": _build_response("Deleted.", _DOCUMENT_HEADERS)},
         [*common_codes, *_READ_ERROR_CODES, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="Succeeds even if the document is unknown or already deleted, so it is safe to "
         "retry. With a condition, a majority of replicas is read first; if it fails, nothing is "
         "deleted. Without a condition, deleting a key that was never used blocks that key for the "
         "tombstone retention, 30 days by default.",
     )
-    bulk = _operation(
+    bulk = _build_operation(
         "bulk",
         "Create, read and delete many documents",
         [],
-        {"200": _response("One result per operation.", _COMMON_HEADERS, BulkResponse)},
+        {"200": _build_response("One result per operation.", _COMMON_HEADERS, BulkResponse)},
         [*common_codes, *_BODY_ERROR_CODES, "short-of-memory"],
         body=BulkRequest,
         description="Operations run concurrently and succeed or fail independently; results are in "
@@ -180,12 +180,12 @@ def _paths(common_codes: Sequence[str]) -> _JsonObject:
         "with `response-full`, and can be sent again.",
     )
     known = {"get": read, "head": head, "delete": delete}
-    by_key = {method: _by_key_variant(operation) for method, operation in known.items()}
+    by_key = {method: _derive_by_key_operation(operation) for method, operation in known.items()}
     return {
         "/documents": {"post": create, **by_key},
         "/documents/{id}": {"parameters": [_ID_PARAMETER], **known},
         "/documents/_bulk": {"post": bulk},
-        **_take_paths(common_codes),
+        **_build_take_endpoint_paths(common_codes),
         "/objects/{key}": {
             "parameters": [_KEY_PARAMETER | {"in": "path"}],
             **_object_operations(common_codes),
@@ -193,12 +193,16 @@ def _paths(common_codes: Sequence[str]) -> _JsonObject:
     }
 
 
-def _take_paths(common_codes: Sequence[str]) -> _JsonObject:
-    take = _operation(
+def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
+    take = _build_operation(
         "takeDocument",
         "Read a document once and erase it",
         [],
-        {"200": _response("The document. No other take gets it.", _DOCUMENT_HEADERS, Document)},
+        {
+            "200": _build_response(
+                "The document. No other take gets it.", _DOCUMENT_HEADERS, Document
+            )
+        },
         [
             *(*common_codes, "invalid-id", "read-timeout", "session-unreachable", "not-acceptable"),
             *("not-found", "deleted", "write-timeout", "disk-low", "upgrade-not-finalized"),
@@ -208,17 +212,17 @@ def _take_paths(common_codes: Sequence[str]) -> _JsonObject:
         "application/json.",
     )
     take["parameters"] = [
-        _ref("parameters", name) for name in ("timeout", "traceparent", "session")
+        _component_reference("parameters", name) for name in ("timeout", "traceparent", "session")
     ]
     return {
         "/documents/{id}/take": {"parameters": [_ID_PARAMETER], "post": take},
-        "/documents/take": {"post": _by_key_variant(take)},
+        "/documents/take": {"post": _derive_by_key_operation(take)},
     }
 
 
 def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
     content = {"content": {"*/*": {"schema": {"type": "string", "format": "binary"}}}}
-    put = _operation(
+    put = _build_operation(
         "putObject",
         "Store the body under a key, once",
         [
@@ -231,8 +235,10 @@ def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
             ),
         ],
         {
-            "201": _response("Created.", ("Location", "ETag", *_DOCUMENT_HEADERS), CreatedDocument),
-            "200": _response(
+            "201": _build_response(
+                "Created.", ("Location", "ETag", *_DOCUMENT_HEADERS), CreatedDocument
+            ),
+            "200": _build_response(
                 "The key has the same bytes.", ("ETag", *_COMMON_HEADERS), CreatedDocument
             ),
         },
@@ -252,7 +258,7 @@ def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
         ("ETag", *_DOCUMENT_HEADERS),
         [*common_codes, *_READ_ERROR_CODES, "not-found"],
     )
-    get = _operation(
+    get = _build_operation(
         "getObject",
         "Read the content under a key",
         [
@@ -262,24 +268,29 @@ def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
             )
         ],
         {
-            "200": _response("The content.", headers) | content,
-            "304": _response("If-None-Match names its ETag.", headers),
+            "200": _build_response("The content.", headers) | content,
+            "304": _build_response("If-None-Match names its ETag.", headers),
         },
         missing,
         description="Absent, expired and deleted documents are all 404.",
     )
-    delete = _operation(
+    delete = _build_operation(
         "deleteObject",
         "Delete the document under a key",
         [_ERASE_PARAMETER],
-        {"204": _response("Deleted.", _DOCUMENT_HEADERS)},
+        {"204": _build_response("Deleted.", _DOCUMENT_HEADERS)},
         [*missing, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="An absent key is 404, and is not blocked.",
     )
-    return {"put": put, "get": get, "head": _head_variant(get, "headObject"), "delete": delete}
+    return {
+        "put": put,
+        "get": get,
+        "head": _derive_head_operation(get, "headObject"),
+        "delete": delete,
+    }
 
 
-def _head_variant(read: _JsonObject, operation_id: str) -> _JsonObject:
+def _derive_head_operation(read: _JsonObject, operation_id: str) -> _JsonObject:
     """Derive the HEAD operation from a GET operation.
 
     Response bodies are removed, because generated clients would otherwise try to read them.
@@ -294,7 +305,7 @@ def _head_variant(read: _JsonObject, operation_id: str) -> _JsonObject:
     }
 
 
-def _operation(
+def _build_operation(
     operation_id: str,
     summary: str,
     parameters: Sequence[_JsonObject],
@@ -311,7 +322,7 @@ def _operation(
     problems = {
         status: {
             "description": "; ".join(f"`{code}`: {CATALOGUE[code].title}" for code in status_codes),
-            "content": {MEDIA_TYPE: {"schema": _schema(Problem)}},
+            "content": {MEDIA_TYPE: {"schema": _schema_reference(Problem)}},
         }
         for status, status_codes in sorted(by_status.items())
     }
@@ -322,17 +333,17 @@ def _operation(
         "responses": responses | problems,
     }
     if body is not None:
-        content = {_JSON: {"schema": _schema(body)}}
+        content = {_JSON: {"schema": _schema_reference(body)}}
         described["requestBody"] = {"required": True, "content": content}
     return described | ({"description": description} if description else {})
 
 
-def _by_key_variant(operation: _JsonObject) -> _JsonObject:
+def _derive_by_key_operation(operation: _JsonObject) -> _JsonObject:
     """Derive the variant of an operation that addresses the document by key instead of by id."""
     responses = dict(operation["responses"])
     status = min(responses)
     located = responses[status]["headers"] | {
-        "Content-Location": _ref("headers", "Content-Location")
+        "Content-Location": _component_reference("headers", "Content-Location")
     }
     responses[status] = responses[status] | {"headers": located}
     return operation | {
@@ -343,19 +354,21 @@ def _by_key_variant(operation: _JsonObject) -> _JsonObject:
     }
 
 
-def _response(description: str, headers: Sequence[str], body: type | None = None) -> _JsonObject:
+def _build_response(
+    description: str, headers: Sequence[str], body: type | None = None
+) -> _JsonObject:
     response: _JsonObject = {
         "description": description,
-        "headers": {name: _ref("headers", name) for name in headers},
+        "headers": {name: _component_reference("headers", name) for name in headers},
     }
-    return response | ({"content": {_JSON: {"schema": _schema(body)}}} if body else {})
+    return response | ({"content": {_JSON: {"schema": _schema_reference(body)}}} if body else {})
 
 
-def _schema(struct: type) -> _JsonObject:
-    return _ref("schemas", struct.__name__)
+def _schema_reference(struct: type) -> _JsonObject:
+    return _component_reference("schemas", struct.__name__)
 
 
-def _ref(section: str, name: str) -> _JsonObject:
+def _component_reference(section: str, name: str) -> _JsonObject:
     return {"$ref": f"#/components/{section}/{name}"}
 
 
@@ -371,7 +384,7 @@ def _query_parameter(name: str, description: str, schema: _JsonObject) -> _JsonO
     return {"name": name, "in": "query", "description": description, "schema": schema}
 
 
-_HEADERS: Final[Mapping[str, _JsonObject]] = {
+_RESPONSE_HEADERS: Final[Mapping[str, _JsonObject]] = {
     "Location": _response_header(
         "The document's path.", "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
     ),
@@ -445,7 +458,7 @@ _PARAMETERS: Final[Mapping[str, _JsonObject]] = {
     ),
 }
 _COMMON_PARAMETERS: Final = [
-    _ref("parameters", name) for name in _PARAMETERS if name != "idempotencyKey"
+    _component_reference("parameters", name) for name in _PARAMETERS if name != "idempotencyKey"
 ]
 _ID_PARAMETER: Final = _query_parameter(
     "id", "The document's id.", {"type": "string", "format": "uuid"}

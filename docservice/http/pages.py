@@ -22,12 +22,12 @@ from docservice.http.openapi import openapi_json
 from docservice.http.problems import (
     SECURE_ONLY_CODES,
     method_not_allowed,
-    quoted,
+    quote_safely,
 )
-from docservice.http.replies import DOCS, OPENAPI, ROOT, Reply, ReplyWriter
+from docservice.http.replies import DOCS_ROUTE, OPENAPI_ROUTE, ROOT_ROUTE, Reply, ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
 
-_HTML: Final = "text/html; charset=utf-8"
+_HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
 #: The parts of a page that only a secure cluster shows, and the markers around them.
 _SECURE_ONLY_SECTION = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
 _SECURE_ONLY_MARKER = re.compile(r"<!-- /?secure -->\n")
@@ -39,35 +39,37 @@ class DocsPages:
 
     def __init__(self, replies: ReplyWriter, *, secure: bool, content_bytes_max: int) -> None:
         self._replies = replies
-        problem = _template("problem.html")
-        docs = _template("docs.html").replace("<!-- problems -->", _problem_rows(secure=secure))
+        problem = _load_template("problem.html")
+        docs = _load_template("docs.html").replace(
+            "<!-- problems -->", _error_code_table_rows(secure=secure)
+        )
         docs = (_SECURE_ONLY_MARKER if secure else _SECURE_ONLY_SECTION).sub("", docs)
         docs = docs.replace("<!-- limit -->", f"{content_bytes_max:,}")
         self._docs_html = docs.encode()
-        self._docs_headers = _html_headers(docs)
+        self._docs_headers = _html_security_headers(docs)
         self._problem_template = Template(problem)
-        self._problem_headers = _html_headers(problem)
-        self._openapi = openapi_json(secure=secure)
+        self._problem_headers = _html_security_headers(problem)
+        self._openapi_json = openapi_json(secure=secure)
 
     def respond(self, method: str, target: str, headers: Headers) -> Reply:
         """Return the page at a path. Raises RequestRefused."""
         kind = CATALOGUE.get(target.removeprefix(TYPE_PREFIX))
-        if kind is None and target not in {ROOT, DOCS, OPENAPI}:
+        if kind is None and target not in {ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE}:
             raise RequestRefused(
-                "no-such-page", f"the path is {quoted(target)}; /docs lists all paths"
+                "no-such-page", f"the path is {quote_safely(target)}; /docs lists all paths"
             )
         # HAProxy's `option httpchk` sends this request.
-        if method == "OPTIONS" and target == ROOT:
+        if method == "OPTIONS" and target == ROOT_ROUTE:
             return self._replies.ok(b"", "text/plain", "Allow: GET, HEAD, OPTIONS\r\n")
         if method not in {"GET", "HEAD"}:
             raise method_not_allowed(method, "GET, HEAD")
         if kind is not None:
             return self._problem_page(kind, headers)
-        if target == OPENAPI:
-            return self._replies.ok(self._openapi, "application/json")
-        if target == DOCS:
-            return self._replies.ok(self._docs_html, _HTML, self._docs_headers)
-        return self._replies.redirect(DOCS)
+        if target == OPENAPI_ROUTE:
+            return self._replies.ok(self._openapi_json, "application/json")
+        if target == DOCS_ROUTE:
+            return self._replies.ok(self._docs_html, _HTML_MEDIA_TYPE, self._docs_headers)
+        return self._replies.redirect(DOCS_ROUTE)
 
     def _problem_page(self, kind: Problem, headers: Headers) -> Reply:
         facts = {
@@ -81,7 +83,7 @@ class DocsPages:
         if prefers_html(headers):
             escaped = {name: html.escape(fact) for name, fact in facts.items()}
             page = self._problem_template.substitute(escaped)
-            return self._replies.ok(page.encode(), _HTML, self._problem_headers)
+            return self._replies.ok(page.encode(), _HTML_MEDIA_TYPE, self._problem_headers)
         text = (
             f"{kind.status} {kind.code}: {kind.title}\n\n{kind.detail}\n\n"
             f"Retry unchanged: {facts['retryable']}\nOutcome: {facts['outcome']}\n"
@@ -89,11 +91,11 @@ class DocsPages:
         return self._replies.ok(text.encode(), "text/plain; charset=utf-8")
 
 
-def _template(name: str) -> str:
+def _load_template(name: str) -> str:
     return files("docservice.http").joinpath(name).read_text(encoding="utf-8")
 
 
-def _problem_rows(*, secure: bool) -> str:
+def _error_code_table_rows(*, secure: bool) -> str:
     """Format the API's error codes as the rows of an HTML table."""
     return "\n".join(
         f'<tr><td>{kind.status}</td><td><a href="{TYPE_PREFIX}{kind.code}">{kind.code}</a></td>'
@@ -104,7 +106,7 @@ def _problem_rows(*, secure: bool) -> str:
     )
 
 
-def _html_headers(page: str) -> str:
+def _html_security_headers(page: str) -> str:
     """Build a page's security headers, which allow only its own inline scripts and styles."""
     sources: dict[str, list[str]] = {"script": [], "style": []}
     for element, text in _INLINE_SCRIPT_OR_STYLE.findall(page):

@@ -47,14 +47,14 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str
 
 
-def quoted(text: str, length_max: int = _QUOTED_LENGTH_MAX) -> str:
+def quote_safely(text: str, length_max: int = _QUOTED_LENGTH_MAX) -> str:
     """Quote a client's text, shortened and escaped so that it is safe to log and display."""
     shown = text if len(text) <= length_max else f"{text[:length_max]}..."
     # This escapes everything that can't be printed, including bytes that are not text.
     return repr(shown)
 
 
-def rejection(code: str, cause: str) -> RequestRefused:
+def rejection_with_advice(code: str, cause: str) -> RequestRefused:
     """Build an error whose message is ``cause``, followed by the standard advice for ``code``."""
     return RequestRefused(code, f"{cause}. {CATALOGUE[code].detail}")
 
@@ -63,12 +63,12 @@ def method_not_allowed(method: str, allowed: str) -> RequestRefused:
     """Build the 405 error. ``allowed`` is the value of its Allow header."""
     return RequestRefused(
         "method-not-allowed",
-        f"{quoted(method)} is not allowed at this path; allowed: {allowed}",
+        f"{quote_safely(method)} is not allowed at this path; allowed: {allowed}",
         headers=f"Allow: {allowed}\r\n",
     )
 
 
-def problem_of(error: Exception, *, instance: str, trace_id: str) -> Problem:
+def problem_from_exception(error: Exception, *, instance: str, trace_id: str) -> Problem:
     """Convert an exception to an RFC 9457 error body.
 
     An unexpected exception gets the error code ``internal``.

@@ -6,8 +6,8 @@ Rules
    a token names an unknown key, because the provider may have rotated its keys. Fetches are at
    least FETCH_INTERVAL_MIN_S apart, so clients can't trigger a flood of them. While there are no
    keys at all, the interval is RETRY_INTERVAL_S.
-2. A fetch has a deadline, and reads at most KEYS_BYTES_MAX. Redirects are not followed, because the
-   settings name the one address that is trusted.
+2. A fetch has a deadline, and reads at most KEY_SET_BYTES_MAX. Redirects are not followed, because
+   the settings name the one address that is trusted.
 3. If a fetch fails, the previous keys stay valid, however long the provider is unavailable. A node
    caches them on disk together with the provider's settings, so they also survive a restart.
 4. Start-up waits for the first fetch, but no longer than FIRST_FETCH_TIMEOUT_S. Without any keys,
@@ -33,7 +33,7 @@ FETCH_INTERVAL_MIN_S: Final = 30.0
 RETRY_INTERVAL_S: Final = 5.0
 FETCH_TIMEOUT_S: Final = 30.0
 FIRST_FETCH_TIMEOUT_S: Final = 5.0
-KEYS_BYTES_MAX: Final = 256 * 1024
+KEY_SET_BYTES_MAX: Final = 256 * 1024
 #: The file in a node's directory that caches the last keys.
 CACHE_FILE: Final = "provider-keys.json"
 _HTTP_OK: Final = 200
@@ -42,7 +42,7 @@ _UNKNOWN_CA_MESSAGE: Final = (
 )
 
 #: Returns the provider's key set (JWKS). Raises OSError, TimeoutError or aiohttp's errors.
-Fetch = Callable[[], Awaitable[bytes]]
+FetchKeys = Callable[[], Awaitable[bytes]]
 
 
 @asynccontextmanager
@@ -51,7 +51,7 @@ async def identity_provider(
     directory: Path,
     log: Log,
     disk: Path | None = None,
-    fetch: Fetch | None = None,
+    fetch: FetchKeys | None = None,
 ) -> AsyncIterator[IdentityProvider | None]:
     """Yield the configured identity provider, and refresh its signing keys in the background.
 
@@ -76,7 +76,7 @@ async def identity_provider(
             async with asyncio.timeout(FIRST_FETCH_TIMEOUT_S):
                 await refresher.first_fetch_done.wait()
         if not refresher.provider.has_keys:
-            refresher.load_cached()
+            refresher.load_cached_keys()
         yield refresher.provider
     finally:
         task.cancel()
@@ -94,14 +94,14 @@ async def download_keys(url: str) -> bytes:
         body = bytearray()
         async for chunk in response.content.iter_any():
             body += chunk
-            if len(body) > KEYS_BYTES_MAX:
-                raise UnusableKeys(f"The key set is larger than {KEYS_BYTES_MAX:,} bytes.")
+            if len(body) > KEY_SET_BYTES_MAX:
+                raise UnusableKeys(f"The key set is larger than {KEY_SET_BYTES_MAX:,} bytes.")
         return bytes(body)
 
 
 def _read_key_file(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(KEYS_BYTES_MAX)
+        return file.read(KEY_SET_BYTES_MAX)
 
 
 class _CachedKeys(msgspec.Struct):
@@ -115,10 +115,12 @@ class _CachedKeys(msgspec.Struct):
 class _KeyRefresher:
     """Fetches an identity provider's keys periodically, and caches them on disk."""
 
-    def __init__(self, settings: AuthSettings, fetch: Fetch, log: Log, path: Path | None) -> None:
+    def __init__(
+        self, settings: AuthSettings, fetch: FetchKeys, log: Log, path: Path | None
+    ) -> None:
         self.provider = IdentityProvider(settings)
         self._settings = settings
-        self._fetch = fetch
+        self._fetch_keys = fetch
         self._log = log
         self._cache_path = path
         self._saved_key_set = b""
@@ -146,16 +148,16 @@ class _KeyRefresher:
         """Fetch the keys once. After a failure, the previous keys stay in use."""
         try:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
-                published = await self._fetch()
+                published = await self._fetch_keys()
             count = self.provider.load_key_set(published)
         except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeys) as error:
             self.provider.fetch_error = reason = _failure_reason(error)
             self._log_if_changed("provider.keys_missing", self._log.warning, reason=reason)
         else:
             self._log_if_changed("provider.keys_read", self._log.info, count=count)
-            self._save(published)
+            self._save_keys_to_cache(published)
 
-    def load_cached(self) -> None:
+    def load_cached_keys(self) -> None:
         """Use the keys that are cached on disk, unless they belong to another provider."""
         if self._cache_path is None or not self._cache_path.exists():
             return
@@ -173,7 +175,7 @@ class _KeyRefresher:
             self.provider.fetch_error = trouble
             self._log.info("provider.keys_recalled", source=settings.jwks, count=count)
 
-    def _save(self, published: bytes) -> None:
+    def _save_keys_to_cache(self, published: bytes) -> None:
         if self._cache_path is None or published == self._saved_key_set:
             return
         cached = _CachedKeys(self._settings.jwks, self._settings.issuer, published)

@@ -18,9 +18,9 @@ from docservice.client.errors import TYPE_PREFIX
 from docservice.documents import Created, Found
 from docservice.http.bodies import BodyWriter, created_document_json, encode_json
 from docservice.http.cors import Cors
-from docservice.http.credentials import challenge
+from docservice.http.credentials import www_authenticate_header
 from docservice.http.headers import trace_id
-from docservice.http.problems import MEDIA_TYPE, Problem, problem_of
+from docservice.http.problems import MEDIA_TYPE, Problem, problem_from_exception
 from docservice.http.server.messages import Headers, Request, RequestRefused, Response
 from docservice.quotas import QuotaAccount, QuotaExceeded
 from docservice.session import Session, SessionTokenCodec
@@ -33,31 +33,41 @@ from kvnode.store import Fetched, Stored
 from kvnode.topology.ids import format_document_id
 
 # The routes, as they appear in metric labels.
-DOCUMENTS: Final = "/documents"
-DOCUMENT: Final = "/documents/{id}"
-BULK: Final = "/documents/_bulk"
-TAKE: Final = "/documents/{id}/take"
-TAKE_BY_KEY: Final = "/documents/take"
-OBJECT: Final = "/objects/{key}"
-ROOT: Final = "/"
-DOCS: Final = "/docs"
-OPENAPI: Final = "/openapi.json"
-PROBLEM: Final = "/problems/{code}"
+DOCUMENTS_ROUTE: Final = "/documents"
+DOCUMENT_BY_ID_ROUTE: Final = "/documents/{id}"
+BULK_ROUTE: Final = "/documents/_bulk"
+TAKE_BY_ID_ROUTE: Final = "/documents/{id}/take"
+TAKE_BY_KEY_ROUTE: Final = "/documents/take"
+OBJECT_ROUTE: Final = "/objects/{key}"
+ROOT_ROUTE: Final = "/"
+DOCS_ROUTE: Final = "/docs"
+OPENAPI_ROUTE: Final = "/openapi.json"
+PROBLEM_PAGE_ROUTE: Final = "/problems/{code}"
 #: Nothing is served at the path, or the request could not be parsed.
 UNMATCHED_ROUTE: Final = "unmatched"
 #: Stands for all other methods, because clients can send any word as a method.
-OTHER_METHOD: Final = "_OTHER"
-METHODS: Final = ("GET", "HEAD", "POST", "DELETE", "PUT", "PATCH", "OPTIONS", "TRACE", OTHER_METHOD)
+OTHER_METHOD_LABEL: Final = "_OTHER"
+METHODS: Final = (
+    "GET",
+    "HEAD",
+    "POST",
+    "DELETE",
+    "PUT",
+    "PATCH",
+    "OPTIONS",
+    "TRACE",
+    OTHER_METHOD_LABEL,
+)
 OBJECTS_PREFIX: Final = "/objects/"
 TAKE_SUFFIX: Final = "/take"
-_URN_PREFIX: Final = "urn:stele:request:"
+_REQUEST_URN_PREFIX: Final = "urn:stele:request:"
 _JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
 _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
 #: For reads by key. At the same URL, other tenants and clusters have other documents, which have
 #: the same ETag if their content is the same.
 _NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
-_PAGE_ROUTES: Final = (ROOT, DOCS, OPENAPI)
+_PAGE_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE)
 _REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
 #: An error body may quote the request, so browsers must not interpret it as a page.
@@ -70,13 +80,13 @@ _SANDBOX_HEADERS: Final = (
 )
 _DEFAULT_BINARY_TYPE: Final = "application/octet-stream"
 _DEFAULT_TEXT_TYPE: Final = "text/plain; charset=utf-8"
-_RETRY_AFTER: Final = {429: "Retry-After: 1\r\n", 503: "Retry-After: 1\r\n"}
+_RETRY_AFTER_HEADER_BY_STATUS: Final = {429: "Retry-After: 1\r\n", 503: "Retry-After: 1\r\n"}
 #: Errors that many clients get at the same time. Successive responses have different Retry-After
 #: values, so that the clients don't all retry at once.
 _OVERLOAD_CODES: Final = frozenset({"too-many-connections", "short-of-memory", "overloaded"})
 _RETRY_AFTER_MAX_S: Final = 4
 #: How many Stele-Acks lines are cached. There are only a few different ones.
-_ACKS_CACHE_SIZE: Final = 256
+_ACKS_HEADER_CACHE_SIZE: Final = 256
 
 
 class Reply(Response, gc=False):
@@ -87,7 +97,7 @@ class Reply(Response, gc=False):
     #: The pattern of the path, for the metrics.
     route: str = ""
     #: For an error response, the problem's code and trace id.
-    code: str = ""
+    error_code: str = ""
     trace_id: str = ""
     #: Whether the request has a span already.
     is_traced: bool = False
@@ -109,63 +119,64 @@ class ReplyWriter:
         log: Log,
         cors: Cors | None = None,
     ) -> None:
-        #: ``error`` adds CORS headers to errors, and ``finalize`` to all other responses.
+        #: ``error_response`` adds CORS headers to errors, and ``finalize`` to other responses.
         self.cors = cors
-        self._tokens = tokens
+        self._session_token_codec = tokens
         self._entropy = entropy
         self._log = log
-        self.bodies = BodyWriter()
+        self.body_writer = BodyWriter()
         # An id is a random prefix and a count, which makes it unique across processes and restarts.
         self._request_id_prefix = self._new_request_id_prefix()
         self._request_id_counter = 0
         # The region's name was validated with the settings, so it contains no line break.
         common_lines = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID_HEADER_PREFIX}"
-        self._head_prefixes = {
+        self._head_prefix_by_status = {
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{common_lines}"
             for status in HTTPStatus
         }
-        #: Returns the request id for ``created``. It is needed earlier, for the create's log line.
+        #: Returns the request id for a create. Its log line needs the id before the response.
         self.new_create_request_id: Callable[[], str] = self.new_request_id
         self._native_create_response = None
         if native.core is not None:
             # The core counts its responses itself, so it has its own prefix.
             core = native.core.CreateResponder(
-                tokens.key, self._new_request_id_prefix(), self._head_prefixes[201]
+                tokens.key, self._new_request_id_prefix(), self._head_prefix_by_status[201]
             )
             self.new_create_request_id, self._native_create_response = (
                 core.new_request_id,
                 core.respond,
             )
 
-    def document(
+    def document_response(
         self, document_id: bytes, found: Found, session: Session, *, by_key: bool
     ) -> Reply:
         """Build the 200 response to a read, with the document as JSON."""
-        create, fetched = found.create, found.fetched
-        body = self.bodies.document(document_id, create)
+        create, fetched = found.create, found.read_result
+        body = self.body_writer.encode_document(document_id, create)
         head = (
-            f"{self._head_prefixes[200]}{self.new_request_id()}\r\n"
+            f"{self._head_prefix_by_status[200]}{self.new_request_id()}\r\n"
             f"{_JSON_TYPE_HEADER}{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
             f'ETag: "{create.checksum.hex()}"\r\n'
-            f"{_read_acks_header(fetched)}"
-            f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
+            f"{_acks_header_for_read(fetched)}"
+            f"Stele-Session: {self._session_token_codec.write(session)}\r\n"
+            f"Content-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
 
-    def content(self, found: Found, session: Session) -> Reply:
+    def raw_content_response(self, found: Found, session: Session) -> Reply:
         """Build the 200 response to a read, with the document's raw content instead of JSON."""
-        create, fetched = found.create, found.fetched
+        create, fetched = found.create, found.read_result
         stored = decode_attributes(create.attributes)
         media_type = stored.media_type or (
             _DEFAULT_BINARY_TYPE if stored.binary else _DEFAULT_TEXT_TYPE
         )
         lines = (
             f'{_NO_STORE_HEADER}{_SANDBOX_HEADERS}ETag: "{create.checksum.hex()}"\r\n'
-            f"{_read_acks_header(fetched)}{self._session_header(session)}"
+            f"{_acks_header_for_read(fetched)}{self._session_header(session)}"
         )
         return self.ok(create.content, media_type, lines)
 
-    def unchanged(self, document_id: bytes, create: Create, session: Session) -> Reply:
+    def unchanged_put_response(self, document_id: bytes, create: Create, session: Session) -> Reply:
         """Build the 200 response to a PUT whose key already holds the same content."""
         lines = (
             f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED_HEADER}{self._session_header(session)}'
@@ -183,20 +194,20 @@ class ReplyWriter:
         4. The same two headers for a read by key.
         """
         by_id, by_key = _JSON_TYPE_HEADER + _NO_CACHE_HEADER, _JSON_TYPE_HEADER + _NO_STORE_HEADER
-        return self._new_request_id_prefix(), self._head_prefixes[200], by_id, by_key
+        return self._new_request_id_prefix(), self._head_prefix_by_status[200], by_id, by_key
 
-    def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
+    def not_modified_response(self, found: Found, session: Session, *, by_key: bool) -> Reply:
         """Build the 304 response to a conditional read."""
-        fetched = found.fetched
+        fetched = found.read_result
         head = (
             f"{self._status_and_common_headers(304)}"
             f"{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
             f'ETag: "{found.create.checksum.hex()}"\r\n'
-            f"{_read_acks_header(fetched)}{self._session_header(session)}"
+            f"{_acks_header_for_read(fetched)}{self._session_header(session)}"
         )
         return Reply(304, head.encode())
 
-    def created(
+    def created_response(
         self, created: Created, session: Session, request_id: str, representation: bool
     ) -> Reply:
         """Build the 201 response to a create.
@@ -204,8 +215,8 @@ class ReplyWriter:
         If an earlier request with the same key created the document, the response has the header
         Idempotency-Replayed. If ``representation`` is true, the body includes the content.
         """
-        create, stored = created.create, created.stored
-        replicas = acks_header(stored.acked, stored.required, stored.copies, stored.hints)
+        create, acks = created.create, created.acks
+        replicas = acks_header(acks.acked, acks.required, acks.copies, acks.hints)
         if self._native_create_response is not None and not (created.replayed or representation):
             parts = self._native_create_response(
                 request_id,
@@ -217,22 +228,22 @@ class ReplyWriter:
             )
             if parts is not None:
                 return Reply(201, parts[0], parts[1], True)
-        encode = self.bodies.document if representation else created_document_json
+        encode = self.body_writer.encode_document if representation else created_document_json
         body = encode(created.document_id, create)
         head = (
-            f"{self._head_prefixes[201]}{request_id}\r\n"
+            f"{self._head_prefix_by_status[201]}{request_id}\r\n"
             f"{_JSON_TYPE_HEADER}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
             f"{_REPLAYED_HEADER if created.replayed else ''}"
             f"{_PREFERENCE_APPLIED_HEADER if representation else ''}"
             f"{replicas}{self._session_header(session)}Content-Length: {len(body)}\r\n"
         )
-        return Reply(201, head.encode(), body, self.bodies.is_native)
+        return Reply(201, head.encode(), body, self.body_writer.uses_native_core)
 
-    def deleted(self, stored: Stored, session: Session, request_id: str) -> Reply:
+    def deleted_response(self, stored: Stored, session: Session, request_id: str) -> Reply:
         """Build the 204 response to a delete."""
         head = (
-            f"{self._head_prefixes[204]}{request_id}\r\n"
+            f"{self._head_prefix_by_status[204]}{request_id}\r\n"
             f"{acks_header(stored.acked, stored.required, stored.copies, stored.hints)}"
             f"{self._session_header(session)}"
         )
@@ -243,7 +254,7 @@ class ReplyWriter:
         reply.head += f"Content-Location: /documents/{format_document_id(document_id)}\r\n".encode()
         return reply
 
-    def bulk(self, body: bytes, session: Session) -> Reply:
+    def bulk_response(self, body: bytes, session: Session) -> Reply:
         """Build the 200 response to a bulk request from its encoded results."""
         return self.ok(body, "application/json", self._session_header(session))
 
@@ -268,38 +279,42 @@ class ReplyWriter:
         )
         return Reply(302, head.encode())
 
-    def problem(self, error: Exception, headers: Headers) -> Problem:
+    def build_problem(self, error: Exception, headers: Headers) -> Problem:
         """Build the RFC 9457 error body for an exception, and log it if it is unexpected."""
-        problem = problem_of(
+        problem = problem_from_exception(
             error,
-            instance=f"{_URN_PREFIX}{self.new_request_id()}",
+            instance=f"{_REQUEST_URN_PREFIX}{self.new_request_id()}",
             trace_id=trace_id(headers) or self._entropy.random_bytes(16).hex(),
         )
         if problem.code == "internal":
             self._log.error("request.failed", trace_id=problem.trace_id, exc_info=error)
         return problem
 
-    def error(self, error: Exception, headers: Headers, session: Session | None = None) -> Reply:
+    def error_response(
+        self, error: Exception, headers: Headers, session: Session | None = None
+    ) -> Reply:
         """Build the response to a request that has failed.
 
         If the client's session is known, the response includes its token, so that a client can
         always use the token of its last response.
         """
-        problem = self.problem(error, headers)
+        problem = self.build_problem(error, headers)
         body = encode_json(problem)
-        extra = error.headers if isinstance(error, RequestRefused) else challenge(error)
+        extra = (
+            error.headers if isinstance(error, RequestRefused) else www_authenticate_header(error)
+        )
         retry_after_s = error.retry_after_s if isinstance(error, QuotaExceeded) else 0
         if session is not None:
             extra += self._session_header(session)
         if self.cors is not None:
             extra += self.cors.header_lines(headers)
         head = (
-            f"{self._head_prefixes[problem.status]}{problem.instance.removeprefix(_URN_PREFIX)}\r\n"
-            f"{_PROBLEM_HEADERS}{self._retry_after(problem, retry_after_s)}{extra}"
+            f"{self._head_prefix_by_status[problem.status]}{problem.instance.removeprefix(_REQUEST_URN_PREFIX)}\r\n"
+            f"{_PROBLEM_HEADERS}{self._retry_after_header(problem, retry_after_s)}{extra}"
             f"Content-Length: {len(body)}\r\n"
         )
         return Reply(
-            problem.status, head.encode(), body, code=problem.code, trace_id=problem.trace_id
+            problem.status, head.encode(), body, error_code=problem.code, trace_id=problem.trace_id
         )
 
     def finalize(
@@ -307,21 +322,21 @@ class ReplyWriter:
     ) -> Reply:
         """Finish a response: set its route for the metrics, add CORS headers, charge the quota."""
         reply.route = route
-        if self.cors is not None and not reply.code:
+        if self.cors is not None and not reply.error_code:
             reply.head += self.cors.header_lines(request.headers).encode()
         if account is not None and request.method != "HEAD":
             account.charge(len(reply.body))
         return reply
 
-    def _retry_after(self, problem: Problem, seconds: int) -> str:
+    def _retry_after_header(self, problem: Problem, seconds: int) -> str:
         if seconds:
             return f"Retry-After: {seconds}\r\n"
         if problem.code in _OVERLOAD_CODES:
             return f"Retry-After: {1 + self._request_id_counter % _RETRY_AFTER_MAX_S}\r\n"
-        return _RETRY_AFTER.get(problem.status, "")
+        return _RETRY_AFTER_HEADER_BY_STATUS.get(problem.status, "")
 
     def _session_header(self, session: Session) -> str:
-        return f"Stele-Session: {self._tokens.write(session)}\r\n"
+        return f"Stele-Session: {self._session_token_codec.write(session)}\r\n"
 
     def new_request_id(self) -> str:
         """Generate a unique value for a response's X-Request-Id header."""
@@ -332,7 +347,7 @@ class ReplyWriter:
         return f"{self._entropy.random_bytes(6).hex()}-"
 
     def _status_and_common_headers(self, status: int) -> str:
-        return f"{self._head_prefixes[status]}{self.new_request_id()}\r\n"
+        return f"{self._head_prefix_by_status[status]}{self.new_request_id()}\r\n"
 
 
 def route_of(path: str) -> str:
@@ -343,22 +358,22 @@ def route_of(path: str) -> str:
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":
         if path[-5:] == TAKE_SUFFIX:
-            return TAKE_BY_KEY if path == TAKE_BY_KEY else TAKE
-        return BULK if path == BULK else DOCUMENT
-    if path == DOCUMENTS:
-        return DOCUMENTS
+            return TAKE_BY_KEY_ROUTE if path == TAKE_BY_KEY_ROUTE else TAKE_BY_ID_ROUTE
+        return BULK_ROUTE if path == BULK_ROUTE else DOCUMENT_BY_ID_ROUTE
+    if path == DOCUMENTS_ROUTE:
+        return DOCUMENTS_ROUTE
     if path.startswith(OBJECTS_PREFIX):
-        return OBJECT
+        return OBJECT_ROUTE
     if path in _PAGE_ROUTES:
         return path
-    return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED_ROUTE
+    return PROBLEM_PAGE_ROUTE if path.startswith(TYPE_PREFIX) else UNMATCHED_ROUTE
 
 
-def _read_acks_header(fetched: Fetched) -> str:
+def _acks_header_for_read(fetched: Fetched) -> str:
     return acks_header(fetched.answered, fetched.required, fetched.copies)
 
 
-@lru_cache(_ACKS_CACHE_SIZE)
+@lru_cache(_ACKS_HEADER_CACHE_SIZE)
 def acks_header(acked: int, required: int, copies: int, hints: int = 0) -> str:
     """Format the Stele-Acks line, which reports how many replicas have responded."""
     return f"Stele-Acks: {acked}/{required}; n={copies}; hints={hints}\r\n"

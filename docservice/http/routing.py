@@ -17,7 +17,7 @@ from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import ClusterSettings
 
 #: With more partitions, the header would exceed what proxies accept by default.
-PARTITIONS_MAX: Final = 4096
+ROUTING_HEADER_PARTITIONS_MAX: Final = 4096
 _BITMAP_CACHE_TTL_S: Final = 1.0
 _BITS_PER_HEX_DIGIT: Final = 4
 
@@ -36,8 +36,10 @@ class RoutingHints:
         now_s: Callable[[], float],
     ) -> None:
         self._partitions = settings.replication.partitions
-        self._local_replica = local_replica if self._partitions <= PARTITIONS_MAX else None
-        self._salt = settings.cluster_id
+        self._local_replica = (
+            local_replica if self._partitions <= ROUTING_HEADER_PARTITIONS_MAX else None
+        )
+        self._cluster_id = settings.cluster_id
         self._now_s = now_s
         self._partition_bitmap, self._cached_until_s = "", -inf
 
@@ -62,5 +64,5 @@ class RoutingHints:
         if not self._partition_bitmap:
             return b""
         prefix = (len(tenant).to_bytes(2, "big") + tenant.encode()).hex()
-        fields = f"partitions={self._partition_bitmap}; salt={self._salt}; prefix={prefix}"
+        fields = f"partitions={self._partition_bitmap}; salt={self._cluster_id}; prefix={prefix}"
         return f"Stele-Routing: {fields}\r\n".encode()

@@ -17,14 +17,14 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from docservice.http.headers import TRACEPARENT, trace_parent
-from docservice.http.replies import METHODS, OTHER_METHOD, Reply
+from docservice.http.headers import TRACEPARENT, parse_traceparent
+from docservice.http.replies import METHODS, OTHER_METHOD_LABEL, Reply
 from docservice.http.server.messages import Headers, Request
 from kvnode.tracing import DOCUMENT_ID_ATTRIBUTE, AttributeValue, OpenSpan, Tracer, use_span
 
 _TRACEPARENT_VERSION: Final = "00"
 #: The traceparent flags of a response: sampled, plus "random id" if this server began the trace.
-_CLIENT_TRACE_FLAGS, _SERVER_TRACE_FLAGS = "01", "03"
+_FLAGS_IF_CLIENT_STARTED_TRACE, _FLAGS_IF_SERVER_STARTED_TRACE = "01", "03"
 #: Common endings of a traceparent that is not sampled. Such a header need not be parsed.
 _UNSAMPLED_TRACEPARENT_SUFFIXES: Final = ("-00", "-02")
 #: A document's path, as it appears in a request's target or in the response to a create.
@@ -40,47 +40,47 @@ class RequestTraces:
         self.tracer = tracer
         self._should_sample = tracer.should_sample
         #: A request that takes this long gets a span even if it was not sampled.
-        self.slow_s = tracer.slow_s
+        self.slow_threshold_s = tracer.slow_s
 
-    def record_untraced(
+    def record_slow_or_failed_request(
         self, request: Request, reply: Reply, started_s: float, seconds: float
     ) -> None:
         """Record a span afterwards for an untraced request that was slow or failed."""
         if reply.is_traced or not self.tracer.allows_unsampled_span():
             return
-        parent = trace_parent(request.headers)
+        parent = parse_traceparent(request.headers)
         span = self.tracer.begin(
             "",
             "server",
-            parent=parent.context if parent is not None else b"",
+            parent=parent.trace_and_span_id if parent is not None else b"",
             trace_id=bytes.fromhex(reply.trace_id),
             started_s=started_s,
         )
         _annotate_span(span, request, reply)
         span.set_attributes(sampled=False)
-        span.end(reply.code, seconds=seconds)
+        span.end(reply.error_code, seconds=seconds)
 
-    def begin(self, headers: Headers) -> OpenSpan | None:
+    def start_root_span(self, headers: Headers) -> OpenSpan | None:
         """Start the root span of a request, or return None if it is not to be traced."""
         if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED_TRACEPARENT_SUFFIXES):
             return None
-        parent = trace_parent(headers)
+        parent = parse_traceparent(headers)
         # An invalid traceparent counts as none.
         is_sampled = (
             parent.sampled if parent else TRACEPARENT not in headers or self._should_sample()
         )
         if not is_sampled or not self.tracer.allows_new_trace():
             return None
-        return self.tracer.begin("", "server", parent=parent.context if parent else b"")
+        return self.tracer.begin("", "server", parent=parent.trace_and_span_id if parent else b"")
 
-    async def trace(
+    async def serve_in_span(
         self, span: OpenSpan, request: Request, respond: Callable[[], Awaitable[Reply | None]]
     ) -> Reply | None:
         """Call ``respond`` with ``span`` as the current trace span, and then end the span."""
         flags = (
-            _CLIENT_TRACE_FLAGS
-            if trace_parent(request.headers) is not None
-            else _SERVER_TRACE_FLAGS
+            _FLAGS_IF_CLIENT_STARTED_TRACE
+            if parse_traceparent(request.headers) is not None
+            else _FLAGS_IF_SERVER_STARTED_TRACE
         )
         with use_span(span):
             reply = await respond()
@@ -89,7 +89,7 @@ class RequestTraces:
             return None
         _annotate_span(span, request, reply)
         span.set_attributes(request_id=reply.request_id())
-        span.end(reply.code if reply.status >= 500 else "")
+        span.end(reply.error_code if reply.status >= 500 else "")
         reply.is_traced = True
         context = f"{_TRACEPARENT_VERSION}-{span.trace_id.hex()}-{span.span_id.hex()}-{flags}"
         reply.head += f"traceparent: {context}\r\n".encode()
@@ -98,15 +98,15 @@ class RequestTraces:
 
 def _annotate_span(span: OpenSpan, request: Request, reply: Reply) -> None:
     """Name the span and set its attributes, following OpenTelemetry's conventions if possible."""
-    method = request.method if request.method in METHODS else OTHER_METHOD
+    method = request.method if request.method in METHODS else OTHER_METHOD_LABEL
     span.name = f"{method} {reply.route}"
     attributes: dict[str, AttributeValue] = {
         "http.request.method": method,
         "http.route": reply.route,
         "http.response.status_code": reply.status,
     }
-    if reply.code:
-        attributes["code"] = reply.code
+    if reply.error_code:
+        attributes["code"] = reply.error_code
     if found := _DOCUMENT_PATH_PATTERN.search(reply.head.decode() + request.target):
         attributes[DOCUMENT_ID_ATTRIBUTE] = found[1].lower()
     span.set_attributes(**attributes)

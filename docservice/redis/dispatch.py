@@ -140,7 +140,7 @@ class Dispatcher:
     ) -> Caller:
         caller = self._service.admit(client.token, command.scopes[0], client.address)
         for scope in command.scopes[1:]:
-            self._service.require(caller, scope)
+            self._service.require_scope(caller, scope)
         if caller.account is not None:
             more_keys = len(arguments) - 2 if command.takes_many_keys else 0
             caller.account.charge(sum(map(len, arguments)), requests=more_keys)

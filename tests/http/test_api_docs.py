@@ -8,7 +8,14 @@ import pytest
 
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import CATALOGUE, SECURE_ONLY_CODES
-from docservice.http.replies import BULK, DOCUMENT, DOCUMENTS, OBJECT, TAKE, TAKE_BY_KEY
+from docservice.http.replies import (
+    BULK_ROUTE,
+    DOCUMENT_BY_ID_ROUTE,
+    DOCUMENTS_ROUTE,
+    OBJECT_ROUTE,
+    TAKE_BY_ID_ROUTE,
+    TAKE_BY_KEY_ROUTE,
+)
 from kvnode import errors
 from kvnode.errors import StoreError
 from kvnode.replica.access import AccessRegistry
@@ -62,12 +69,12 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
     names = [operation["operationId"] for _, _, operation in operations()]
     assert len(set(names)) == len(names) == 14
     assert {path for _, path, _ in operations()} == {
-        DOCUMENTS,
-        DOCUMENT,
-        BULK,
-        TAKE,
-        TAKE_BY_KEY,
-        OBJECT,
+        DOCUMENTS_ROUTE,
+        DOCUMENT_BY_ID_ROUTE,
+        BULK_ROUTE,
+        TAKE_BY_ID_ROUTE,
+        TAKE_BY_KEY_ROUTE,
+        OBJECT_ROUTE,
     }
     for _, _, operation in operations():
         assert {"400", "405", "429", "503"} <= set(operation["responses"])

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from docservice import quotas
 from docservice.http.bodies import CreatedDocument
 from docservice.http.credentials import TrustedProxies
-from docservice.process import access_metrics
+from docservice.process import auth_and_quota_metrics
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
@@ -193,7 +193,7 @@ async def test_metrics_limit_the_number_of_tenant_labels(secure, monkeypatch):
         await secure.call("GET", TARGET, **bearer(tenant=tenant))
     await secure.call("GET", TARGET)
     registry = CollectorRegistry()
-    registry.register(MetricCollector(partial(access_metrics, secure.service)))
+    registry.register(MetricCollector(partial(auth_and_quota_metrics, secure.service)))
 
     def count(name, **labels):
         return registry.get_sample_value(name, labels)
@@ -329,7 +329,7 @@ async def test_quota_limits_request_rate(secure, book):
     now_s += 0.25
     assert (await secure.call("GET", TARGET, **header)).status == 404
     usage = secure.service.quotas.usage["_default"]
-    assert (usage.request_count, usage.refused_count) == (11, 2)
+    assert (usage.request_count, usage.rejected_request_count) == (11, 2)
 
 
 async def test_quota_change_applies_even_while_an_earlier_request_is_in_flight(secure, book):

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from docservice.client.arguments import TTL_SECONDS_MAX
 from docservice.http.bodies import (
-    DEPTH_MAX,
+    JSON_DEPTH_MAX,
     OPERATIONS_MAX,
     BodyReader,
     BulkRequest,
@@ -85,7 +85,7 @@ def verdict_of_reference(body):
 
 def verdict(body):
     try:
-        made = READER.create(body)
+        made = READER.decode_create(body)
     except RequestRefused as refused:
         return refused.code
     return made.content, made.ttl_seconds
@@ -186,7 +186,7 @@ def test_json_depth_limit_is_independent_of_python_version(opens, closes):
     """Each Python gives up at another depth, and some at none that a body can have."""
     codes = [
         verdict(opens * (depth - 1) + b"[]" + closes * (depth - 1))
-        for depth in (DEPTH_MAX, DEPTH_MAX + 1, 10 * DEPTH_MAX)
+        for depth in (JSON_DEPTH_MAX, JSON_DEPTH_MAX + 1, 10 * JSON_DEPTH_MAX)
     ]
     assert codes == ["invalid-document", "malformed-json", "malformed-json"]
 
@@ -203,7 +203,7 @@ def test_json_depth_limit_is_independent_of_python_version(opens, closes):
 def test_error_explains_the_problem_without_leaking_content(body, cause):
     """As text that can be printed. What may be a document's content is not told."""
     with pytest.raises(RequestRefused) as refused:
-        READER.create(body)
+        READER.decode_create(body)
     assert cause in refused.value.detail
     assert "secret" not in refused.value.detail
     assert refused.value.detail.isprintable()
@@ -236,7 +236,7 @@ def test_bulk_operations_are_parsed_whatever_the_order_of_their_fields():
         b' {"op" : "get", "id":"x"} ',
         b'{"id":"y","op":"delete"}',
     )
-    operations = READER.bulk(body)
+    operations = READER.decode_bulk(body)
     assert operations == [
         CreateOperation(content='"a\\', ttl_seconds=7, idempotency_key='k"'),
         GetOperation(id="x"),
@@ -259,7 +259,7 @@ def test_bulk_operations_are_parsed_whatever_the_order_of_their_fields():
 )  # fmt: skip
 def test_invalid_bulk_operation_does_not_affect_the_others(operation):
     """It is JSON, so where it ends is known and the others can be carried out."""
-    first, second, third = READER.bulk(bulk(READ, operation, b'{"op":"get","id":"y"}'))
+    first, second, third = READER.decode_bulk(bulk(READ, operation, b'{"op":"get","id":"y"}'))
     assert second.code == "invalid-document"
     assert (first, third) == (GetOperation(id="x"), GetOperation(id="y"))
 
@@ -285,7 +285,7 @@ def test_invalid_bulk_operation_does_not_affect_the_others(operation):
 def test_malformed_json_rejects_the_entire_bulk_request(body, code):
     """Half of a broken request must not have been carried out."""
     with pytest.raises(RequestRefused) as refused:
-        READER.bulk(body)
+        READER.decode_bulk(body)
     assert refused.value.code == code
 
 
@@ -295,7 +295,7 @@ def test_huge_invalid_body_is_rejected_quickly(operations):
     arrays = b"[]," * (1_300_000 // operations)
     body = bulk(*[b'{"op":"get","x":[%b0]}' % arrays] * operations)
     began_s = time.process_time()
-    assert {refused.code for refused in READER.bulk(body)} == {"invalid-document"}
+    assert {refused.code for refused in READER.decode_bulk(body)} == {"invalid-document"}
     assert time.process_time() - began_s < 0.5
 
 

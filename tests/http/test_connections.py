@@ -11,9 +11,9 @@ from contextlib import AsyncExitStack
 import pytest
 
 from docservice.http.bodies import Document
-from docservice.http.replies import DOCUMENT
+from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
 from docservice.http.server import connection
-from docservice.http.server.connection import PIPELINED_MAX
+from docservice.http.server.connection import PIPELINED_REQUESTS_MAX
 from kvnode.topology.settings import HttpSettings
 from tests.support.http import PATIENCE_S, request, serving
 
@@ -64,7 +64,7 @@ async def until_answered(served, count):
 
 async def test_pipelined_requests_are_answered_in_order(served):
     """Many more than wait parsed at once: the rest is held back, not lost."""
-    count = 20 * PIPELINED_MAX
+    count = 20 * PIPELINED_REQUESTS_MAX
     async with await served.connect() as wire:
         for number in range(count):
             content = json.dumps({"content": f"number {number}"}).encode()
@@ -360,7 +360,7 @@ async def test_requests_over_the_limit_get_429():
             response = await second.ask(request("DELETE", TARGET))
             assert (response.status, response.problem.code) == (429, "too-many-requests")
             assert response.headers["retry-after"] == "1"
-            assert served.metrics.observed == [("DELETE", DOCUMENT, 429)]
+            assert served.metrics.observed == [("DELETE", DOCUMENT_BY_ID_ROUTE, 429)]
             served.store.gate.set()
             assert (await first.receive()).status == 204
             assert (await second.ask(GET)).status == 410

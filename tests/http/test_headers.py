@@ -97,10 +97,10 @@ def test_arbitrary_header_values_never_crash_the_parsers(one, other):
     )  # fmt: skip
     attempt(parse.require_json_accepted, headers)
     attempt(parse.require_json_body, headers)
-    attempt(parse.wants_representation, headers)
+    attempt(parse.wants_content_in_response, headers)
     attempt(parse.trace_id, headers)
     attempt(parse.prefers_html, headers)
-    timeout = attempt(lambda headers: parse.timeout_ms(headers, 5000), headers)
+    timeout = attempt(lambda headers: parse.parse_timeout_ms(headers, 5000), headers)
     assert isinstance(timeout, RequestRefused) or timeout == min(max(int(one), 1), 5000)
 
 
@@ -119,7 +119,7 @@ def test_arbitrary_header_values_never_crash_the_parsers(one, other):
 def test_first_return_preference_in_the_prefer_header_wins(prefer, wanted):
     """RFC 7240, section 2."""
     headers = having(*[("Prefer", value) for value in prefer])
-    assert parse.wants_representation(headers) == wanted
+    assert parse.wants_content_in_response(headers) == wanted
 
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.creation import NewDocument
-from docservice.http.replies import DOCUMENT
+from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
 from docservice.session import Session
 from kvnode.coordinator.batching import Batcher
 from kvnode.record import Record, Tombstone
@@ -57,7 +57,7 @@ async def test_native_core_serves_requests_with_headers_of_real_clients(client, 
         assert served.metrics.native == [True]
         for target in (path, f"{path}?r=1", "/documents?key=a+b"):
             assert await is_read_natively(served, target, **headers)
-        assert served.metrics.observed[1] == ("GET", DOCUMENT, 200)
+        assert served.metrics.observed[1] == ("GET", DOCUMENT_BY_ID_ROUTE, 200)
         assert served.calls.local_quorum_histograms["read"][1].outcomes["ok"] == 3
 
 
@@ -151,7 +151,7 @@ async def test_slow_read_on_the_native_path_records_a_trace_span(served, monkeyp
     monkeypatch.setattr(served.own, "can_read_locally", answer_late)
     assert await is_read_natively(served, path)
     ((span,),) = served.traces.traces()
-    assert (span.name, span.document) == (f"GET {DOCUMENT}", path.rpartition("/")[2])
+    assert (span.name, span.document) == (f"GET {DOCUMENT_BY_ID_ROUTE}", path.rpartition("/")[2])
 
 
 async def test_bulk_reads_use_the_native_path_unless_they_need_a_quorum_or_are_traced(served):

@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from docservice.http import bulk as bulks
-from docservice.http.server.connection import PIPELINED_MAX, Connection
+from docservice.http.server.connection import PIPELINED_REQUESTS_MAX, Connection
 from kvnode.capacity import listener
 from kvnode.topology.settings import HttpSettings
 from tests.http.test_connections import (
@@ -129,7 +129,7 @@ async def test_bulk_requests_over_the_memory_limit_are_rejected():
 
 async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clients():
     """2,000 at once; with room for few clients of the kind the next one is refused alone."""
-    count, size = 2_000, PIPELINED_MAX * 16 * 1024 + 384 * 1024
+    count, size = 2_000, PIPELINED_REQUESTS_MAX * 16 * 1024 + 384 * 1024
     async with serving(http=HttpSettings(memory_bytes_max=size)) as served:
         async with await served.connect() as greedy, await served.connect() as other:
             greedy.send(GET * count)

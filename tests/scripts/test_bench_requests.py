@@ -48,12 +48,12 @@ def test_each_benchmark_workload_sends_valid_requests(row):
         assert int(headers.get("Content-Length", "0")) == len(body)
         assert headers["Authorization"] == "Bearer a-token"
         if row.documents > 1:
-            operations = READER.bulk(body)
+            operations = READER.decode_bulk(body)
             kind = GetOperation if row.name == "bulk-read" else CreateOperation
             assert len(operations) == row.documents == BULK_DOCUMENTS
             assert all(isinstance(one, kind) for one in operations)
         elif body:
-            assert READER.create(body).content in MATERIAL.contents
+            assert READER.decode_create(body).content in MATERIAL.contents
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ async def test_sloppy_write_is_readable_while_all_replicas_are_down(cluster):
     await cluster.lose(*owners)
     # This is the weak mode, for no owner is left to vote on the key's body.
     created = await cluster.create("a4", "orphan", key=key, write=1)
-    assert (created.stored.acked, created.stored.hints) == (1, 1)
+    assert (created.acks.acked, created.acks.hints) == (1, 1)
 
     def both_hold():
         return all(

@@ -87,7 +87,7 @@ async def test_region_declared_gone_does_not_block_the_others(cluster):
         with pytest.raises(DocumentNotFound):
             await cluster.read(via, absent)
     stored = await cluster.create("a3", "each", write=2, sloppy=False, each_region=True)
-    assert stored.stored.required == 2
+    assert stored.acks.required == 2
     await cluster.until(lambda: not logged(cluster), 5, "something is logged for nobody")
     assert not vetoes(cluster)
     for name in A:

@@ -325,8 +325,8 @@ async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster
         created = await cluster.create(
             "a1", f"document {number}", write=2, sloppy=False, each_region=True
         )
-        assert created.stored.acked >= created.stored.required == 6
-        assert created.stored.copies == 9
+        assert created.acks.acked >= created.acks.required == 6
+        assert created.acks.copies == 9
         owners = cluster.owners(created.document_id)
         held = [cluster.nodes[name].stored(created.document_id) for name in owners]
         assert all(sum(map(bool, held[first : first + 3])) >= 2 for first in (0, 3, 6))

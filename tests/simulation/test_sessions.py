@@ -118,7 +118,7 @@ async def test_session_read_does_not_report_a_document_absent_while_it_exists_on
     key = cluster.key_of(*owners)
     await cluster.lose(*owners)
     created = await cluster.create("a4", CONTENT, key=key, session=session)
-    assert created.stored.hints == 1
+    assert created.acks.hints == 1
     cluster.kill("a4")
     await cluster.restart(*owners)
     for via in (*owners, DOCS):

@@ -105,7 +105,7 @@ def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
         checksum=hashlib.sha256(content.encode()).digest(),
         fingerprint=bytes(FINGERPRINT_BYTES),
     )
-    assert created.stored.acked >= created.stored.required == 1
+    assert created.acks.acked >= created.acks.required == 1
     assert not created.replayed
 
 

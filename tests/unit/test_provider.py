@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from structlog.testing import LogCapture
 
 from docservice.http import providerkeys
-from docservice.http.providerkeys import KEYS_BYTES_MAX, download_keys, identity_provider
+from docservice.http.providerkeys import KEY_SET_BYTES_MAX, download_keys, identity_provider
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.security.provider import IdentityProvider, UnusableKeys
 from kvnode.security.tokens import (
@@ -340,7 +340,7 @@ async def test_key_fetch_rejects_redirects_errors_and_oversized_responses(serve)
     """Another address than that of the settings could be anybody's."""
     assert await download_keys(await serve(web.Response(body=OLD))) == OLD
     with pytest.raises(UnusableKeys, match="longer than"):
-        await download_keys(await serve(web.Response(body=b" " * (KEYS_BYTES_MAX + 1))))
+        await download_keys(await serve(web.Response(body=b" " * (KEY_SET_BYTES_MAX + 1))))
     elsewhere = await serve(web.Response(body=NEW))
     for status in (302, 307, 404, 500):
         answer = web.Response(status=status, headers={"Location": elsewhere})

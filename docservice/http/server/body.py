@@ -17,20 +17,20 @@ class Body:
         "_buffer",
         "_bytes_max",
         "_failure",
-        "_flow",
+        "_flow_control",
         "_waiting_reader",
-        "awaits_continue",
+        "expects_100_continue",
         "is_complete",
         "length",
     )
 
     def __init__(
-        self, flow: FlowControl, length: int | None, *, awaits_continue: bool = False
+        self, flow: FlowControl, length: int | None, *, expects_100_continue: bool = False
     ) -> None:
         self.length = length
-        self.awaits_continue = awaits_continue
+        self.expects_100_continue = expects_100_continue
         self.is_complete = False
-        self._flow = flow
+        self._flow_control = flow
         self._buffer = bytearray()
         self._bytes_max = _UNREAD_BYTES_MAX
         self._failure: Exception | None = None
@@ -46,21 +46,21 @@ class Body:
             self._deliver_body_or_error(done)
         else:
             self._waiting_reader = done, copy_context()
-            self._flow.resume_for_body()
+            self._flow_control.resume_after_full_body_buffer()
 
     def add(self, data: bytes) -> None:
         """Append received bytes, and pause reading if the buffer exceeds its limit."""
         self._buffer += data
         if len(self._buffer) > self._bytes_max:
-            self._flow.pause_for_body()
+            self._flow_control.pause_for_full_body_buffer()
             self._wake_reader()
 
     def finish(self) -> None:
         """Mark the body as complete."""
         self.is_complete = True
-        self._flow.resume_for_body()
+        self._flow_control.resume_after_full_body_buffer()
 
-    def finish_with(self, rest: bytes) -> None:
+    def finish_with_last_bytes(self, rest: bytes) -> None:
         """Append the last bytes, and pass the complete body to a waiting callback at once."""
         self._buffer += rest
         self.finish()
@@ -84,7 +84,7 @@ class Body:
         if self._waiting_reader is not None:
             (done, context), self._waiting_reader = self._waiting_reader, None
             # Deferred, because the connection is in the middle of a state change.
-            self._flow.loop.call_soon(self._deliver_body_or_error, done, context=context)
+            self._flow_control.loop.call_soon(self._deliver_body_or_error, done, context=context)
 
     def _deliver_body_or_error(self, done: OnBody) -> None:
         if self._failure is not None:

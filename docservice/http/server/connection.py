@@ -6,9 +6,9 @@ response if the client half-closes the connection, and echoes input that it coul
 Rules for serving requests
 --------------------------
 1. Requests are served in order, one at a time, as soon as they arrive. No asyncio task is created
-   for a request (``kvnode.work``). Reading pauses while PIPELINED_MAX parsed requests are queued.
-   Queued requests, unread bodies and unsent responses count towards the memory limit that all
-   clients share (``kvnode.capacity.capacity``).
+   for a request (``kvnode.work``). Reading pauses while PIPELINED_REQUESTS_MAX parsed requests are
+   queued. Queued requests, unread bodies and unsent responses count towards the memory limit that
+   all clients share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. The connection records when each phase started, and the
    listener periodically calls ``check`` to detect timeouts.
 3. A request that can't be parsed or arrives too slowly gets an error response, after the responses
@@ -39,8 +39,8 @@ from docservice.http.server.flow import FlowControl
 from docservice.http.server.listener import IDLE_EVICTION_MESSAGE, Listener
 from docservice.http.server.messages import (
     ClientGone,
+    HandlerResult,
     OnBody,
-    Outcome,
     Request,
     RequestRefused,
     Response,
@@ -50,14 +50,14 @@ from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, Admission
 from kvnode.work import SuspendedCoroutine, start
 
-PIPELINED_MAX: Final = 32
+PIPELINED_REQUESTS_MAX: Final = 32
 #: How long input is discarded after the server has closed its side.
 LINGER_S: Final = 1.0
 #: The memory that is reserved for each queued request.
-_QUEUED_REQUEST_BYTES: Final = 16 * 1024
+_BYTES_PER_QUEUED_REQUEST: Final = 16 * 1024
 #: The most memory that input can use while reading is paused: one socket read and one body.
-_PAUSED_INPUT_BYTES: Final = 384 * 1024
-_CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_INPUT_BYTES_WHILE_PAUSED_MAX: Final = 384 * 1024
+_CONTINUE_RESPONSE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class Phase(Enum):
@@ -66,7 +66,7 @@ class Phase(Enum):
     #: Waiting for the first byte of a request.
     IDLE = auto()
     #: Waiting for the rest of the headers.
-    HEADER = auto()
+    READING_HEADERS = auto()
     #: Waiting for the store, or for the rest of a body.
     SERVING = auto()
     #: Waiting for the client to read its response.
@@ -76,7 +76,7 @@ class Phase(Enum):
 
 
 #: In Python 3.11, looking up an enum member takes ten times as long as reading a global.
-_IDLE, _HEADER, _SERVING, _WRITING, _LINGERING = Phase
+_IDLE, _READING_HEADERS, _SERVING, _WRITING, _LINGERING = Phase
 
 
 class Connection(FlowControl):
@@ -85,8 +85,10 @@ class Connection(FlowControl):
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         super().__init__(loop)
         self._listener = listener
-        self._queue: deque[Request] = deque()
-        self._parser = Parser(listener.parser_config, self, self._queue, PIPELINED_MAX)
+        self._request_queue: deque[Request] = deque()
+        self._parser = Parser(
+            listener.parser_config, self, self._request_queue, PIPELINED_REQUESTS_MAX
+        )
         self._phase = _IDLE
         self._phase_started_s = listener.now_s
         #: The body that is still arriving, which belongs to the last parsed request.
@@ -105,7 +107,7 @@ class Connection(FlowControl):
         self._request_memory = MemoryReservation(listener.capacity)
         self._request_started_s = 0.0
         #: The application's coroutine for the current request, while it is suspended.
-        self._handler_work: SuspendedCoroutine[Response | None] | None = None
+        self._suspended_handler: SuspendedCoroutine[Response | None] | None = None
         #: The request being served.
         self.request: Request
 
@@ -138,7 +140,7 @@ class Connection(FlowControl):
         # Nearly all input is one complete request on an idle connection, or only its head, or the
         # rest of its body. These cases need no queue.
         parser, parsed = self._parser, None
-        if self._phase is _IDLE and parser.is_between_requests and not self._queue:
+        if self._phase is _IDLE and parser.is_between_requests and not self._request_queue:
             parse_head = parser.parse_head
             parsed = parse_head(data, 0)
             if parsed is not None:
@@ -154,16 +156,16 @@ class Connection(FlowControl):
         elif (
             self._arriving_body is not None
             and 0 < len(data) == parser.missing_body_bytes
-            and not self._queue
+            and not self._request_queue
         ):
             body, self._arriving_body = self._arriving_body, None
             parser.end_body()
-            body.finish_with(data)
+            body.finish_with_last_bytes(data)
             return
-        self._enqueue(data, parsed)
+        self._parse_and_enqueue(data, parsed)
 
-    def _enqueue(self, data: bytes, first: ParsedHead | None) -> None:
-        parser, queue = self._parser, self._queue
+    def _parse_and_enqueue(self, data: bytes, first: ParsedHead | None) -> None:
+        parser, queue = self._parser, self._request_queue
         waiting, arriving, rejection = len(queue), self._arriving_body, None
         try:
             parser.feed(data, first)
@@ -177,11 +179,11 @@ class Connection(FlowControl):
             self._arriving_body, self._body_started_s = parser.body, self._listener.now_s
         if rejection is not None:
             self._reject(rejection)
-        elif self._body_is_full or len(queue) > 1:
+        elif self._body_buffer_is_full or len(queue) > 1:
             self._reserve_input_memory()
         if arriving is not None and arriving.is_complete:
             arriving.deliver_if_awaited()
-        self._serve_next()
+        self._serve_next_request()
 
     def eof_received(self) -> bool:
         """Handle a half-close by the client, which may still be waiting for responses.
@@ -192,8 +194,8 @@ class Connection(FlowControl):
         self._is_closing = self._skip_linger = True
         if self._arriving_body is not None and not self._arriving_body.is_complete:
             self._arriving_body.fail(ClientGone())
-        has_pending_responses = bool(self._queue) or self._phase in {_SERVING, _WRITING}
-        self._serve_next()
+        has_pending_responses = bool(self._request_queue) or self._phase in {_SERVING, _WRITING}
+        self._serve_next_request()
         return has_pending_responses and not self._uses_tls
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -215,7 +217,7 @@ class Connection(FlowControl):
                 self._close_idle()
             elif listener.closes_after_response and waited_s > EVICT_AFTER_IDLE_S:
                 self.evict()
-        elif self._phase is _HEADER:
+        elif self._phase is _READING_HEADERS:
             if waited_s > http.header_timeout_s:
                 self._reject(RequestRefused("request-timeout"))
         elif self._phase is _WRITING:
@@ -235,18 +237,18 @@ class Connection(FlowControl):
     @property
     def idle_since_s(self) -> float | None:
         """The monotonic time at which the connection became idle, or None if it is not idle."""
-        is_idle = self._phase is _IDLE and not self._queue and not self._is_closing
+        is_idle = self._phase is _IDLE and not self._request_queue and not self._is_closing
         return self._phase_started_s if is_idle else None
 
     def evict(self) -> None:
         """Close this idle connection after sending status 408."""
         self._is_closing = True
         self._rejection = RequestRefused("request-timeout", IDLE_EVICTION_MESSAGE)
-        self._serve_next()
+        self._serve_next_request()
 
     def drain(self) -> None:
         """Close the connection once its current request has been served."""
-        if self._phase in {_IDLE, _HEADER} and not self._queue:
+        if self._phase in {_IDLE, _READING_HEADERS} and not self._request_queue:
             self._close_idle()
 
     # Methods that the application calls; ``Exchange`` describes them.
@@ -269,8 +271,8 @@ class Connection(FlowControl):
         elif isinstance(body, bytes):
             done(body)
         else:
-            if body.awaits_continue and not body.is_complete and self.transport is not None:
-                self.transport.write(_CONTINUE)
+            if body.expects_100_continue and not body.is_complete and self.transport is not None:
+                self.transport.write(_CONTINUE_RESPONSE)
             body.read(bytes_max, done)
 
     def reserve_memory(self, size: int) -> bool:
@@ -279,20 +281,20 @@ class Connection(FlowControl):
 
     # Serving requests.
 
-    def _serve_next(self) -> None:
+    def _serve_next_request(self) -> None:
         """Serve the next request, or close the connection if no more will come."""
-        if self._phase is not _IDLE and self._phase is not _HEADER:
+        if self._phase is not _IDLE and self._phase is not _READING_HEADERS:
             return
         listener = self._listener
-        if self._queue:
-            self._start_request(self._queue.popleft(), True)
+        if self._request_queue:
+            self._start_request(self._request_queue.popleft(), True)
         elif self._queue_is_full:
-            # The parser has buffered the input that came after PIPELINED_MAX requests.
-            self.resume_for_queue()
-            self._serve_next()
+            # The parser has buffered the input that came after PIPELINED_REQUESTS_MAX requests.
+            self.resume_after_full_request_queue()
+            self._serve_next_request()
         elif self._rejection is not None:
             response = listener.app.reject(self._rejection, self._parser.headers, "")
-            self._write(response.head + listener.head_end_close, response.body)
+            self._write(response.head + listener.close_header_suffix, response.body)
             listener.app.observe(None, response, listener.monotonic_s())
             self._close_gracefully()
         elif self._is_closing or listener.draining:
@@ -306,17 +308,17 @@ class Connection(FlowControl):
         """
         self.request = request
         listener = self._listener
-        outcome: Outcome[Response]
+        outcome: HandlerResult[Response]
         if listener.closes_after_response:
             listener.record_lingering_client(self.address())
-            end = b""
+            header_suffix = b""
         elif is_buffered or request.should_close or request.version != "1.1":
-            end = b""
+            header_suffix = b""
         else:
             # The connection simply stays idle afterwards, so the response may come as bytes.
-            end = listener.head_end_keep_alive
+            header_suffix = listener.keep_alive_header_suffix
         if listener.in_flight < listener.requests_max:
-            outcome = listener.app.respond(self, end)
+            outcome = listener.app.respond(self, header_suffix)
         else:
             outcome = self._reject_too_many_requests(request)
         if isinstance(outcome, bytes):
@@ -331,7 +333,7 @@ class Connection(FlowControl):
             if callable(outcome):
                 outcome(self._on_response)
             elif work := start(outcome, self._on_response):
-                self._handler_work = work
+                self._suspended_handler = work
 
     async def _reject_too_many_requests(self, request: Request) -> Response | None:
         rejection = RequestRefused("too-many-requests")
@@ -351,7 +353,7 @@ class Connection(FlowControl):
             return
         listener, request = self._listener, self.request
         listener.in_flight -= 1
-        self._handler_work = None
+        self._suspended_handler = None
         if response is None or self.transport is None:
             # The client has disconnected.
             self._close_gracefully()
@@ -362,15 +364,17 @@ class Connection(FlowControl):
             request.should_close
             or listener.closes_after_response
             or not (isinstance(body, bytes) or body.is_complete)
-            or (self._is_closing and not self._queue and self._rejection is None)
+            or (self._is_closing and not self._request_queue and self._rejection is None)
         )
         if is_last:
-            end = listener.head_end_close
+            header_suffix = listener.close_header_suffix
         elif request.version == "1.1":
-            end = listener.head_end_keep_alive
+            header_suffix = listener.keep_alive_header_suffix
         else:
-            end = listener.head_end_keep_alive_http10
-        self._write(response.head + end, b"" if request.method == "HEAD" else response.body)
+            header_suffix = listener.http10_keep_alive_header_suffix
+        self._write(
+            response.head + header_suffix, b"" if request.method == "HEAD" else response.body
+        )
         listener.app.observe(request, response, self._request_started_s)
         self._phase_started_s = listener.now_s
         if self.writing_paused:
@@ -384,12 +388,12 @@ class Connection(FlowControl):
             self._await_next_request()
 
     def _await_next_request(self) -> None:
-        self._phase = _HEADER if self._header_bytes else _IDLE
-        if self._queue:
+        self._phase = _READING_HEADERS if self._header_bytes else _IDLE
+        if self._request_queue:
             # Pipelined requests can wait, so other connections come first.
-            self.loop.call_soon(self._serve_next)
+            self.loop.call_soon(self._serve_next_request)
         elif self._is_closing or self._queue_is_full or self._listener.draining:
-            self._serve_next()
+            self._serve_next_request()
         elif self._input_memory.size:
             self._input_memory.resize(0)
 
@@ -407,7 +411,7 @@ class Connection(FlowControl):
         If the client takes too long, the periodic timeout check aborts the connection.
         """
         self._is_closing = True
-        self._queue.clear()
+        self._request_queue.clear()
         self._phase = _LINGERING
         self._phase_started_s = self._listener.now_s
         if self.transport is not None:
@@ -425,17 +429,17 @@ class Connection(FlowControl):
             self._listener.remove_connection(self)
 
     def cancel_and_close(self) -> None:
-        if self._handler_work is not None:
-            self._handler_work.cancel()
+        if self._suspended_handler is not None:
+            self._suspended_handler.cancel()
         self._abort()
-        if self._handler_work is None:
+        if self._suspended_handler is None:
             self._on_response(None)
 
     # State changes.
 
     def _count_header_bytes(self, byte_count: int) -> None:
         if self._phase is _IDLE:
-            self._phase = _HEADER
+            self._phase = _READING_HEADERS
             self._phase_started_s = self._listener.now_s
         self._header_bytes += byte_count
         if self._header_bytes > HEADER_BYTES_MAX:
@@ -443,11 +447,13 @@ class Connection(FlowControl):
 
     def _reserve_input_memory(self) -> None:
         """Reserve memory for input that has to wait until earlier requests are served."""
-        waiting = len(self._queue)
-        if waiting >= PIPELINED_MAX and not self._queue_is_full:
-            self.pause_for_queue()
-        is_paused = self._queue_is_full or self._body_is_full
-        size = waiting * _QUEUED_REQUEST_BYTES + (_PAUSED_INPUT_BYTES if is_paused else 0)
+        waiting = len(self._request_queue)
+        if waiting >= PIPELINED_REQUESTS_MAX and not self._queue_is_full:
+            self.pause_for_full_request_queue()
+        is_paused = self._queue_is_full or self._body_buffer_is_full
+        size = waiting * _BYTES_PER_QUEUED_REQUEST + (
+            _INPUT_BYTES_WHILE_PAUSED_MAX if is_paused else 0
+        )
         if size > self._input_memory.size and not self._input_memory.resize(size):
             self._reject(RequestRefused("short-of-memory"))
 
@@ -459,9 +465,9 @@ class Connection(FlowControl):
             self._arriving_body = None
         else:
             self._rejection = rejection
-        self._serve_next()
+        self._serve_next_request()
 
     def _close_idle(self) -> None:
         """Close the connection between two requests, without a response."""
         self._is_closing = self._skip_linger = True
-        self._serve_next()
+        self._serve_next_request()

@@ -14,37 +14,37 @@ class FlowControl(ClientSocket):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
-        self._body_is_full = False
+        self._body_buffer_is_full = False
         self._queue_is_full = False
 
     # Methods that a body calls.
 
-    def pause_for_body(self) -> None:
-        self._body_is_full = True
-        self._update_reading()
+    def pause_for_full_body_buffer(self) -> None:
+        self._body_buffer_is_full = True
+        self._pause_or_resume_reading()
 
-    def resume_for_body(self) -> None:
-        if self._body_is_full:
-            self._body_is_full = False
-            self._update_reading()
+    def resume_after_full_body_buffer(self) -> None:
+        if self._body_buffer_is_full:
+            self._body_buffer_is_full = False
+            self._pause_or_resume_reading()
 
     # Methods for the queue of parsed requests.
 
-    def pause_for_queue(self) -> None:
+    def pause_for_full_request_queue(self) -> None:
         self._queue_is_full = True
-        self._update_reading()
+        self._pause_or_resume_reading()
 
-    def resume_for_queue(self) -> None:
+    def resume_after_full_request_queue(self) -> None:
         """Resume reading once the queue is empty, and parse the input that was left unparsed."""
         self._queue_is_full = False
         self.data_received(b"")
-        self._update_reading()
+        self._pause_or_resume_reading()
 
-    def _update_reading(self) -> None:
+    def _pause_or_resume_reading(self) -> None:
         transport = self.transport
         if transport is None or transport.is_closing():
             return
-        should_pause = self._body_is_full or self._queue_is_full
+        should_pause = self._body_buffer_is_full or self._queue_is_full
         if should_pause and transport.is_reading():
             transport.pause_reading()
         elif not should_pause and not transport.is_reading():

@@ -32,9 +32,9 @@ class Listener(ClientListener):
         self.app = app
         self.parser_config = ParserConfig(app.header_names)
         #: The end of the headers: Date, Connection where it is needed, and the empty line.
-        self.head_end_keep_alive = b""
-        self.head_end_keep_alive_http10 = b""
-        self.head_end_close = b""
+        self.keep_alive_header_suffix = b""
+        self.http10_keep_alive_header_suffix = b""
+        self.close_header_suffix = b""
 
     def tick(self) -> None:
         """Refresh the cached Date header, and then check the connections for timeouts.
@@ -43,7 +43,7 @@ class Listener(ClientListener):
         """
         self.app.tick()
         line = f"Date: {formatdate(self.clock.wall_ms() / 1000, usegmt=True)}\r\n".encode()
-        self.head_end_keep_alive = line + b"\r\n"
-        self.head_end_keep_alive_http10 = line + b"Connection: keep-alive\r\n\r\n"
-        self.head_end_close = line + b"Connection: close\r\n\r\n"
+        self.keep_alive_header_suffix = line + b"\r\n"
+        self.http10_keep_alive_header_suffix = line + b"Connection: keep-alive\r\n\r\n"
+        self.close_header_suffix = line + b"Connection: close\r\n\r\n"
         super().tick()

@@ -39,7 +39,7 @@ class ArrivingBody(Protocol):
     #: None if the body is sent in chunks.
     length: int | None
     #: Whether the client waits for ``100 Continue`` before it sends the body.
-    awaits_continue: bool
+    expects_100_continue: bool
     is_complete: bool
 
     def read(self, bytes_max: int, done: OnBody) -> None:
@@ -100,7 +100,7 @@ R = TypeVar("R", bound=Response)
 #: What the application returns for a request, from cheapest to most expensive: the bytes of the
 #: complete response, a function that passes the response to a callback, or a coroutine. The
 #: response is None if the client has disconnected.
-Outcome = bytes | Callable[[Callable[[R | None], None]], None] | Coroutine[Any, Any, R | None]
+HandlerResult = bytes | Callable[[Callable[[R | None], None]], None] | Coroutine[Any, Any, R | None]
 
 
 class Application(Protocol[R]):
@@ -109,7 +109,7 @@ class Application(Protocol[R]):
     #: The lower-case names of all header fields that the application reads.
     header_names: tuple[str, ...]
 
-    def respond(self, exchange: Exchange, end: bytes) -> Outcome[R]:
+    def respond(self, exchange: Exchange, header_suffix: bytes) -> HandlerResult[R]:
         """Serve a request, and return its response in one of three forms.
 
         The fast path returns the complete response as bytes. Otherwise the result is a coroutine,
@@ -117,8 +117,8 @@ class Application(Protocol[R]):
         for fast-path responses.
 
         Args:
-            end: The server's own header lines and the blank line, which the fast path must append
-                to the response headers. If this is empty, the fast path is not allowed.
+            header_suffix: The server's own header lines and the blank line, which the fast path
+                must append to the response headers. If it is empty, the fast path is not allowed.
         """
 
     def tick(self) -> None:

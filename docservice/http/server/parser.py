@@ -56,9 +56,9 @@ HEADER_BYTES_MAX: Final = 24 * 1024
 _BLANK_LINE: Final = b"\r\n\r\n"
 #: Longer numbers are rejected. llhttp treats a length of 2**64-1 as "no length", and would then
 #: read everything that follows as the body.
-_LENGTH_DIGITS_MAX: Final = 18
+_CONTENT_LENGTH_DIGITS_MAX: Final = 18
 #: Fields that must not be repeated.
-_NON_REPEATABLE_FIELDS: Final = (
+_NON_REPEATABLE_HEADERS: Final = (
     "content-length",
     "content-location",
     "content-range",
@@ -69,7 +69,7 @@ _NON_REPEATABLE_FIELDS: Final = (
     "user-agent",
 )
 #: Fields that the parser itself reads.
-_PARSER_FIELDS: Final = frozenset({*_NON_REPEATABLE_FIELDS, "expect"})
+_HEADERS_USED_BY_PARSER: Final = frozenset({*_NON_REPEATABLE_HEADERS, "expect"})
 _METHODS: Final = frozenset(method.value.encode() for method in HTTPMethod)
 _METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
 
@@ -91,7 +91,7 @@ class ParserConfig:
         self.parse_head: Callable[[bytes, int], ParsedHead | None] = lambda _data, _at: None
         if native.core is not None:
             limits = TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
-            parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_FIELDS, *limits)
+            parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_HEADERS, *limits)
             self.parse_head = parser.parse
 
 
@@ -105,7 +105,7 @@ class Parser:
         self, config: ParserConfig, flow: FlowControl, requests: deque[Request], queue_max: int
     ) -> None:
         self._header_names, self.parse_head = config.header_names, config.parse_head
-        self._flow = flow
+        self._flow_control = flow
         self._requests = requests
         self._queue_max = queue_max
         self._llhttp: HttpRequestParser | None = HttpRequestParser(self)
@@ -121,11 +121,11 @@ class Parser:
         self.missing_body_bytes = 0
         self._target = b""
         self._header_line_count = 0
-        self._parser_fields: Headers = {}
+        self._headers_used_by_parser: Headers = {}
         #: The head that llhttp parses in place of one with an upgrade offer.
-        self._substitute_head = b""
+        self._head_without_upgrade = b""
         #: How many bytes have arrived without adding to the body, such as those of a trailer.
-        self._non_body_bytes = 0
+        self._bytes_since_body_data = 0
         #: The error with which a callback has rejected the request.
         self._rejection: RequestRefused | None = None
 
@@ -142,7 +142,7 @@ class Parser:
         """
         if self._unparsed_input:
             data, self._unparsed_input = self._unparsed_input + data, b""
-        at = 0 if first is None else len(data) - self._enqueue_parsed(*first)
+        at = 0 if first is None else len(data) - self._enqueue_parsed_request(*first)
         while at < len(data):
             if self.missing_body_bytes:
                 at = self._feed_body(data, at)
@@ -150,7 +150,7 @@ class Parser:
                 self._unparsed_input = data[at:]
                 return
             elif self.is_between_requests and (parsed := self.parse_head(data, at)):
-                at = len(data) - self._enqueue_parsed(*parsed)
+                at = len(data) - self._enqueue_parsed_request(*parsed)
             else:
                 data, at = self._feed_llhttp(data, at)
 
@@ -159,7 +159,7 @@ class Parser:
 
         This is used after the native core has parsed the request's headers.
         """
-        request.body = self.body = body = Body(self._flow, length)
+        request.body = self.body = body = Body(self._flow_control, length)
         self.missing_body_bytes, self.is_between_requests = length, False
         return body
 
@@ -167,7 +167,7 @@ class Parser:
         """Reset the parser for the next request, after the caller has consumed the body itself."""
         self.body, self.missing_body_bytes, self.is_between_requests = None, 0, True
 
-    def _enqueue_parsed(self, request: Request, surplus: int, missing: int) -> int:
+    def _enqueue_parsed_request(self, request: Request, surplus: int, missing: int) -> int:
         """Queue a request that the native core has parsed, and return ``surplus`` unchanged.
 
         Args:
@@ -203,19 +203,19 @@ class Parser:
         assert self._llhttp is not None, "input arrived after the parser was closed"
         end = data.find(_BLANK_LINE, at) + len(_BLANK_LINE)
         part = data[at:end] if end >= len(_BLANK_LINE) else data[at:]
-        self._non_body_bytes += len(part)
+        self._bytes_since_body_data += len(part)
         try:
             self._llhttp.feed_data(part)
             at += len(part)
         except HttpParserUpgrade as offer:
             # The old parser may consider the connection closed.
             self._llhttp = HttpRequestParser(self)
-            data, at = self._substitute_head + data[at + offer.args[0] :], 0
+            data, at = self._head_without_upgrade + data[at + offer.args[0] :], 0
         except HttpParserError as error:
             raise self._rejection or _rejection_for_error(error, part) from None
         if self._rejection is not None:
             raise self._rejection
-        if self.body is not None and self._non_body_bytes > HEADER_BYTES_MAX:
+        if self.body is not None and self._bytes_since_body_data > HEADER_BYTES_MAX:
             raise RequestRefused("headers-too-large")
         return data, at
 
@@ -227,28 +227,28 @@ class Parser:
     def on_url(self, part: bytes) -> None:
         self._target += part
         if len(self._target) > TARGET_BYTES_MAX:
-            self._reject_later("target-too-long")
+            self._defer_rejection("target-too-long")
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Check a header field, and keep it if it is needed. Trailer fields are ignored."""
         if self.body is not None:
-            self._non_body_bytes = 0
+            self._bytes_since_body_data = 0
             return
         self._header_line_count += 1
         if self._header_line_count > HEADER_LINES_MAX:
             self._reject("headers-too-large")
         if len(name) + len(value) > HEADER_LINE_BYTES_MAX:
-            self._reject_later("headers-too-large")
+            self._defer_rejection("headers-too-large")
             return
         lower = name.decode("ascii").lower()
-        is_for_parser, is_wanted = lower in _PARSER_FIELDS, lower in self._header_names
+        is_for_parser, is_wanted = lower in _HEADERS_USED_BY_PARSER, lower in self._header_names
         if not is_for_parser and not is_wanted:
             return
         text = value.rstrip(b" \t").decode("utf-8", "surrogateescape")
         if is_for_parser:
-            if lower in self._parser_fields and lower in _NON_REPEATABLE_FIELDS:
+            if lower in self._headers_used_by_parser and lower in _NON_REPEATABLE_HEADERS:
                 self._reject("malformed-request")
-            self._parser_fields.setdefault(lower, text)
+            self._headers_used_by_parser.setdefault(lower, text)
         if is_wanted:
             earlier = self.headers.get(lower)
             self.headers[lower] = (
@@ -261,10 +261,10 @@ class Parser:
         assert parser is not None
         if self._rejection is not None:
             raise self._rejection
-        target, fields = self._target.decode("ascii"), self._parser_fields
-        self._target, self._parser_fields, self._header_line_count = b"", {}, 0
-        if self._substitute_head:
-            self._substitute_head = b""
+        target, fields = self._target.decode("ascii"), self._headers_used_by_parser
+        self._target, self._headers_used_by_parser, self._header_line_count = b"", {}, 0
+        if self._head_without_upgrade:
+            self._head_without_upgrade = b""
             return
         method, version = parser.get_method().decode("ascii"), parser.get_http_version()
         coding, length = fields.get("transfer-encoding", ""), fields.get("content-length")
@@ -279,24 +279,24 @@ class Parser:
         # Nearly all requests without a body need no further checks.
         is_typical = version == "1.1" and method != "CONNECT" and "expect" not in fields
         if (has_body or not is_typical) and (
-            rejection := _unsupported_feature(method, version, fields)
+            rejection := _unsupported_feature_error(method, version, fields)
         ):
             self._reject(*rejection)
         if has_body and parser.should_upgrade():
             framing = f"Transfer-Encoding: {coding}" if chunked else f"Content-Length: {length}"
-            self._substitute_head = f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode("ascii")
-        headers, self.headers, self._non_body_bytes = self.headers, {}, 0
+            self._head_without_upgrade = f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode("ascii")
+        headers, self.headers, self._bytes_since_body_data = self.headers, {}, 0
         self.body = Body(
-            self._flow,
+            self._flow_control,
             None if chunked else int(length or 0),
-            awaits_continue="expect" in fields and version != "1.0",
+            expects_100_continue="expect" in fields and version != "1.0",
         )
         should_close = not parser.should_keep_alive()
         self._requests.append(Request(method, target, version, headers, should_close, self.body))
 
     def on_body(self, part: bytes) -> None:
         assert self.body is not None
-        self._non_body_bytes = 0
+        self._bytes_since_body_data = 0
         self.body.add(part)
 
     def on_message_complete(self) -> None:
@@ -305,13 +305,13 @@ class Parser:
         If the request has an Upgrade header, llhttp calls this method too early, before the body.
         That call is ignored.
         """
-        if not self._substitute_head:
+        if not self._head_without_upgrade:
             assert self.body is not None
             self.body.finish()
             self.body = None
             self.is_between_requests = True
 
-    def _reject_later(self, code: str, detail: str = "") -> None:
+    def _defer_rejection(self, code: str, detail: str = "") -> None:
         """Record an error, but keep parsing the headers before raising it.
 
         The error response may depend on a later header, such as Origin.
@@ -319,12 +319,12 @@ class Parser:
         self._rejection = self._rejection or RequestRefused(code, detail)
 
     def _reject(self, code: str, detail: str = "") -> None:
-        self._reject_later(code, detail)
+        self._defer_rejection(code, detail)
         assert self._rejection is not None
         raise self._rejection
 
 
-def _unsupported_feature(method: str, version: str, fields: Headers) -> Sequence[str]:
+def _unsupported_feature_error(method: str, version: str, fields: Headers) -> Sequence[str]:
     """Return the error code and detail if a request uses an unsupported HTTP feature.
 
     Returns an empty tuple if the request is supported.
@@ -334,7 +334,7 @@ def _unsupported_feature(method: str, version: str, fields: Headers) -> Sequence
         (version not in {"1.1", "1.0"}, "http-version-not-supported", ""),
         (method == "CONNECT", "not-implemented", "this server is not a proxy"),
         (
-            len(fields.get("content-length", "")) > _LENGTH_DIGITS_MAX,
+            len(fields.get("content-length", "")) > _CONTENT_LENGTH_DIGITS_MAX,
             "malformed-request",
             "Content-Length is out of range",
         ),

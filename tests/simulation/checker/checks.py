@@ -224,7 +224,9 @@ def _deletes(deletes, creates, found, evidence):
                 # A create without an answer has begun another life of the key.
                 continue
             left = _left(delete, evidence, op)
-            strict = not op.options.sloppy and left + op.heard(op.answer.fetched.answered) > copies
+            strict = (
+                not op.options.sloppy and left + op.heard(op.answer.read_result.answered) > copies
+            )
             if strict and _after(op, delete):
                 yield "I3", f"still there: {op}, after {delete}"
         for op in _that_meet(creates, delete, evidence):
@@ -246,7 +248,7 @@ def _reported_deletions(operations, found, evidence):
         purged_s = evidence.purged_s.get(gone.document_id, inf)
         left = gone.options.quorum - evidence.atlas.destroyed_since(gone.document_id, 0)
         for op in _that_meet(found, gone, evidence):
-            overlaps = left + op.heard(op.answer.fetched.answered) > evidence.bounds.copies
+            overlaps = left + op.heard(op.answer.read_result.answered) > evidence.bounds.copies
             is_same_life = not created_after(op.answer.create, purged_s, evidence.bounds)
             if overlaps and is_same_life and not op.options.sloppy and _after(op, gone):
                 yield "I33", f"back again: {op}, after {gone}"

@@ -120,11 +120,11 @@ class Operation(msgspec.Struct, eq=False):
     @property
     def stored(self):
         if self.won:
-            votes = self.answer.fetched
+            votes = self.answer.read_result
             return Stored(votes.record, votes.answered, votes.required, votes.copies, 0)
         if not isinstance(self.answer, Created):
             return self.answer if isinstance(self.answer, Stored) else None
-        acks = self.answer.stored
+        acks = self.answer.acks
         if isinstance(acks, Stored):
             return acks
         # The creates of a batch may share one object with their acknowledgement counts.
@@ -152,10 +152,10 @@ class Operation(msgspec.Struct, eq=False):
     @property
     def _heard(self):
         match self.answer:
-            case Created(stored=stored, replayed=replayed):
+            case Created(acks=stored, replayed=replayed):
                 again = "again, " if replayed else ""
                 return f"created, {again}{stored.acked} acked, {stored.hints} of them hints"
-            case Found(create=create, fetched=fetched):
+            case Found(create=create, read_result=fetched):
                 return f"found {create.content!r}, {fetched.answered} answered"
             case Stored(acked=acked, hints=hints):
                 return f"deleted, {acked} acked, {hints} of them hints"

@@ -8,10 +8,10 @@ Rules
    other requests to that peer are blocked. It broadcasts each change immediately. A receiver
    forwards the entries that were new to it, so a change also reaches nodes that are not connected
    to its origin.
-2. A starting node may have missed a revocation. It therefore waits until it is *synced*, which
-   means that it has received the registry of a synced peer. If all nodes start at the same time,
-   none of them is synced yet. So a node is also synced once it has received the registries of all
-   its peers.
+2. A starting node may have missed a revocation, so it waits until its registry is up to date
+   (*synced*). A node becomes synced in either of two ways. (a) It receives the registry of a synced
+   peer. (b) It receives the registries of all its peers. The second way is needed when all nodes
+   start at the same time, because none of them is synced yet.
 3. Entries are sent only over TLS, because a cluster without TLS uses no tokens.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
@@ -172,7 +172,8 @@ class AccessSync(Component):
     ) -> None:
         """Serve a document service's request for a page of revocations, quotas and addresses.
 
-        The page is empty if the document service already has the current entries.
+        The request has a digest of the document service's entries. If that digest matches this
+        node's, the page is empty.
         """
         digest, after = fields
         self._registry.drop_expired(self.now_s)

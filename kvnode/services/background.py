@@ -113,7 +113,7 @@ class BackgroundServices(Component):
 
     @property
     def erasure_overdue_s(self) -> float:
-        """How many seconds this node is behind its erasure deadline, or 0 if it is on time."""
+        """How many seconds this node is late in erasing deleted content; 0 if it is on time."""
         scanners = self.sweep, self.recovery_window, self.copy_review
         unchecked_s = (
             self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
@@ -124,9 +124,11 @@ class BackgroundServices(Component):
     async def flush_hints(self, timeout_s: float, dismissed_by: Sequence[NodeId]) -> None:
         """Deliver as many hints as possible before this node stops.
 
-        ``dismissed_by`` lists the peers that reject this node's id because the node was replaced or
-        removed. If the list is not empty, the node connects to those peers as a client. Such a node
-        will never restart, so it tries for FINAL_HINT_FLUSH_TIMEOUT_S instead of ``timeout_s``.
+        Args:
+            timeout_s: How long to try during a normal shutdown.
+            dismissed_by: Empty during a normal shutdown. If this node was replaced or removed, the
+                peers that now reject its node id. The node then connects to them as a client. It
+                tries for FINAL_HINT_FLUSH_TIMEOUT_S, because it will never restart.
         """
         if not dismissed_by or not self._replica.hints.targets():
             await self.handoff.flush(timeout_s)

@@ -10,10 +10,10 @@ Rules
 2. All services together may occupy the event loop for a fixed share of the time, which is split
    equally among the busy ones. After a run, a service pauses in proportion to the run's duration
    and to the number of busy services.
-3. Background work yields to clients. Requests wait in the same event loop queue as services. So if
-   a service wakes up late from a pause, clients are delayed by the same amount, and requests need
-   not be measured. While that delay is above the target, the rates and the time share shrink. While
-   it is below, they grow again.
+3. Background work slows down when the node is busy with clients. The load is measured by how late
+   services wake up from their pauses. Client requests wait in the same event loop queue, so they
+   are delayed by the same amount. While the delay is above WAKEUP_DELAY_TARGET_S, the byte rates
+   and the time share shrink. While it is below, they grow again.
 4. The rates and the time share have a lower limit. Otherwise a node that is always busy would never
    do its background work.
 
@@ -85,8 +85,8 @@ class Budget:
     def required_pause_s(self, service_name: str, loop_time_s: float, *, more: bool) -> float:
         """Return how long a service must pause after occupying the event loop for ``loop_time_s``.
 
-        A service that has no more work does not pause, and no longer counts among the busy services
-        that share the event loop's time (rule 2).
+        ``more`` is whether the service has more work to do. If it has none, the result is 0, and
+        its share of the event loop's time goes to the other services (rule 2).
         """
         if not more:
             self._busy_services.pop(service_name, None)

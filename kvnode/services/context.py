@@ -97,11 +97,11 @@ class Component:
         return {owner: self._requester.send(owner, Op.FETCH, fields) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Store a record as a hint for another replica, before its local copy is removed.
+        """Store a record as a hint for another replica, so that this node can remove its own copy.
 
-        Returns whether the local copy may be removed. If so, the caller must remove it in the same
-        write batch as the hint, with no ``await`` between them. A corrupt record gets no hint, and
-        can always be removed.
+        Returns whether the local copy may be removed. The caller must then remove it before the
+        next ``await``, so that the hint and the removal are in the same write batch. For a corrupt
+        record, no hint is stored and the result is True.
         """
         if is_corrupt(document_id, encoded):
             return True
@@ -117,12 +117,14 @@ class Component:
         return False
 
     def _purge_and_region_state_counters(self, document_id: bytes) -> tuple[int, int]:
-        """Return counters that reveal a purge or a region state change during a request.
+        """Return two counters for detecting that a peer's response about a document is outdated.
 
-        Call this before sending a request and again after the response arrives. The result changes
-        when tombstones are purged from the document's partition, and when a region is declared gone
-        or active again. If it has changed, discard the response: it may predate the purge, or come
-        from a region that is now gone.
+        One counter changes when a region is declared gone or active again. The other changes when
+        tombstones are purged from the document's partition.
+
+        Call this before sending a request, and again after the response arrives. If the results
+        differ, discard the response: it may predate the purge, or come from a region that is now
+        gone.
         """
         return self._replica.region_states.change_count, self._replica.purged_up_to(document_id)
 

@@ -19,18 +19,18 @@ async def deliver(
 ) -> list[bytes | Lost | None]:
     """Send each record to one replica of its document, and wait for all responses.
 
-    A record counts as delivered once the replica has stored it durably. The replica quarantines a
-    record if its document may have been deleted and purged. That counts as delivered too, unless
-    ``sender_purged`` is given.
+    A record is delivered once the replica has written it to disk. If the document may have been
+    deleted and purged, the replica stores the record in its quarantine instead of serving it.
 
     Args:
         records: The receiving replica, document id and encoded record of each delivery.
         sender_purged: The time bucket up to which the sender has purged tombstones. By passing it,
-            the sender guarantees that the records are not stale copies of purged documents.
+            the sender guarantees that the documents were not purged. A quarantined record is then
+            reported as a failure. With None, a quarantined record counts as delivered.
 
     Returns:
-        One result for each record, in order: ``Lost`` if the delivery failed, the replica's merged
-        record if that differs from the one sent, and None otherwise.
+        One result for each record, in order. The result is ``Lost`` if the delivery failed. It is
+        the replica's merged record if that differs from the record sent. Otherwise it is None.
     """
     sent = []
     for owner, document_id, encoded in records:

@@ -14,12 +14,13 @@ _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
 class Indexing(Component):
-    """Builds the in-memory index of stored ids, which saves most creates a disk lookup.
+    """Builds the in-memory index of stored ids, which lets most creates skip a disk lookup.
 
     The service scans all stored ids after each start. The index relies on the timestamps in UUIDv7
-    ids, so ids from the future can make it ineffective, and the scan is then repeated. The service
-    also regularly advances the index's *horizon*, which is the latest plausible timestamp of an id
-    (``kvnode.replica.presence``).
+    ids. Ids with future timestamps can make it ineffective, in which case the service scans again.
+
+    The service also regularly advances the index's *horizon*: the latest timestamp that an id can
+    plausibly have (``kvnode.replica.presence``).
     """
 
     name = "indexing"

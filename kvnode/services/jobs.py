@@ -52,7 +52,9 @@ class Jobs:
     def begin(self, kind: str, total: int, cancel: Callable[[], None] | str) -> Job:
         """Register and return a new running job.
 
-        If there are now too many jobs, the oldest finished jobs are discarded.
+        ``cancel`` is the function that cancels the job. For a job that can't be cancelled, pass the
+        error message instead. If there are now too many jobs, the oldest finished jobs are
+        discarded.
         """
         self._started_count += 1
         job = Job(f"{kind}-{self._started_count}", kind, total, self._clock.monotonic_s(), cancel)

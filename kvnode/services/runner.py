@@ -1,12 +1,13 @@
 """Runs background services within their rate limits, and stops them cleanly.
 
-The runner repeatedly calls each service's ``run_once``, which does a small amount of work. It
-returns a ``Work`` value, or a future on which the service sleeps. A service is stopped only between
-calls, never during one. An exception in a service stops the entire node, because a bug must not
-leave a node half running.
+The runner repeatedly calls each service's ``run_once``, which does a small amount of work. That
+method returns a ``Work`` value, or a future to wait for before the next call. A service is stopped
+only between calls. An exception in a service stops the entire node, because a bug must not leave a
+node half running.
 
-The cost of a call is the time for which it occupied the event loop, excluding waits for a disk or a
-peer. Each pause also measures the event loop's lag (``kvnode.services.budget``).
+The runner reports two measurements to the rate limiter (``kvnode.services.budget``). One is how
+long each call occupied the event loop, excluding waits for a disk or a peer. The other is how late
+each pause ended, which shows how busy the event loop is.
 """
 
 import asyncio

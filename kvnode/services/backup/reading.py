@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. A response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node then pauses, as after
-   any background work, so a backup never exceeds its share of the event loop.
+1. Each response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node pauses after each
+   page, so that a backup stays within the event loop time allowed for background work.
 2. A replica reports no records of a fenced partition (one that is waiting to be rebuilt).
 3. Where replicas differ, ``stele backup`` requests the document from one node, which fetches the
    records of all replicas and merges them.
@@ -196,7 +196,7 @@ class BackupReader(Component):
         return Rows(rows)
 
     def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
-        """Return the backup row for a hint, or None if the stored record already covers it."""
+        """Return the backup row for a hint, or None if it adds nothing to the local record."""
         copies = self._local_copies(partition, document_id)
         if len(copies) == 2:
             own, hint = (decode(document_id, encoded) for encoded in copies)
@@ -219,11 +219,11 @@ class BackupReader(Component):
         return copies
 
     def _count_ids_that_fit_in_page(self, ids: Sequence[DocumentId]) -> int:
-        """Return how many of the leading ``ids`` have records that fit into one response page.
+        """Return how many documents from the start of ``ids`` fit into one response page.
 
-        The page is limited before the replicas are queried, because each of them sends a full copy
-        of every record. Sizes are therefore estimated from this node's records. A missing record is
-        assumed to have the maximum size.
+        The count is needed before the replicas are queried, because each replica sends a full copy
+        of every requested record. Sizes are therefore estimated from this node's records. A record
+        that this node lacks is assumed to have the maximum size.
         """
         size, largest = 0, self._settings.documents.content_bytes_max
         for count, document_id in enumerate(ids, 1):
@@ -270,10 +270,10 @@ class BackupReader(Component):
     def _was_document_lost(self, partition: int, alive_ms: int) -> bool:
         """Return whether a missing document was lost, rather than deleted and then purged.
 
-        The document is known to have existed at the time ``alive_ms``, so any delete came later. If
-        the partition has purged no tombstone that recent, a purge can't explain why the document is
-        missing. The check allows a margin of one request timeout, for a delete that was in flight
-        at ``alive_ms``.
+        The document existed at the Unix time ``alive_ms`` (0 if unknown), so any tombstone for it
+        would be newer than that. If the partition has purged only older tombstones, the document
+        must have been lost. The check allows a margin of one request timeout, because a delete may
+        have been in flight at ``alive_ms``.
         """
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
         return alive_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(

@@ -5,16 +5,17 @@ Rules
 1. A restored document is merged with the stored record, so a deleted document stays deleted. It
    counts as restored once a majority of its replicas in each region have stored it durably. A
    repair is scheduled for each replica that missed it.
-2. A restore must not resurrect a document whose tombstone has been purged. Each backup records a
-   cutoff time, and contains every delete that was acknowledged before it. So a live document in the
-   backup can only have a tombstone that is newer than the cutoff. If the partition has purged only
-   older tombstones, the document is safe to restore. This check allows a margin of one request
-   timeout, because the backup may lack deletes that were in flight at the cutoff.
+2. A restore must not resurrect a document whose tombstone has been purged. Each backup has a
+   *cutoff time*, and contains every delete that was acknowledged before that time. If a document is
+   live in the backup, it can only have been deleted after the cutoff. So the document is safe to
+   restore if all purged tombstones of its partition are older than the cutoff. This check allows a
+   margin of one request timeout, because deletes may have been in flight at the cutoff.
 3. If a tombstone newer than the cutoff was purged, it may have belonged to a document in the
    backup. Documents that are old enough to have been deleted and purged are then skipped, and
    counted as ``possibly_deleted``. They are not quarantined, because the backup still has them.
-4. A node restores only documents of partitions that it serves. It can therefore guarantee to the
-   other replicas that the documents were not purged, as it does in anti-entropy repair.
+4. A node restores documents only into partitions that it serves, because it knows the purge history
+   of those. It can therefore guarantee to the other replicas that the documents were not purged.
+   Anti-entropy repair gives the same guarantee.
 """
 
 import asyncio
@@ -70,7 +71,7 @@ class Restorer(Component):
     """Restores the batches that ``stele restore`` sends to this node."""
 
     async def handle(self, batch: Batch) -> RestoreResult:
-        """Restore one batch, and return the number of records per outcome.
+        """Restore one batch, and return counts of the records restored, skipped and failed.
 
         Raises Malformed or Refused if the batch can't be accepted.
         """
@@ -179,10 +180,10 @@ class Restorer(Component):
         return _RestoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
     async def _replicate(self, records: Sequence[_RestoredRecord], counts: Counter[str]) -> str:
-        """Forward records to their other replicas, and add their outcomes to ``counts``.
+        """Forward restored records to their other replicas.
 
-        Returns an error message if any record did not reach a majority of its replicas, and ""
-        otherwise.
+        Each record increments one counter in ``counts``, such as "restored" or "failed". Returns an
+        error message if any record did not reach a majority of its replicas, and "" otherwise.
         """
         by_purge: dict[int, list[tuple[NodeId, _RestoredRecord]]] = {}
         for record in records:

@@ -4,7 +4,8 @@
     transfer.py   copies the partitions that this node gains, and hands over those that it loses
     changes.py    lets operators stage, plan, commit and monitor a change
 
-Invariant: concurrent requests are at most one phase of a layout change apart, so their quorums
-overlap. This holds because a phase ends only when every member has finished its requests from the
-previous phase (``kvnode.topology.layout``).
+A layout change goes through several phases (``kvnode.topology.layout``). A phase ends only when
+every node of the region has finished the requests that it started in the previous phase.
+
+Invariant: two concurrent requests are at most one phase apart, so their quorums overlap.
 """

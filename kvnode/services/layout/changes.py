@@ -1,5 +1,8 @@
 """``LayoutChanges`` lets operators stage, plan and commit layout changes, and monitor them.
 
+A *layout* assigns a region's partitions to nodes. A change adds nodes, removes nodes or changes
+their weights. To *stage* a change is to prepare it without starting it.
+
 Rules
 -----
 1. Staged changes are kept in this node's memory, so a restart discards them. After each addition,
@@ -74,9 +77,9 @@ class LayoutChanges(Component):
 
     @property
     def stalled_s(self) -> float:
-        """How many seconds the layout change has gone without progress on this node.
+        """How many seconds this node has made no progress in the current layout change.
 
-        The value is 0 if the change is only waiting for other nodes that are up.
+        The value is 0 if this node has done its part, and all nodes that it is waiting for are up.
         """
         waits_for = self._layouts.waits_for()
         is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
@@ -103,7 +106,7 @@ class LayoutChanges(Component):
         return staged
 
     def plan(self) -> PlanView:
-        """Return what a commit would do. Raises Refused if the change is empty or invalid."""
+        """Preview the staged layout change. Raises Refused if it is empty or invalid."""
         return plan_change(
             self._layouts.own, self._initial_layout_of_change(self._require_staged_change())
         )
@@ -207,7 +210,10 @@ class LayoutChanges(Component):
         return self.staged
 
     def _initial_layout_of_change(self, staged: StagedChanges) -> Layout:
-        """Return the first layout of a staged change. Raises Refused if the change is invalid."""
+        """Return the layout for the first phase of a staged change.
+
+        Raises Refused if the change is invalid.
+        """
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
             return start_layout_change(self._layouts.own, add=add, remove=remove, weights=weights)

@@ -1,28 +1,32 @@
 """``LayoutProtocol`` moves all nodes of a region through the phases of a layout change together.
 
-A *layout* assigns a region's partitions to nodes, and its *epoch* is its version number. Each phase
-of a change is a new layout. Nodes exchange layouts and their progress in the current phase.
+A *layout* assigns a region's partitions to nodes, which are its *members*. Its *epoch* is its
+version number. Each phase of a change is a new layout. Nodes exchange layouts and their progress in
+the current phase.
 
 Rules
 -----
-1. A node adopts every newer layout that it receives, and stores it durably before it announces the
-   version to all peers. The layout itself can be large, so it is sent only to neighbours
-   (``kvnode.services.membership.neighbours``). A node that still lacks it a moment later requests
-   it from one peer. If a peer of the same region connects with a newer layout, the node fetches
-   that layout before it sends the peer any other request. Otherwise a node that was restored from
-   an old disk could count former replicas toward a quorum.
-2. In each phase, a member first waits until its requests from earlier phases have passed their
-   deadlines, and so have finished. Its progress is then EARLIER_REQUESTS_FINISHED. After it has
-   done its work for the phase, its progress is DONE. Nodes forward each member's progress. Progress
-   never decreases within an epoch, so nodes keep the highest value that they receive.
+1. A node adopts every newer layout that it receives.
+   - The node stores the layout durably, and then announces the epoch to all peers.
+   - A layout can be large, so the node sends it only to its neighbours
+     (``kvnode.services.membership.neighbours``). Any other node that still lacks the layout a
+     moment later requests it from one peer.
+   - If a peer of the same region connects with a newer layout, the node fetches that layout before
+     it sends the peer any other request. Otherwise a node that was restored from an old disk could
+     count former replicas toward a quorum.
+2. A member reaches two levels of progress in each phase. It is EARLIER_REQUESTS_FINISHED once the
+   deadlines of all its requests from earlier phases have passed. It is DONE once it has also done
+   its work for the phase. Nodes forward each member's progress. Progress never decreases within an
+   epoch, so nodes keep the highest value that they receive.
 3. Once all members are DONE, any node can create the next layout
    (``kvnode.topology.layout.next_phase_layout``).
-4. Only the first member starts a change, and only while all members are connected and have the same
-   layout. So only one change runs at a time, and it can start immediately.
-5. A joining node coordinates no writes until every node of the other regions knows that it is a
-   member. Those nodes track how far they have received each member's writes
-   (``kvnode.replica.watermarks``). Likewise, the last phase of a change ends only after those nodes
-   have received that phase's layout. Regions that are declared gone are not waited for.
+4. Only the first member in the layout's list can start a change, so only one change runs at a time.
+   All members must be connected and have the same layout, so that the change can start immediately.
+5. Nodes of other regions track how far they have received each member's writes
+   (``kvnode.replica.watermarks``), so they must know the members. A joining node therefore
+   coordinates no writes until all of them know that it is a member. Likewise, the last phase of a
+   change ends only after all of them have received its layout. Regions that are declared gone are
+   ignored.
 6. Periodic announcements go to the neighbours and to a few other peers in rotation, so their cost
    to a node does not grow with the size of the cluster.
 """
@@ -61,7 +65,7 @@ _DEADLINE_OVERRUN_MARGIN_S: Final = 1.0
 
 
 class PhaseProgress(IntEnum):
-    """A member's progress in the current phase. The numbers are part of the wire protocol."""
+    """A node's progress in one phase of a layout change. The numbers are sent on the wire."""
 
     EARLIER_REQUESTS_FINISHED = 1
     DONE = 2
@@ -155,11 +159,11 @@ class LayoutProtocol(Component):
         return self._clock.monotonic_s() - self._phase_started_s
 
     def all_finished_earlier_requests(self) -> bool:
-        """Return whether every member has finished its requests from earlier phases."""
+        """Return whether all nodes have finished the requests from before this layout phase."""
         return all(node in self._member_progress for node in self.own.ids)
 
     def waits_for(self) -> dict[NodeId, str]:
-        """Return the members that the current phase is waiting for, and what each must do."""
+        """Return the nodes that block the current phase of a layout change, with a reason each."""
         layout = self.own
         if layout.is_stable:
             return {}
@@ -234,7 +238,7 @@ class LayoutProtocol(Component):
         return Work.IDLE
 
     def _announce_to_next_peers(self) -> None:
-        """Announce this node's layout versions and progress to a few peers (rule 6)."""
+        """Send a few peers this node's layout versions and layout change progress (rule 6)."""
         transport, own = self._transport, self.own
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
         # There can be hundreds of peers, and this loop is much of an idle node's work, so it avoids
@@ -258,7 +262,10 @@ class LayoutProtocol(Component):
             self._announce_layout_state(peer)
 
     def _advance_phase(self, now_s: float) -> None:
-        """Update this node's progress, and start the next phase once all members are done."""
+        """Update this node's progress in the current phase of a layout change.
+
+        Once all nodes are done, this starts the next phase.
+        """
         before = self._member_progress.get(self._node)
         if before is None and now_s - self._phase_started_s >= self._request_duration_max_s:
             self._member_progress[self._node] = PhaseProgress.EARLIER_REQUESTS_FINISHED
@@ -424,7 +431,7 @@ class LayoutProtocol(Component):
 
 
 def _split_by_message_size(layouts: Sequence[Layout]) -> tuple[Sequence[Layout], Sequence[Layout]]:
-    """Split layouts into those that fit into one message and those that must wait."""
+    """Split layouts into those that fit into one message and those left for later messages."""
     running_totals = accumulate(len(layout.encoded) for layout in layouts)
     fitting = max(1, sum(size_bytes <= _MESSAGE_BYTES_MAX for size_bytes in running_totals))
     return layouts[:fitting], layouts[fitting:]

@@ -1,25 +1,32 @@
 """``Transfer`` copies the partitions that a node gains, and hands over those that it loses.
 
-A layout change has the phases FILL, LEVEL and RETIRE (``kvnode.topology.layout``). In LEVEL and
-RETIRE, the work starts only after all members have finished their requests from earlier phases. A
-*fenced* partition serves no reads until it has been rebuilt from other replicas.
+A layout change moves partitions from their old replicas to new ones. This service works in three of
+its phases: FILL, LEVEL and RETIRE (``kvnode.topology.layout``). In LEVEL and RETIRE, the work
+starts only after all nodes have finished their requests from earlier phases. A *fenced* partition
+serves no reads until it has been rebuilt from other replicas.
 
-Rules
------
+Rules for each phase
+--------------------
 1. FILL: a partition that the node gains is fenced as soon as the node learns of the change. It is
    rebuilt like any other fenced partition (``kvnode.services.repair.ledger``).
 2. LEVEL: the node repairs each gained partition against *every* old replica, because any of them
    may have writes that were acknowledged while the partition was fenced.
-3. RETIRE: no node writes to the old replicas any more. The node repairs each lost partition against
-   every new replica, and only then removes it from its disk.
-4. The quarantine holds *stale copies*: records whose documents may have been purged. They are
-   handed to the new replicas, which decide whether to store them. A node that leaves the region
+3. RETIRE: no node writes to the old replicas any more. The node repairs each partition that it
+   gives up against every new replica, and only then removes the partition from its disk.
+
+Rules for data that repair can't move
+-------------------------------------
+4. The node also hands over the *stale copies* in its quarantine, which are records whose documents
+   may have been purged. It sends them to the new replicas as hints. A node that leaves the region
    must also deliver its hints and its writes for other regions. It coordinates no writes by then,
    so no new ones are added.
-5. Repair can't hand over a partition that was fenced when the node lost it. The same applies to a
-   partition that an old, restored disk still has, but that the node no longer owns. The records of
-   such a partition are sent to a current replica as hints instead, and so are the stale copies of
-   rule 4. The receiver checks each hint, and quarantines it if its document may have been purged.
+5. Repair can't hand over two kinds of partition. (a) The partition was fenced when the node gave it
+   up. (b) The node no longer owns the partition, but has it on a disk that was restored from an old
+   copy. The node sends the records of these partitions to a current replica as hints. The receiver
+   checks each hint, and quarantines it if its document may have been purged.
+
+Rules for restarts and upgrades
+-------------------------------
 6. Every step can be repeated after a restart. The layout is on disk, and steps that were already
    completed find nothing to do.
 7. Records written by a newer release stay on this disk, because repair can't verify that another
@@ -95,7 +102,7 @@ class Transfer(Component):
         )
 
     def layout_changed(self) -> None:
-        """Discard the previous phase's progress, and list the partitions of the new phase."""
+        """Reset the progress for a new layout phase, and list the partitions to move in it."""
         layout = self._layout
         (
             self._repair_peers_by_partition,
@@ -123,7 +130,7 @@ class Transfer(Component):
         )
 
     def progress(self) -> tuple[int, int]:
-        """Return (finished, total) for the partitions that this node must move in this phase."""
+        """Return how many partitions this node has moved in this layout phase, and the total."""
         layout, fenced = self._layout, self._replica.fenced
         gained = layout.partitions_gained_by(self._node)
         if layout.phase is Phase.FILL:
@@ -161,9 +168,9 @@ class Transfer(Component):
         return [f"{count} {label}" for label, count in waiting.items() if count]
 
     def _stale_copies_of_lost_partitions(self) -> list[QuarantinedCopy]:
-        """Return a batch of quarantined copies from partitions that this node no longer owns.
+        """Return a batch of quarantined records from partitions that this node no longer owns.
 
-        Copies that are already waiting for an operator's decision (orphans) are excluded.
+        Records that are already waiting for an operator's decision are excluded.
         """
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
         found: list[QuarantinedCopy] = []

@@ -1,53 +1,67 @@
 """``CheckIn`` keeps a node from serving reads from an outdated disk, such as a restored snapshot.
 
-Each start of a node is a new *incarnation*, which is recorded on its disk and by its peers. In a
-*check-in*, the node sends its incarnation to a peer. The peer *confirms* the check-in unless it has
-seen an earlier incarnation that is missing from the node's disk. Confirmations give the node a
-*lease*: the right to serve a partition for a limited time. A node with an outdated disk *fences*
-its partitions, so they serve no reads until they have been rebuilt from other replicas.
+An outdated disk may hold documents that have since been deleted. So a node serves a partition only
+after the other replicas have confirmed that its disk is current.
 
-Rules
+Terms
 -----
-1. A node serves its records of a partition only while the partition has a lease. The other replicas
-   grant leases by confirming this incarnation's check-ins. Without a lease the partition is
-   *joining*, and reads of it return "unknown".
-2. A peer first reports the incarnations of this node that it has seen. If this disk has no record
-   of one of them, the disk is an old copy or empty. The node then durably fences all its partitions
-   and raises its incarnation number above that incarnation's. Its outbox is lost as well, so it
-   schedules repairs with the other regions (``kvnode.replica.outbox``). Whether or not it was
-   fenced, the node then checks in again with the reported incarnations, and the peer confirms the
-   check-in.
-3. A peer also reports how far it has purged tombstones. If that includes a purge that this node
-   never voted for, the partition is fenced: either the node was away so long that it was left out,
-   or its disk is an old copy. Only committed purges count. A purge that the peer has merely voted
-   for may have been vetoed, and would fence this node needlessly.
-4. A partition stays joining until every replica that is connected, or may still connect, has
-   responded. One replica may have seen an incarnation that the others missed. Peers also report the
-   incarnations of other nodes. So an outdated disk is detected even if the only peer that saw the
-   later incarnation is down, provided that this peer passed the incarnation on to a node that is
-   still up.
-5. A node checks in with every peer that connects. It repeats the check-in only with the peers that
-   grant its leases, which are few in a cluster of any size. In a large cluster, some peers are
-   known to be up without an open connection (``kvnode.rpc.links``). The node contacts those that
-   share its partitions, and checks in with the rest when a connection opens.
-6. In a large cluster, only the peers that grant a node's leases send it the incarnations of all
-   nodes. Any other peer reports only on the nodes that share partitions with the receiver, because
-   only those nodes depend on the receiver's confirmations. Otherwise the traffic of a full restart
-   would grow with the cube of the number of nodes.
-7. Other nodes purge without a node only if it has been unreachable for longer than the tombstone
-   retention, and only if a majority of the partition's replicas takes part
-   (``kvnode.services.removal.purge``, rules 4 and 6). So no purge can leave this node out while
-   enough replicas have heard from it recently. A lease therefore needs enough confirmations that
-   the remaining replicas can't form a majority.
-8. A lease starts when the check-in was sent. It is shorter than the tombstone retention, because no
-   two clocks run at the same rate. It is measured on a clock that keeps running while this machine
-   is suspended (``Clock.elapsed_s``), because the other nodes keep running too.
-9. The first lease of an incarnation needs at least one confirmation, however few replicas there
-   are, because otherwise no other node has verified this disk. A sole replica needs none.
+- An *incarnation* is one start of a node. It is recorded on the node's disk and by its peers.
+- In a *check-in*, a node sends its incarnation to a peer, and the peer *confirms* it.
+- A *lease* is the right to serve a partition for a limited time.
+- A *fenced* partition serves no reads until it has been rebuilt from other replicas.
 
-Limitation: if only one other replica is up and it has not seen the later incarnation, the outdated
-disk is served until a node that has seen it returns. Waiting for all replicas would prevent this,
-but then no node could restart while another is down.
+Basic rule
+----------
+1. A node serves a partition only while it has a lease on it. The other replicas grant the lease by
+   confirming check-ins of the current incarnation. Without a lease the partition is *joining*, and
+   reads of it return "unknown".
+
+Rules for detecting an outdated disk
+------------------------------------
+2. Before a peer confirms a check-in, it reports the incarnations of this node that it has seen.
+   This node compares them with its disk, and then checks in again with the reported incarnations.
+   The peer confirms that second check-in. If an incarnation is missing from the disk, the disk is
+   an old copy or empty. In that case this node takes three steps before the second check-in. It
+   durably fences all its partitions. It raises its incarnation number above the missing one. It
+   schedules repairs with the other regions, because its queue of writes for them is lost too
+   (``kvnode.replica.outbox``).
+3. A peer also reports how far it has purged tombstones. If the peer has committed a purge that this
+   node never voted for, this node fences the partition. Either the purge excluded this node because
+   it was unreachable for too long, or its disk is an old copy. A purge that the peer has only voted
+   for does not count, because another node may have vetoed it.
+4. One replica may have seen an incarnation that the others missed. So a joining partition waits for
+   a response from every replica that is connected or may still connect. Peers also pass on the
+   incarnations of other nodes. An outdated disk can then be detected even while that one replica is
+   down.
+
+Rules for large clusters
+------------------------
+5. A node checks in with every peer that connects. It repeats the check-in only with the peers that
+   grant its leases, which are few in a cluster of any size. In a large cluster, a peer can be up
+   without an open connection (``kvnode.rpc.links``). If such a peer shares a partition with this
+   node, this node contacts it. Otherwise the check-in waits until a connection opens.
+6. In a large cluster, a node receives the incarnations of all nodes only from the peers that grant
+   its leases. The other peers report only on the nodes that share partitions with it, because only
+   those nodes need its confirmations. Without this limit, the traffic of a full restart would grow
+   with the cube of the number of nodes.
+
+Rules for leases
+----------------
+7. The other replicas can purge tombstones without this node only if they form a majority and have
+   not heard from it for the tombstone retention (``kvnode.services.removal.purge``, rules 4 and 6).
+   A lease must rule that out. It therefore needs so many confirmations that the replicas that have
+   not confirmed can't form a majority.
+8. A lease starts when the check-in was sent. It is shorter than the tombstone retention, because no
+   two clocks run at the same rate. Its clock keeps running while this machine is suspended
+   (``Clock.elapsed_s``), because the other nodes keep running too.
+9. If a partition has other replicas, the first lease after a start needs at least one confirmation.
+   Otherwise no other node would have verified this disk. A sole replica needs no confirmation.
+
+Limitation
+----------
+Suppose that only one other replica is up, and that it has not seen the missing incarnation. The
+outdated disk is then served until a node that has seen the incarnation returns. Waiting for all
+replicas would prevent this, but then no node could restart while another is down.
 
 Source of leases: Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed
 file cache consistency", SOSP 1989.
@@ -77,13 +91,13 @@ LEASE_RENEWAL_INTERVAL_MAX_S: Final = 60.0
 
 
 class CheckIn(Component):
-    """Asks other replicas to confirm that this node's disk is current, and confirms theirs.
+    """Asks other replicas to confirm that this node's disk is not an old copy.
 
-    A request for such a confirmation is a *check-in*. Confirmations give the node a lease: the
-    right to serve a partition for a limited time.
+    Such a request is a *check-in*. This class also responds to the check-ins of peers.
+    Confirmations give the node a lease: the right to serve a partition for a limited time.
 
     Args:
-        increase_incarnation: Stores a higher incarnation number for this node.
+        increase_incarnation: Stores a higher incarnation number (start count) for this node.
         lease_s: The length of a lease.
         grace_s: How long after the start to wait for replicas that have not connected yet.
     """
@@ -119,7 +133,11 @@ class CheckIn(Component):
         self.layout_changed()
 
     def layout_changed(self) -> None:
-        """Recompute each partition's replicas. A newly gained partition needs a lease."""
+        """Recompute each partition's replicas after a layout change.
+
+        This node may serve a newly gained partition only once its other replicas have granted a
+        lease.
+        """
         rings, node, before = self._rings, self._node, self._same_region_replicas
         self._same_region_replicas = {
             partition: [
@@ -182,10 +200,10 @@ class CheckIn(Component):
         self._replica.incarnations.when_peer_start_is_durable(NodeId(peer), reply)
 
     def _incarnations_to_report(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
-        """Return the latest incarnation (process start) of each node, to report to a peer.
+        """Return the latest known incarnation (process start) of each node, to report to a peer.
 
-        In a large cluster, the list is usually limited to the nodes that share partitions with that
-        peer (rule 6).
+        In a large cluster, only peers that grant this node's leases get the full list. Any other
+        peer gets only the nodes that share partitions with that peer (rule 6).
         """
         incarnations, rings = self._replica.incarnations, self._rings
         if (
@@ -205,9 +223,9 @@ class CheckIn(Component):
         return [] if self.joining_partitions else list(filter(self.is_checked_in_with_peer, peers))
 
     def is_checked_in_with_peer(self, peer: NodeId) -> bool:
-        """Return whether a peer has confirmed that this node's disk is current.
+        """Return whether a peer has confirmed that this node's disk is not an old copy.
 
-        The result is false unless the connection to the peer is permanently open.
+        The result is always False for a peer whose connection may be closed when idle.
         """
         return self._transport.is_persistent(peer) and self._has_confirmed_checkin(peer)
 
@@ -318,7 +336,11 @@ class CheckIn(Component):
             )
 
     def _fence_stale_disk(self, peer: NodeId, unknown: Sequence[Incarnation]) -> None:
-        """Fence all partitions, because this disk is empty or an old copy (rule 2)."""
+        """Stop serving all partitions until they are rebuilt, because this disk is outdated.
+
+        ``unknown`` lists the earlier starts of this node that ``peer`` has seen, but that this disk
+        has no record of (rule 2).
+        """
         number = max(incarnation.number for incarnation in unknown)
         reason = "a peer has seen an incarnation that this disk has no record of"
         self._log.warning("node.fenced", peer=peer, reason=reason, boots=number)

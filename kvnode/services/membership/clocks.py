@@ -7,10 +7,12 @@ clock was wrong.
 
 Rules
 -----
-1. Gossip and watermarks supply readings continuously. Extra probes are sent only when the guard
-   needs to decide: when a peer connects, while clocks disagree, and while a jump is unconfirmed.
-2. A peer is probed before the check-in on the same connection, so a node that starts with a wrong
-   clock detects it before it has a lease.
+1. Peers report their time in their responses to gossip and to cross-region progress reports. The
+   node sends extra probes only in three cases: when a peer connects, while clocks disagree, and
+   while a jump is unconfirmed.
+2. On a new connection, the node probes the peer's clock before it requests a lease
+   (``kvnode.services.membership.checkin``). So a node that starts with a wrong clock detects this
+   before it serves any partition.
 3. The last accepted time is stored regularly, so that a jump is still detected after a restart.
 4. The timestamps that record purge and replication progress (purge marks and watermarks) only
    increase. So they stay in the future after a fast clock has been corrected. They are moved back
@@ -42,7 +44,10 @@ _CHECKPOINT_INTERVAL_MAX_S: Final = 60.0
 
 
 class ClockWatch(Component):
-    """Probes peers' clocks, logs skew and jumps, and lets operators confirm a jump."""
+    """Compares this node's clock with its peers' clocks, and logs skew and sudden jumps.
+
+    It also lets an operator confirm that the time is correct after a jump.
+    """
 
     name = "clocks"
     interval_s = 0.5

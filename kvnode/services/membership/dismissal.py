@@ -6,14 +6,16 @@ Rules
    access registry (``kvnode.replica.access``). A node knows that it was replaced when it receives
    such an entry for its own id, and the entry is newer than its certificate. It stores the entry,
    so it still knows after a restart.
-2. A replaced node coordinates no writes, fences all its partitions, and soon exits. Before it
-   exits, it tries to connect to its peers, so that they can tell the operator that the old host is
-   running. A peer may also have a newer entry that moves the node back to this host.
-3. A node is also dismissed if peers reject its id and it has had no connection for
-   ISOLATION_TIMEOUT_S. Either a second process is running with the same node file, or the node was
-   removed from its region. That can change, so this kind of dismissal is not stored.
-4. A dismissed node may hold hints for acknowledged writes that other nodes lack. It delivers them
-   before it exits (``kvnode.node``).
+2. A replaced node stops coordinating writes and serving its partitions, and soon exits. Before it
+   exits, it tries to connect to its peers, for two reasons. The peers can then tell the operator
+   that the old host is running. A peer may also have a newer entry that moves the node back to this
+   host.
+3. A node also exits if its peers reject its id and it has had no connection for
+   ISOLATION_TIMEOUT_S. This happens if a second process is running with the same node file, or if
+   the node was removed from its region. Either cause can go away, so the node does not record the
+   rejection on disk.
+4. In both cases, the node may hold hints for acknowledged writes that other nodes lack. It delivers
+   them before it exits (``kvnode.node``).
 
 A node that is replaced during a network partition can't know it, and keeps serving its data. The
 writes that it accepts reach the cluster once it can contact another node.

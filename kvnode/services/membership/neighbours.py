@@ -14,9 +14,8 @@ Rules
 3. In a large cluster, each remote region is monitored by only a few nodes. When one of them finds a
    node there unresponsive, it tells all nodes of its own region to check their connections to the
    entire remote region.
-4. After a start, a node first connects to the peers that it needs immediately: its own region, the
-   nodes that it shares partitions with, and the few nodes per region that it stays connected to
-   (rule 2).
+4. After a start, a node first connects to the peers that it needs immediately. These are the nodes
+   of its own region, the other replicas of its partitions, and the few remote nodes of rule 2.
 """
 
 import asyncio
@@ -282,10 +281,10 @@ class Neighbours(Component):
 
 
 def _liveness_reporter_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
-    """Return, for each other region, the nodes that could report which nodes are up there.
+    """Return the nodes that ``node`` could ask which nodes of a remote region are up.
 
-    Each list is in order of preference: ``node`` subscribes to the first candidate that is
-    connected (rule 1).
+    There is one list for each other region, in order of preference. ``node`` subscribes to the
+    first candidate that is connected (rule 1).
     """
     nodes: dict[str, list[NodeId]] = {}
     for peer, region in rings.region_of.items():

@@ -70,9 +70,9 @@ class Upgrade(Component):
             self._transport.broadcast(Op.FORMAT, [number], self._request_deadline_s())
 
     async def finalize(self) -> UpgradeView:
-        """Enable the newest format if all members are up and support it. Return the new state.
+        """Enable the newest data format if all nodes are up and support it.
 
-        Raises Refused if this node's disk is full.
+        Returns the resulting upgrade status. Raises Refused if this node's disk is full.
         """
         before = await self.view()
         if before.finalized or before.ids_in_state("outdated") or before.ids_in_state("down"):
@@ -84,7 +84,7 @@ class Upgrade(Component):
         return await self.view()
 
     async def view(self) -> UpgradeView:
-        """Return which members support the newest format, and which format each one uses."""
+        """Return which nodes support the newest data format, and which format each node uses."""
         is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
         await self._reopen_idle_connections(members)
@@ -109,7 +109,10 @@ class Upgrade(Component):
         return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
 
     async def _reopen_idle_connections(self, members: list[NodeId]) -> None:
-        """Reopen all idle connections, because only a handshake reveals a peer's release."""
+        """Reopen the connections that were closed for being idle, to learn each peer's release.
+
+        A peer reports its release only in the handshake of a new connection.
+        """
         idle_peers = self._transport.idle_peers
         idle_peers.reconnect_all()
         for _ in range(round(RECONNECT_TIMEOUT_S / _POLL_INTERVAL_S)):

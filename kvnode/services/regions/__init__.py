@@ -6,6 +6,9 @@
     links.py            disconnects a region that is declared gone, and reconnects it on its return
     reachability.py     tracks how long nodes and regions have been unreachable
 
-A *watermark* is the time up to which another region has this region's writes. Invariant: every
-write that this region coordinated before the watermark has arrived in the other region.
+The *outbox* is a node's queue of writes for other regions. A *watermark* is the time up to which
+another region has received this region's writes.
+
+Invariant: every write that this region coordinated before the watermark has arrived in the other
+region.
 """

@@ -10,14 +10,15 @@ Rules
    other the same state counters for these two regions on the current connection. A node that learns
    of a newer state disconnects from the nodes that lack it, and discards responses that were in
    flight.
-2. A node sends the states at the start of each connection, even if rule 1 blocks all other
-   messages. It broadcasts each change immediately. A peer therefore always knows the states under
-   which a later message was produced. In particular, it learns that a region is gone before it
-   learns of a purge that left that region out.
-3. When the state of a node's own region changes, the node fences all its partitions in the same
-   batch, because other regions may have purged without it. It serves nothing while its region is
-   gone. Once the region is back, the node is rebuilt from another region like any fenced node
-   (``kvnode.services.repair.ledger``).
+2. A node sends the state counters at the start of each connection, even if rule 1 blocks all other
+   messages. It broadcasts each change immediately. So a peer always receives a change before any
+   message that depends on it. For example, the peer learns that a region is gone before it learns
+   of a purge that excluded that region.
+3. When a node's own region is declared gone or active again, the other regions may have purged
+   tombstones without it. So the node *fences* all its partitions: it stops serving them until they
+   are rebuilt. The fencing and the new state are written in the same batch. The node serves nothing
+   while its region is gone. Once the region is active again, the node is rebuilt from another
+   region (``kvnode.services.repair.ledger``).
 4. No writes are queued for a region that is gone (``kvnode.replica.outbox``, rule 7). When it is
    back, all partitions are repaired with it.
 5. A purge may leave out a gone region only once all other nodes know that it is gone

@@ -9,10 +9,10 @@ Rules
    partitions are scheduled instead (``kvnode.replica.outbox``, rule 5). A record that exists only
    in the outbox is first sent to a replica, because a repair copies only records that replicas
    have. The replica may quarantine the record if its document may have been purged.
-2. A pending repair is complete when every replica of the partition in this region has been repaired
-   against every replica in the other region since the repair was scheduled. This node polls the
-   replicas. Each reports its progress, and starts the repairs that are missing
-   (``kvnode.services.repair.ledger``, rule 4).
+2. A scheduled repair is complete when each local replica of the partition has been repaired against
+   each replica in the other region. Only repairs that started after it was scheduled count. This
+   node polls the local replicas. Each of them reports its progress, and starts the repairs that are
+   missing (``kvnode.services.repair.ledger``, rule 4).
 """
 
 from collections.abc import Sequence
@@ -38,7 +38,10 @@ _OUTBOX_BYTES_DROPPED_PER_RUN: Final = 64 * 1024
 
 
 class RegionRepair(OutboxReader):
-    """Trims the outbox, and polls replicas until pending cross-region repairs are complete."""
+    """Replaces the oldest queued cross-region writes with repairs when the queue is too large.
+
+    It then polls the replicas until those repairs are complete.
+    """
 
     name = "settling"
 
@@ -110,7 +113,11 @@ class RegionRepair(OutboxReader):
         return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
 
     async def _poll_repairs(self, region: str, repairs: Sequence[PendingRegionRepair]) -> None:
-        """Poll this region's replicas, and clear each repair that all of them have completed."""
+        """Ask the local replicas about their repairs with the remote ``region``.
+
+        A pending repair is marked as complete once all local replicas of its partition have done
+        it.
+        """
         incomplete: dict[int, None] = {}
         by_owner: dict[NodeId, list[PendingRegionRepair]] = {}
         for repair in repairs:
@@ -139,11 +146,11 @@ class RegionRepair(OutboxReader):
                 self._outbox.complete_repair(repair)
 
     def _build_poll_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
-        """Build the rows of a request that asks a replica which repairs it has completed.
+        """Build the rows of a request that asks the replica ``owner`` which repairs it has done.
 
-        Each row is [partition, sequence number]. A replica numbers its repair attempts, and only
-        attempts after the given number count. That number comes from the replica's response to the
-        first poll, so it is None in the first poll itself.
+        Each row is [partition, sequence number]. The replica numbers its repair attempts, and
+        counts only those after the given number. The first request sends None. Later requests send
+        the number from the replica's first response.
         """
         baselines = self._repair_sequence_at_first_poll
         return [
@@ -158,11 +165,11 @@ class RegionRepair(OutboxReader):
         response: Outcome,
         incomplete: dict[int, None],
     ) -> None:
-        """Add the repairs that a replica has not completed to ``incomplete``.
+        """Add the repairs that the replica ``owner`` has not completed to ``incomplete``.
 
-        The replica's response also has the sequence number of its latest repair attempt. The first
-        number received is stored, because only later attempts count. It is replaced if the replica
-        restarts, because its numbering then starts over.
+        The replica numbers its repair attempts, and its response has the latest number. This method
+        stores the number from the first response, because only later attempts count. If the replica
+        restarts, its numbering starts over, so the stored number is replaced.
         """
         if isinstance(response, Lost) or len(response[2]) != len(repairs):
             incomplete.update((repair.number, None) for repair in repairs)

@@ -12,10 +12,10 @@ Rules
 2. A rejected or lost batch ends the round. The next round resumes at the cursor with the next
    reachable node, after an exponential backoff. Duplicates are harmless, because merging is
    idempotent.
-3. Most entries hold only a document id, and the record is read when the entry is sent. If this node
-   serves the partition and no longer has the record, the record has expired. It can't have been
-   purged, because a purge waits for the outbox. If the record is unreadable, or may have moved to
-   other replicas, a repair with the region is scheduled instead
+3. Most entries hold only a document id, and the record is read when the entry is sent. If the
+   record is missing from a partition that this node serves, it has expired and is skipped. It can't
+   have been purged, because a purge waits for the outbox. If the record is unreadable or its
+   partition may have moved, a repair with the remote region is scheduled instead
    (``kvnode.services.regions.repair``).
 4. Once it has caught up, the service runs at every interval without throttling, to keep the
    replication lag low. While it is behind, it is throttled like other services.
@@ -211,7 +211,7 @@ class Shipping(OutboxReader):
         return response
 
     def _log_progress(self) -> None:
-        """Log how many records were shipped since the last line, at most once a second."""
+        """Log how many records were sent since the last log message, at most once a second."""
         if (
             not self._shipped_since_last_log
             or self._log_sampler.admit(self._clock.monotonic_s()) is None

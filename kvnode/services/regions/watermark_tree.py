@@ -1,29 +1,29 @@
 """``WatermarkTree`` tells other regions up to what time they have all of this region's writes.
 
-That time is the *watermark*: all writes coordinated before it have arrived in the other region. In
-a small cluster, each node sends its own watermark directly.
+That time is the *watermark*: all writes coordinated before it have arrived in the other region
+(``kvnode.replica.outbox``, rule 6). In a small cluster, each node sends its own watermark directly.
+In a large cluster, the nodes of a region form a tree that computes one watermark for the region.
+
+Responses also carry the peer's time, because regions exchange no gossip but must still detect clock
+skew.
 
 Rules
 -----
-1. A node sends its watermark (``kvnode.replica.outbox``, rule 6) only after its peers have verified
-   that its disk is current. The node must hold all its leases, and the receiver must have confirmed
-   its check-in. A node that has lost its outbox must not claim that all writes have arrived.
-   Responses carry the peer's time, because regions exchange no gossip but must still detect clock
-   skew.
-2. In a large cluster, the nodes of a region first aggregate their watermarks in a tree that is
-   derived from their ids. Each node sends its parent the minimum watermark of its subtree, and the
-   list of members in that subtree. So a node exchanges few messages, whatever the size of the
-   cluster. The aggregated watermark lags by a few more seconds. During that lag, a node in another
-   region still queries this region when it can't find a document (``kvnode.coordinator.regions``,
-   rule 3).
-3. The root sends the minimum watermark of all members to one node of each other region. While a
-   member's report is missing, the root repeats the previous watermark and names that member.
+1. A node with an outdated disk may have lost queued writes, so it must not claim that they have
+   arrived. A node therefore sends its watermark only if it holds all its leases, and the receiver
+   has confirmed that its disk is current (``kvnode.services.membership.checkin``).
+2. The shape of the tree follows from the node ids. Each node sends its parent the minimum watermark
+   of its subtree, and the list of nodes in that subtree. So a node exchanges few messages in a
+   cluster of any size. The cost is a few more seconds of lag. During that lag, a remote node that
+   can't find a document still queries this region (``kvnode.coordinator.regions``, rule 3).
+3. The root sends the minimum watermark of all nodes to one node of each other region. While a
+   node's report is missing, the root repeats the previous watermark, and includes that node's id.
 4. A node forwards watermarks from other regions to its parent if the parent lacks them. The
    parents' responses then carry them down to every node. A watermark is valid no matter which node
    forwards it.
-5. A region's watermark does not cover nodes that joined after it was computed, so it includes the
-   version (epoch) of the layout that it is based on. Nodes that have a later layout ignore it
-   (``kvnode.replica.watermarks``).
+5. A region's watermark does not cover nodes that joined after it was computed. It is therefore sent
+   with the version (epoch) of the region's layout. A receiver that knows a later layout ignores the
+   watermark (``kvnode.replica.watermarks``).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -162,9 +162,10 @@ class WatermarkTree(Component):
         return Work.IDLE
 
     async def _send_watermarks_directly(self) -> None:
-        """Send this node's watermark to the nodes of the other regions.
+        """Tell the nodes of other regions up to what time they have all of this node's writes.
 
-        Nodes that have not confirmed that this node's disk is current are skipped (rule 1).
+        A remote node is skipped until it has confirmed that this node's disk is not an old copy
+        (rule 1).
         """
         watermarks = {
             peer: self._outbox.publish_watermark(region)
@@ -186,9 +187,10 @@ class WatermarkTree(Component):
             self._observe_clock(peer, sent_ms, peer_time_ms)
 
     def _combine_reports(self, own: tuple[MinWatermark, ...]) -> WatermarkReport:
-        """Return the minimum watermarks of this node and its children, one per remote region.
+        """Combine this node's watermarks (``own``) with those of its children in the tree.
 
-        Outdated reports from children are ignored.
+        The result has the minimum watermark for each remote region. Outdated reports from children
+        are ignored.
         """
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
         oldest_s = now_s - _REPORT_TTL_IN_INTERVALS * self.interval_s
@@ -219,10 +221,10 @@ class WatermarkTree(Component):
         return WatermarkReport(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(minima))
 
     def _watermark_to_send(self, region: str, report: WatermarkReport) -> RegionWatermark:
-        """Return the watermark of this entire region, to be sent to ``region`` (rules 3 and 5).
+        """Return up to what time the remote ``region`` has received all of this region's writes.
 
-        It is the minimum over all members. If ``report`` lacks a member, the previous watermark is
-        repeated.
+        That time is the minimum watermark of all local nodes. If ``report`` lacks a node, the
+        previous time is repeated (rules 3 and 5).
         """
         members = int.from_bytes(report.members, "little")
         ids = self._rings.layouts[self._region].ids

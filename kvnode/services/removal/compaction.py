@@ -6,10 +6,11 @@ partition that receives no more writes.
 Rules
 -----
 1. Partitions are compacted once there is at least one removed record for every three that remain.
-   LevelDB reclaims much of the space by itself, and an earlier compaction is not worth its cost.
-   Each compaction first flushes the write buffer, and then rewrites all tables that overlap the
-   flushed keys. Those tables span all partitions.
-2. Because each compaction has that fixed cost, small adjacent partitions are compacted as a group.
+   An earlier compaction is not worth its cost, because LevelDB reclaims much of the space by
+   itself.
+2. Small adjacent partitions are compacted as a group, because each compaction has a fixed cost. It
+   flushes the write buffer, and then rewrites all tables that overlap the flushed keys. Those
+   tables span all partitions.
 3. One group is compacted at a time, and only after ``Sweep`` has finished removing its records.
 4. The removal counts are lost in a restart. That space is reclaimed with later removals.
 """

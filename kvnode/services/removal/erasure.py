@@ -1,19 +1,20 @@
 """``Erasure`` physically removes deleted content from the database files, within a deadline.
 
-LevelDB keeps the bytes of a removed value until it rewrites the file. So the replica marks each
-*slot* (key range) from which it has removed content, with the time of removal
-(``kvnode.replica.residue``). A *pass* has the storage engine rewrite the files of all marked slots,
-in one or more *steps*.
+LevelDB keeps the bytes of a removed value until it rewrites the file. So when the replica removes
+content, it records a *mark* with the time of removal for that key range, or *slot*
+(``kvnode.replica.residue``). A *pass* rewrites the files of all marked slots. It consists of one or
+more *steps*, each of which is one call to the storage engine.
 
 Rules
 -----
-1. A pass starts when the age of the oldest mark approaches half the erasure deadline. Waiting lets
-   one rewrite cover many removals, and leaves half of the time for the rewrite. Neighbouring nodes
-   start at different times, because replicas drop the same content at the same moment.
-2. If the node learns of a delete late, the content is due for erasure immediately. A minimum time
-   between passes keeps that from causing continuous rewrites.
-3. A step rewrites adjacent slots together, because each step also flushes the write buffer and
-   rewrites LevelDB's upper levels. Its size is limited, because a shutdown waits for it.
+1. A pass starts when the oldest mark is about half as old as the erasure deadline. Waiting lets one
+   rewrite cover many removals, and still leaves half of the time for the rewrite. All replicas
+   remove the same content at the same moment, so their passes are staggered.
+2. Passes are a minimum time apart. If the node learns of a delete late, the content is due for
+   erasure immediately, and a series of such deletes would otherwise cause continuous rewrites.
+3. A step rewrites adjacent slots together, because each step has a fixed cost: it flushes the write
+   buffer and rewrites LevelDB's upper levels. The size of a step is limited, because a shutdown
+   must wait for the step to finish.
 4. A pass pauses between steps to stay within the byte rate of anti-entropy repair. The pauses are
    shortened if needed, so that the pass finishes within three quarters of the deadline. The native
    core also paces the writes within a step.

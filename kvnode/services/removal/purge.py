@@ -1,42 +1,51 @@
 """The purge protocol, by which all nodes agree that a partition's old tombstones may be removed.
 
-Tombstones are grouped into *buckets* by the time at which their retention ends. Once a bucket is
-*purged*, every replica removes its tombstones. Before that, the nodes must prove that none of them
-still has a live copy of a deleted document. All replicas compare digests of their deleted records:
-if these are equal, every replica has exactly the tombstones to be purged. Anti-entropy repair is
-what makes them equal.
+Removing a tombstone is safe only if no node still has a live copy of the deleted document. So the
+replicas first compare digests of their tombstones. Equal digests prove that every replica has all
+of these tombstones. Anti-entropy repair eventually makes the digests equal.
 
-One node, the *proposer*, sends a proposal to every node of every region. Each node responds with a
-veto or with a *promise*, which is a durably stored vote for the purge. The proposer is the first
-live node in the list of the partition's replicas in all regions.
-
-Rules
+Terms
 -----
+- Tombstones are grouped into *buckets* by the time at which their retention ends. Once a bucket is
+  *purged*, every replica removes its tombstones.
+- The *proposer* is the first live node among the partition's replicas in all regions. It sends a
+  proposal to every node of every region.
+- Each node responds with a veto or with a *promise*, which is a durably stored vote for the purge.
+- A *fenced* replica serves no reads until it has been rebuilt from other replicas.
+
+Rules for voting
+----------------
 1. A purge is due when a bucket's retention has ended, with a margin for clock skew. An unconfirmed
    clock jump does not count as elapsed time (``kvnode.clocks.guard``).
-2. A replica promises a purge only if it is not fenced and durably holds exactly the same records in
-   those buckets as the proposer. Any node, replica or not, vetoes while it holds a hint for the
-   partition. It also vetoes while its outbox has writes that are no newer than the tombstones. A
-   missing response counts as a veto, because that node may hold a hint or lack a tombstone.
+2. A replica promises a purge only if it is not fenced, and its disk has exactly the same records in
+   those buckets as the proposer's. Any node, replica or not, vetoes while it holds a hint for the
+   partition. It also vetoes while its outbox has writes that are at least as old as the tombstones.
+   A missing response counts as a veto, because that node may hold a hint or lack a tombstone.
 3. The purge is announced only after all nodes have promised it. The records are then removed
    (``kvnode.services.removal.sweep``).
-4. A node that has been unreachable for longer than the tombstone retention is *absent*. It is left
-   out, because tombstones can't be kept forever. Since it never promised the purge, it is fenced
-   and rebuilt when it returns (``kvnode.services.membership.checkin``). Only a node's own region
-   can declare it absent, and all responding nodes there must agree. Other regions can't tell a
-   failed node from a network partition. So a region that is cut off blocks every purge until it is
-   reachable again or declared gone.
-5. A region that is declared gone is left out once every other participant has confirmed that it
-   knows this. A node that did not know could still accept that region's copy of a purged document.
-   The region's nodes never promised the purge, and fence themselves when they learn of the
-   declaration (``kvnode.services.regions.links``, rules 3 and 5).
+
+Rules for unreachable nodes and regions
+---------------------------------------
+4. Tombstones can't be kept forever, so a purge excludes *absent* nodes: those that have been
+   unreachable for longer than the tombstone retention. An absent node has not promised the purge,
+   so it is fenced and rebuilt when it returns (``kvnode.services.membership.checkin``). Only a
+   node's own region can declare it absent, because other regions can't tell a failed node from a
+   network partition. All responding nodes of that region must agree. So an unreachable region
+   blocks every purge until it returns or an operator declares it gone.
+5. A purge excludes a gone region only after all other nodes have confirmed that they know it is
+   gone. A node that did not know could still accept that region's copy of a purged document. The
+   region's own nodes fence themselves when they learn of the declaration
+   (``kvnode.services.regions.links``, rules 3 and 5).
 6. A purge needs a majority of the partition's replicas in each region. Otherwise an isolated node
-   would consider all others absent, and its purge would fence the nodes that carried on without it.
+   could consider all others absent and purge alone, which would fence the healthy nodes.
+
+Other rules
+-----------
 7. Nothing is purged during a layout change, or while nodes may have different layouts. Old and new
    replicas are repaired against each other, which requires that they have purged the same
    tombstones.
-8. Each veto is recorded with its reason and the time since which the partition has been blocked,
-   until the purge succeeds or another node becomes the proposer.
+8. The proposer records each veto, with its reason and the time since which the partition has been
+   blocked. It discards the record when the purge succeeds or another node becomes the proposer.
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -131,8 +140,8 @@ class PurgeVoter:
     def pending_writes_veto_reason(self, proposal: Proposal) -> str | None:
         """Return a veto reason if this node's undelivered writes could resurrect a document.
 
-        Any hint for the partition is such a write. So is an outbox entry that is at least as old as
-        the newest tombstone to be purged. Returns None if the node has no such writes.
+        The reason is "hints" if the node has any hint for the partition. It is "outbox" if a write
+        queued for another region may predate one of the tombstones. Otherwise the result is None.
         """
         if self._replica.hints.has_hints_in_partition(proposal.partition):
             return "hints"
@@ -278,14 +287,15 @@ class Purge(Component):
         responses: Sequence[tuple[NodeId, Outcome]],
         informed_nodes: Container[NodeId],
     ) -> tuple[NodeId, str] | None:
-        """Return a node whose response blocks the purge, with the reason, or None.
+        """Return a node that blocks the purge and the reason, or None if the purge may proceed.
 
-        The purge is blocked by a node that vetoes it, and by a node that is missing from
-        ``informed_nodes`` (the nodes that know which regions are declared gone).
+        A purge is blocked in four cases (rules 2 and 4 to 6):
 
-        An unresponsive node blocks the purge too, unless its own region reports that it has been
-        down for longer than the tombstone retention. Finally, a majority of the replicas in each
-        region must have responded (rules 2 and 4 to 6).
+        - A node vetoes it.
+        - A node may not know which regions are declared gone (it is not in ``informed_nodes``).
+        - A node does not respond, and its region does not report it as down for longer than the
+          tombstone retention.
+        - In some region, no majority of the replicas has responded.
         """
         unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}

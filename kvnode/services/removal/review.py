@@ -1,9 +1,11 @@
 """``CopyReview`` drops erased and expired content from hints, the outbox and the quarantine.
 
 These three stores hold *copies* of documents outside the main records (``kvnode.replica.copies``),
-so erasing a record does not erase them. The review also removes hashes of content (fingerprints)
-from the log of idempotency key conflicts. Stored votes contain fingerprints too, so it drops the
-votes of partitions that this node no longer owns.
+so erasing a record does not erase them.
+
+The review also removes *fingerprints* (hashes of content) from two places. It erases them from the
+log of idempotency key conflicts. It also drops the stored votes on idempotency keys for partitions
+that this node no longer owns, because those votes contain fingerprints.
 
 Rules
 -----

@@ -1,19 +1,19 @@
 """``StaleCopyResolver`` queries other replicas to decide whether a quarantined copy can be stored.
 
-A copy is *stale* if it arrives after a purge that may have removed its document
-(``kvnode.replica.quarantine``).
+A copy of a document is *stale* if it arrives after a purge that may have removed the document's
+tombstone. Storing such a copy could resurrect a deleted document, so the replica keeps it in a
+quarantine (``kvnode.replica.quarantine``).
 
 Rules
 -----
 1. If any replica has a record of the document, that record shows whether the document is live or
-   deleted. The stale copy is merged with the replicas' records, and only the result is stored. If
-   the result is a tombstone that has already been purged, nothing is stored. Storing the stale copy
-   alone would have resurrected the document.
+   deleted. So the stale copy is merged with the replicas' records first, and only the result is
+   stored. If the result is a tombstone that has already been purged, nothing is stored.
 2. If every other replica confirms that it has no record, the copy is marked as an *orphan*. An
    operator must then decide whether to keep it.
-3. If no replica has a record but some can't confirm its absence, nothing is decided, and the
-   replicas are queried again later. The same holds if a purge happens or a region's state changes
-   during the query, because a different set of responses may be valid then.
+3. The query is repeated later in two cases. (a) No replica returned a record, but some could not
+   confirm that they have none. (b) During the query, a purge happened or a region was declared gone
+   or active again, so the responses may no longer be valid.
 """
 
 from collections.abc import Sequence

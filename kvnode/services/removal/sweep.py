@@ -8,11 +8,11 @@ Rules
 -----
 1. EXPIRING records are removed when their bucket has ended, with a margin for clock skew. By then
    no replica serves them, and a stale copy of one expires by itself.
-2. DELETED records are removed when their bucket is purged, which all replicas have agreed to
-   (``kvnode.services.removal.purge``), but never before their retention has ended. A fenced replica
-   (one that is waiting to be rebuilt) did not take part in the purge, and may be the only replica
-   that knows of a delete. It therefore keeps its tombstones until it has been repaired against the
-   other replicas (``kvnode.replica.lifecycle``).
+2. DELETED records are removed once their retention has ended and all replicas have agreed to purge
+   their bucket (``kvnode.services.removal.purge``). A fenced replica (one that is waiting to be
+   rebuilt) keeps its tombstones until it has been repaired against the other replicas
+   (``kvnode.replica.lifecycle``). It did not take part in the purge, so it may be the only replica
+   that knows of a delete.
 """
 
 from typing import Final

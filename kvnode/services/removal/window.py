@@ -113,10 +113,11 @@ class RecoveryWindow(Component):
         self._next_round_at_s = started_s + (round_interval_s if cutoff_ms > 0 else 0)
 
     def _erase_overdue_content(self, bucket: Bucket) -> Iterator[float]:
-        """Erase the overdue content of the deleted records in one time bucket, page by page.
+        """Erase the content of the deleted records in a time bucket, where erasure is due.
 
-        Content is overdue once its recovery window or TTL has ended. After each page, yields the
-        time at which the next record of that page becomes due, or inf if there is none.
+        Erasure is due once a record's recovery window or TTL has ended. The records are read in
+        pages. For each page, this yields the earliest Unix time in milliseconds at which more of
+        its content is due, or inf if no content is left.
         """
         records, after = self._replica.records, b""
         while page := records.entries_in_bucket(bucket, after, _RECORDS_PER_RUN):
@@ -140,8 +141,8 @@ class RecoveryWindow(Component):
     def _erase_if_window_ended(self, document_id: bytes, record: Record, cutoff_ms: int) -> float:
         """Erase a deleted record's content if its recovery window or TTL ended by ``cutoff_ms``.
 
-        Returns the time at which the content must be erased if that is after ``cutoff_ms``. Returns
-        inf if there is nothing left to erase.
+        If it is too early, returns the Unix time in milliseconds at which to erase the content.
+        Returns inf if no content is left.
         """
         tombstone, ends_ms = record.tombstone, self._lifecycle.content_expiry_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:

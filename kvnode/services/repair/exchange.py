@@ -1,24 +1,26 @@
 """``RepairSession`` compares partitions with one peer, and merges differing records on both sides.
 
-``kvnode.services.repair.tree_reader`` reads the local side, and serves the peer's side.
+Both nodes read their Merkle trees and records through ``kvnode.services.repair.tree_reader``. A
+*segment* is the smallest unit that has a digest: a leaf of a Merkle tree, or a time bucket of
+expiring or deleted records.
 
 Rules
 -----
-1. One request carries the roots of many Merkle trees. The session descends only into partitions and
-   branches that differ, down to leaves and buckets (*segments*), so its cost depends on the size of
-   the difference.
+1. One request carries the roots of many Merkle trees. The session then descends only into the
+   branches that differ, down to their segments. Its cost therefore depends on the size of the
+   difference.
 2. For each segment that differs, the ids and digests of both sides are compared. Records that the
    peer lacks or that differ are pushed. The peer merges each record, and returns the result if that
    differs from the record it received. Records that are missing here are fetched.
 3. Both sides are replicas of the partition and have taken part in its purges. So the records that
    they send are never quarantined as stale copies.
-4. A replica that is fenced (waiting to be rebuilt) only receives: it pushes nothing, and nothing is
-   fetched from it. If it alone has a document that may have been purged, it moves that document to
-   its quarantine, and does so durably before the partition is unfenced.
+4. A replica that is fenced (waiting to be rebuilt) only receives records, and sends none. It may
+   have a document that the peer lacks, and whose tombstone may have been purged. It moves such a
+   document to its quarantine, and makes that durable before it serves the partition again.
 5. A session ends early when it reaches its rate limit, even within a partition. It always repairs
-   at least one batch. Otherwise, under a low rate limit, comparing the roots alone could use up
-   every session's budget. The next session finds the rest, as well as any records whose transfer
-   failed. A partition counts as repaired only if no transfer failed.
+   at least one batch first, because comparing the roots alone could use up a low rate limit. The
+   next session finds the remaining differences, including records whose transfer failed. A
+   partition counts as repaired only if no transfer failed.
 6. A record that can't be merged because either copy is from a newer release does not count as a
    failure. Otherwise its partition could never be rebuilt or handed over.
 
@@ -115,7 +117,7 @@ class RecordDifferences(msgspec.Struct):
 
 
 class RepairAborted(Exception):
-    """A repair stopped early, because a request failed or the local partition was fenced.
+    """A repair stopped early, because a request failed or this node's replica needs a rebuild.
 
     The records that were repaired before then are kept.
     """
@@ -160,8 +162,9 @@ class RepairSession(Component):
     async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
         """Compare and repair partitions. Raises RepairAborted if the session can't continue.
 
-        The results are left in ``repaired_partitions``, ``unfinished_partitions``,
-        ``partitions_fenced_on_peer`` and ``stats``.
+        ``first_expiring`` is the first time bucket of records with a TTL to compare; earlier
+        buckets have expired. The results are left in ``repaired_partitions``,
+        ``unfinished_partitions``, ``partitions_fenced_on_peer`` and ``stats``.
         """
         try:
             rows = []
@@ -187,9 +190,9 @@ class RepairSession(Component):
     def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
         """Compare a partition's Merkle tree root with the peer's.
 
-        ``row`` is one row of the peer's response to COMPARE. It also reports how far the peer has
-        purged tombstones, which is recorded first. Returns the partition, and whether both replicas
-        match.
+        ``row`` is the peer's response for one partition. Besides the root, it reports how far the
+        peer has purged tombstones, which this method records before it compares. Returns the
+        partition, and whether both replicas match.
         """
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)

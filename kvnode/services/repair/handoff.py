@@ -1,9 +1,12 @@
 """Hinted handoff: when a node is available again, delivers the writes that it missed.
 
+A *hint* is a write that this node stores for a replica that missed it, the hint's *target*.
+
 Rules
 -----
 1. A hint is deleted only after its target has acknowledged it as durable, and only if the hint has
-   not changed since it was sent. A copy that the target has quarantined is durable too.
+   not changed since it was sent. The delivery also counts if the target stores the record in its
+   quarantine.
 2. Targets don't wait for each other: each has its own batch in flight, and all share one rate
    limit.
 3. A target's hints are sent in rounds. Each batch continues after the last id of the previous
@@ -11,10 +14,9 @@ Rules
    with exponential backoff until a delivery succeeds.
 4. A hint that is corrupt on this disk is dropped and counted. A hint from a newer release is sent
    unchanged, and stays until a node accepts it.
-5. An expired hint is dropped only once some replica has its document. If all replicas were down
-   during a write, hints are its only copies. They are therefore kept, however old they are, until a
-   replica accepts them. The hints of a target that is down are scanned when the oldest of them
-   expires.
+5. An expired hint is dropped only once some replica has its document, because hints are the only
+   copies of a write that all replicas missed. Until then the hint is kept, however old it is. While
+   a target is down, its hints are scanned whenever the oldest of them expires.
 6. A hint whose target no longer owns the document is delivered to a current replica. All hints are
    scanned for this after a layout change.
 
@@ -165,10 +167,10 @@ class Handoff(Component):
         return targets[start:] + targets[:start]
 
     def _should_process_target(self, target: NodeId) -> bool:
-        """Return whether to process a target's hints now.
+        """Return whether to process the hints for the node ``target`` now.
 
-        Hints are sent while the target is up. While it is down, they are scanned only for expired
-        hints and moved partitions (rules 5 and 6).
+        Hints are sent while the target is up. While it is down, they are only scanned, to find
+        hints that have expired or whose partition has moved to another node (rules 5 and 6).
         """
         state = self._target_states[target]
         if state.in_flight or self._clock.monotonic_s() < state.backoff.retry_at_s:

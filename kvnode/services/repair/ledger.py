@@ -1,11 +1,13 @@
 """``RepairLedger`` tracks completed and requested repairs, and unfences rebuilt partitions.
 
-Anti-entropy eventually repairs every partition with every replica. Some callers need a repair
-sooner, and must know that it started after a certain event. Hinted handoff needs one after a hint
-was lost (``kvnode.replica.hints``). A layout change needs one after the last write to the former
-replicas (``kvnode.services.layout.transfer``). Cross-region replication needs one after it has
-dropped writes (``kvnode.services.regions.repair``). Finally, a *fenced* partition, whose records
-may be outdated, serves no reads until it has been rebuilt by repairs with the other replicas.
+Anti-entropy eventually repairs every partition with every replica. Four cases need a repair sooner,
+and the repair must start after a certain event:
+
+- A hint was lost (``kvnode.replica.hints``).
+- A layout change has stopped writes to the former replicas (``kvnode.services.layout.transfer``).
+- Cross-region replication has dropped queued writes (``kvnode.services.regions.repair``).
+- A partition was *fenced*, because its records may be outdated. It serves no reads until repairs
+  with the other replicas have rebuilt it.
 
 Rules
 -----
@@ -13,16 +15,16 @@ Rules
    current number first, and only later attempts count.
 2. A repair is complete when both sides match and this side is not fenced. A fenced replica sends no
    records, so its repairs prove nothing about what the peer has.
-3. A layout change clears the ledger, and callers that are still waiting repeat their requests. A
-   repair for lost hints stays pending only if both nodes are still replicas, because the layout
+3. A layout change clears the ledger, so callers that are still waiting repeat their requests. A
+   repair for lost hints is cancelled if either node is no longer a replica, because the layout
    change itself repairs the partitions that it moves.
-4. A node may need a partition to be repaired with another region. All local replicas must then
-   repair it against all replicas in that region. The node fetches each replica's current sequence
-   number, and then polls with that number until the replica reports completion.
-5. A fenced partition is rebuilt once it has been repaired against every other replica that is up
-   and not fenced itself, and against at least one. Two fenced replicas don't wait for each other,
-   because both can rebuild from a healthy third. Replicas in other regions count too, so a region
-   that has lost all its disks is rebuilt from another.
+4. To repair a partition with another region, each local replica must repair it against each replica
+   in that region. The node that needs the repair fetches each local replica's current sequence
+   number. It then polls with that number until the replica reports completion.
+5. A fenced partition is rebuilt once it has been repaired against every *source*: every other
+   replica that is up and not fenced. There must be at least one source. Two fenced replicas don't
+   wait for each other, because both can rebuild from a healthy third. Replicas in other regions are
+   sources too, so a region that has lost all its disks is rebuilt from another.
 6. If all replicas are fenced, there is no source to rebuild from, and an operator must choose one.
 """
 
@@ -112,11 +114,15 @@ class RepairLedger(Component):
     def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
         """Report which partitions have been repaired with a region, and schedule missing repairs.
 
-        Repair attempts are numbered as they start. Each row is [partition, sequence number], and
-        only attempts with a higher number count. None means that only future attempts count.
+        Raises ValueError if the request is invalid.
 
-        Returns [latest sequence number, flags], where each flag tells whether that row's partition
-        has been repaired. Raises ValueError if the request is invalid.
+        Args:
+            rows: A [partition, sequence number] pair for each partition. Repair attempts are
+                numbered as they start, and only attempts with a higher number count. If the number
+                is None, only future attempts count.
+
+        Returns:
+            [the latest sequence number, one boolean per row for whether it has been repaired].
         """
         if region not in self._rings.by_region:
             raise ValueError(f"no such region: {region!r}")
@@ -188,7 +194,7 @@ class RepairLedger(Component):
         return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
     def _repairs_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
-        """Return the pending repairs that replace a peer's lost hints, keyed by partition.
+        """Return the repairs that a peer needs because hints for it were lost, by partition.
 
         Only partitions that both nodes still replicate are included.
         """
@@ -241,7 +247,7 @@ class RepairLedger(Component):
         self._repair_sequence_at_last_fencing = self.sequence
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
-        """Resume serving a fenced partition once it is rebuilt from enough replicas (rule 5)."""
+        """Resume serving a partition if its rebuild from the other replicas is done (rule 5)."""
         # The partition may have moved to another node in the meantime.
         if not self._replica.owns(partition):
             del self._rebuild_sources[partition]
@@ -255,10 +261,10 @@ class RepairLedger(Component):
                 self._log.info("node.rebuilt")
 
     def unfence_all(self) -> Job:
-        """Let all fenced partitions serve again without a rebuild, at an operator's request.
+        """Resume serving all partitions that are waiting for a rebuild, at an operator's request.
 
-        An operator needs this when all replicas are fenced, so that none can be rebuilt (rule 6).
-        Raises Refused if this node's region is declared gone.
+        An operator needs this when all replicas are waiting, so that none can be the source of a
+        rebuild (rule 6). Raises Refused if this node's region is declared gone.
         """
         if self._replica.region_states.is_own_region_gone:
             raise Refused(

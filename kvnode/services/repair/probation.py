@@ -6,13 +6,13 @@ not vote (``kvnode.replica.probation``).
 
 Rules
 -----
-1. A probation ends when the partition has been repaired against enough replicas to learn of every
-   completed take. In each active region, the unchecked replicas must be a minority. These are the
-   replicas that this node has not repaired against, and in its own region also this node. With
-   three copies, that means repairing against both other replicas in this region.
-2. Only repairs that start at least TAKE_TIMEOUT_MAX_S after the start of the probation count. Until
-   then, a take that this replica voted for before it lost its disk may still be in flight to the
-   other replicas.
+1. A probation ends when this node has repaired the partition against enough replicas to learn of
+   every completed take. The replicas that it has not repaired against must be a minority in each
+   active region. In its own region, this node counts as one of them. With three copies, it must
+   therefore repair against both other replicas in its region.
+2. Repairs count only if they start at least TAKE_TIMEOUT_MAX_S into the probation. This replica may
+   have voted for a take just before it lost its disk, and that take may be in flight to the other
+   replicas for that long.
 """
 
 from typing import Final

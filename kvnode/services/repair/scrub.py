@@ -1,15 +1,18 @@
 """``Scrub`` verifies every record's checksum, and replaces corrupt records from other replicas.
 
+The scrub also corrects the digests that anti-entropy repair compares. Records without a TTL are
+hashed into the leaves of a Merkle tree. Tombstones and expiring records are hashed into time
+*buckets* instead.
+
 Rules
 -----
 1. A pass reads all records, a few at a time, and then waits for the interval.
 2. A corrupt record is replaced by a valid copy from another replica, and never merged with it.
    Until a copy is found, the record stays as it is, is counted, and reads of it return "unknown".
-3. Each Merkle tree leaf's digest is recomputed from the records that were read, unless a write to
-   the leaf is in flight. The digest then omits records that the disk can no longer return, so
-   anti-entropy fetches them again. Tombstones and expiring records are hashed in time *buckets*
-   instead of leaves. Buckets are checked after the leaves, because a corrupt record and its
-   replacement may belong to different digests.
+3. Each digest is recomputed from the records on disk. A record that the disk has lost is then
+   missing from the digest, so anti-entropy fetches it again. A leaf is skipped while a write to it
+   is in flight. Buckets are checked after the leaves, because a corrupt record and its replacement
+   may belong to different digests.
 4. A record from a newer release is left unchanged, and so is the digest that includes it.
 5. A large bucket is read over several calls of ``run_once``. Its digest is corrected only if the
    bucket has not changed in the meantime.

@@ -5,15 +5,15 @@ responder. Backups use it too.
 
 Rules
 -----
-1. A *segment* is either a span of Merkle tree leaves, which holds live records without a TTL, or a
-   time bucket of expiring or deleted records. Both kinds list their ids in key order, one page at a
-   time.
+1. Records are listed by *segment*. A segment is either a range of Merkle tree leaves (live records
+   without a TTL) or a time bucket (expiring or deleted records). A listing has the segment's ids in
+   key order, one page at a time.
 2. The trees' digests include records that are not durable yet, but listings contain only durable
    records. The differences that this causes disappear by the next repair.
 3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
    omit records from a newer release, which stay on disk.
-4. Pages are also limited in bytes, and a page that was truncated for its size is flagged. Only
-   version 2 records can make a page that large, so peers of an earlier release never see the flag.
+4. Pages are also limited in bytes. A page that was truncated for its size has a flag. Peers of an
+   earlier release never see that flag, because only version 2 records can make a page that large.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,4 +1,4 @@
-"""What holds for every test."""
+"""Pytest hooks and settings for all tests."""
 
 import gc
 import os
@@ -31,7 +31,7 @@ _COMPUTING_MAX = 8
 
 
 def pytest_xdist_auto_num_workers():
-    """One for each core, and one for each line of tests with real processes, which mostly wait."""
+    """Use one worker per core, plus one per group of real-process tests, which mostly wait."""
     return 3 + min(len(os.sched_getaffinity(0)), _COMPUTING_MAX)
 
 
@@ -52,17 +52,18 @@ def pytest_collection(session):
 def pytest_configure():
     """Let SIGTERM end a run as Ctrl-C does, together with the processes that it has started.
 
-    A shell has what it runs in the background ignore Ctrl-C. The processes that are tested here
-    would inherit that, and some of them are to be interrupted.
+    A shell makes its background jobs ignore Ctrl-C. The processes that are tested here would
+    inherit that, and some of them are to be interrupted.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
 
 
 def pytest_collection_modifyitems(items):
-    """Run tests with real processes in three lines of like length, for they watch the clock.
+    """Run real-process tests in three groups of similar length, because they are timing-sensitive.
 
-    These come first, and then what is compiled: else one of them would end long after all others.
+    They run first, followed by the tests that compile code. Otherwise one of them would finish long
+    after all other tests.
     """
     items.sort(
         key=lambda one: not (one.get_closest_marker("cluster") or "native" in one.path.parts)
@@ -75,7 +76,7 @@ def pytest_collection_modifyitems(items):
 
 
 def pytest_collection_finish():
-    """Spare the garbage collector some work, and all modules and tests, which stay for ever."""
+    """Reduce garbage collection, and exclude modules and tests from it, as they are never freed."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)

@@ -1,1 +1,1 @@
-"""The Helm chart's programs, without Kubernetes. `make kubernetes` tests them on a cluster."""
+"""Tests of the Helm chart's programs, without Kubernetes. `make kubernetes` uses a real cluster."""

@@ -102,7 +102,7 @@ def response(status, body=b"", headers=None):
 
 
 def page(status, headers=None):
-    """A response of something other than Stele."""
+    """Return a response from a server other than Stele."""
     return response(status, b"<html>Hello</html>", {"Content-Type": "text/html", **(headers or {})})
 
 

@@ -1,7 +1,7 @@
-"""Fixtures for tests with real processes; whatever happens, none of them outlives the tests.
+"""Fixtures for tests with real processes. No process outlives the tests.
 
-A start takes seconds, so most tests share a cluster that is whole when they get it, whatever the
-one before has done to it. They count what they do themselves, never what is there.
+A start takes seconds, so most tests share a cluster, which is restored to health before each test.
+A test must count only its own documents and requests, never the totals.
 """
 
 import io
@@ -31,9 +31,9 @@ ship_interval_s = 0.1
 
 
 def typed(words, place, content=b""):
-    """Type ``stele`` somewhere, in this process, which takes a tenth of the time.
+    """Run ``stele`` in a directory, in this process, which is ten times as fast as a subprocess.
 
-    Returns the exit code, and what was printed on both ways.
+    Returns the exit code, stdout and stderr.
     """
     out, err = io.StringIO(), io.StringIO()
     with (
@@ -103,7 +103,10 @@ def make_cluster(tmp_path):
 
 @pytest.fixture(scope="package")
 def shared(tmp_path_factory):
-    """``shared(regions=2)``: whoever asks for the same gets the same, started and whole."""
+    """``shared(regions=2)`` returns a running, healthy cluster.
+
+    Equal arguments share one cluster.
+    """
     made: dict[str, LocalCluster] = {}
 
     def get(**options):
@@ -120,7 +123,7 @@ def shared(tmp_path_factory):
 
 @pytest.fixture(scope="package")
 def collector():
-    """Gets the spans of two regions."""
+    """A trace collector for the spans of the two-region cluster."""
     with closing(Collector()) as started:
         yield started
 

@@ -1,1 +1,1 @@
-"""One suite over every adapter of a port: what holds for one must hold for all."""
+"""Contract tests: one suite that every adapter of a port must pass."""

@@ -1,4 +1,4 @@
-"""Every promise is checked on each engine, and that of LevelDB with each of its bindings."""
+"""Runs each contract test on every engine, and on every LevelDB binding."""
 
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,14 +11,14 @@ from tests.support.torn import memory_directory
 
 @pytest.fixture
 def tmp_path():
-    """In memory, for every write is synced."""
+    """A directory in memory, because every write is synced."""
     with memory_directory() as name:
         yield Path(name)
 
 
 @pytest.fixture(params=BENCHES)
 def bench(request, tmp_path):
-    """One of the engines, empty but for LevelDB's identity."""
+    """Each engine in turn. It is empty, except for the identity row in LevelDB."""
     library = LIBRARIES.get(request.param)
     with running_on(library) if library else nullcontext():
         bench = BENCHES[request.param](tmp_path)
@@ -29,6 +29,6 @@ def bench(request, tmp_path):
 
 @pytest.fixture(params=LIBRARIES)
 def library(request):
-    """Databases are opened with this binding to LevelDB."""
+    """The LevelDB binding with which databases are opened."""
     with running_on(LIBRARIES[request.param]):
         yield

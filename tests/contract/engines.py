@@ -1,4 +1,4 @@
-"""Engines for the contract: each with its own loop, restarts and crashes."""
+"""Engines for the contract tests, each with its own loop and ways to restart and crash."""
 
 import asyncio
 import importlib
@@ -46,11 +46,11 @@ class Bench(ABC):
 
     @abstractmethod
     def open(self):
-        """Make ``engine`` from what is on the disk."""
+        """Create ``engine`` from the contents of the disk."""
 
     @abstractmethod
     def crash(self):
-        """End without any goodbye, and start again from what was on the disk at that moment."""
+        """Stop without a clean shutdown, and restart from what was on the disk at that moment."""
 
     @abstractmethod
     def damage(self, key):

@@ -1,1 +1,1 @@
-"""The edge, with each program that can be it."""
+"""Tests of the load balancer configuration, with each supported program."""

@@ -1,4 +1,6 @@
-"""Balancers for tests; one that this machine does not have is skipped, with the reason.
+"""Load balancer fixtures.
+
+Tests of a balancer that is not installed are skipped, with the reason.
 
 ``make test`` has Envoy, which every cluster can start, and ``make test-long`` HAProxy.
 """

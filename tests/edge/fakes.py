@@ -1,4 +1,4 @@
-"""Nodes that do as they are told: listeners that look like a node's, and no store behind them."""
+"""Fake nodes: listeners with scripted behaviour and no store behind them."""
 
 import json
 import socket
@@ -25,16 +25,17 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, request, client_address):
-        """Balancers break connections as well, and that is no fault of a test."""
+        """Ignore the error, because load balancers break connections in normal operation."""
         if not isinstance(sys.exc_info()[1], ConnectionError):
             super().handle_error(request, client_address)
 
 
 class FakeNode:
-    """A node that counts what it is sent.
+    """A node that counts its requests. ``behaviour`` selects how it handles them.
 
     ``behaviour`` is what becomes of a request. "serves": success, with the node's name. "refuses":
-    503. "breaks": it is read, and the connection closed. "hangs": it is read, and nothing is said.
+    503. "breaks": it is read, and the connection closed. "hangs": it is read, and no response is
+         sent.
     """
 
     def __init__(self, name, tls=None):
@@ -56,14 +57,14 @@ class FakeNode:
 
     @property
     def settings(self):
-        """Where it listens."""
+        """Return the node's settings, with the address on which it listens."""
         port = self._server.server_address[1]
         return NodeSettings(
             id=self.name, region=self.region, zone="z1", http_port=port, rpc_port=1, ops_port=port
         )
 
     def vanish(self):
-        """As a killed process does: nothing listens, and every connection is closed."""
+        """Stop listening and close every connection, as a killed process does."""
         self._server.shutdown()
         self.behaviour = "breaks"
         self._server.socket.close()
@@ -126,17 +127,19 @@ def _handler(node):
         do_GET = do_POST = do_PUT = do_DELETE = do_OPTIONS = answer  # noqa: N815 (http.server names them)
 
         def log_message(self, *args):
-            """Nobody reads it."""
+            """Discard the log message."""
 
     return Handler
 
 
 @contextmanager
 def fake_cluster(*names, tls=lambda _: None, **http):
-    """Nodes by name, whose first letter is their region, and the settings of an edge for them.
+    """Return fake nodes by name, and load balancer settings.
+
+    A name's first letter is its region.
 
     Args:
-        tls: What a node shows to whoever calls it.
+        tls: The TLS configuration of the nodes' listeners.
         http: Keys of ``[http]`` in the cluster file.
     """
     nodes = {name: FakeNode(name, tls(name)) for name in names}
@@ -155,10 +158,10 @@ def fake_cluster(*names, tls=lambda _: None, **http):
 
 
 def moments(lost):
-    """The fewest moments at which each of these requests was in flight.
+    """Return the smallest number of instants such that each request was in flight at one of them.
 
-    So many requests may be lost with a node that goes. A stall of the machine adds to the requests
-    that are lost at a moment, but not to the moments.
+    This measures the requests lost when a node dies. A stalled machine increases the number of
+    requests lost at one instant, but not the number of instants.
     """
     count, last_s = 0, -inf
     for one in sorted(lost, key=lambda one: one.at_s + one.latency_s):

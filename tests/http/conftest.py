@@ -10,7 +10,7 @@ from tests.support.http import serving
 
 
 def pytest_asyncio_loop_factories():
-    """They differ in half-closing, flow control and what they call when."""
+    """Use both loops, which differ in half-closing, flow control and the order of callbacks."""
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 

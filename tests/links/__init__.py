@@ -1,1 +1,1 @@
-"""Who is let in by the listeners of a secure cluster, over real sockets on loopback."""
+"""Tests of authentication on the listeners of a secure cluster, over real sockets on loopback."""

@@ -9,7 +9,7 @@ from tests.support.peers import Peer
 
 
 def pytest_asyncio_loop_factories():
-    """They differ in what they tell of a TLS handshake that fails."""
+    """Use both loops, which report a failed TLS handshake differently."""
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 

@@ -1,4 +1,4 @@
-"""Any calls of the core's classes, in any order, beside a dictionary: python any_calls.py SEED."""
+"""Fuzzes the native core's classes against a dictionary as the model: python any_calls.py SEED."""
 
 import os
 import sys
@@ -16,14 +16,14 @@ NOT_BYTES = (None, 3, "text", bytearray(b"a"), [], b"a", b"")
 
 
 def called(random, call):
-    """With arguments that nobody should give. Any error of Python will do."""
+    """Call a function with invalid arguments. Any Python exception is acceptable."""
     arguments = [random.choice(NOT_BYTES) for _ in range(random.randrange(11))]
     with suppress(TypeError, ValueError, RuntimeError, core.Error, AttributeError):
         call(*arguments)
 
 
 def changed(random, data):
-    """Some bytes are others, missing or there twice."""
+    """Return the data with some bytes changed, removed or duplicated."""
     changed = bytearray(data)
     for _ in range(random.randrange(4)):
         at, end = sorted(random.randrange(len(changed) + 1) for _ in range(2))
@@ -32,7 +32,7 @@ def changed(random, data):
 
 
 def sealed(document_id, body):
-    """A record with its checksum. Anybody can compute that, so it keeps nothing out."""
+    """Return a record with a valid checksum. Anybody can compute one, so it is no protection."""
     return crc32c(body, crc32c(document_id)).to_bytes(4, "big") + body
 
 
@@ -45,7 +45,7 @@ REQUEST = (
 
 
 def parse_anything(random):
-    """Every prefix of a request, and mutations of it, at any offset."""
+    """Parse every prefix of a request, and mutations of it, at any offset."""
     parser = core.HeadParser(lambda *fields: fields, ("accept",), ("accept-once",), 30, 30, 5)
     assert parser.parse(REQUEST, 0)[1:] == (0, 0)
     for size in range(len(REQUEST) - 2):
@@ -62,7 +62,7 @@ def parse_anything(random):
 
 
 def read_anything(random, database):
-    """Tokens, sessions and records of strangers, as far as they get past the first checks."""
+    """Fuzz reads with untrusted tokens, sessions and records that pass the first checks."""
     tokens, document_id = core.Tokens(b"key"), bytes.fromhex("0123abcd") + bytes(12)
     record = b"\1\1" + bytes(80) + random.randbytes(random.randrange(99))
     responder = core.ReadResponder(b"key", b"ab", 1, 8, *[""] * 6)
@@ -104,7 +104,7 @@ def read_anything(random, database):
 
 
 def create_anything(random):
-    """Creates of strangers."""
+    """Fuzz creates with untrusted input."""
     body = b'{"content": "a\\n\\u00e9\\ud83d\\ude00/\xc3\xa9"}'
     deleted = 0
     leaves, presence = array("Q", bytes(8 << 16)), core.Presence(0)
@@ -134,7 +134,7 @@ def create_anything(random):
 
 
 def main(seed):
-    """Open, write, read and close, and keep objects that are of no use any more."""
+    """Open, write, read and close at random, and keep using objects that are no longer valid."""
     random, model, kept = Random(seed), {}, []
     with TemporaryDirectory() as directory:
         # Some calls make a database where none should be.

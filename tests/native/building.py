@@ -36,7 +36,7 @@ def compile_command(*flags):
 
 
 def built(to, *sources, link_flags=()):
-    """A program at ``to``."""
+    """Build a program at the path ``to``."""
     objects = [to.with_name(f"{to.name}-{Path(source).stem}.o") for source in sources]
     command = compile_command(*_CHECKS)
 
@@ -52,7 +52,7 @@ def built(to, *sources, link_flags=()):
 
 
 def built_core(directory):
-    """The module ``core`` in a directory that is to stand in PYTHONPATH."""
+    """Build the module ``core`` in a directory that can be put on PYTHONPATH."""
     shared = ("-shared", "-Wl,--exclude-libs,ALL")
     return built(directory / "core.abi3.so", *CORE.glob("*.cc"), link_flags=shared)
 

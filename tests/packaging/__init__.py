@@ -1,1 +1,1 @@
-"""What is built from this tree, and how it works where it is installed."""
+"""Tests of the packages built from this tree, and of how they work once installed."""

@@ -1,4 +1,4 @@
-"""What stands in deploy/prometheus, as far as tests look into it."""
+"""Reads the rules and dashboards in deploy/prometheus for tests."""
 
 import json
 import re
@@ -17,12 +17,12 @@ def alerts():
 
 
 def recorded():
-    """The names of what rules record."""
+    """Return the names of the metrics that recording rules produce."""
     return re.findall(r"^      - record: (\S+)$", _rules(), re.MULTILINE)
 
 
 def expressions():
-    """Of all rules."""
+    """Return the expressions of all rules."""
     texts = re.findall(
         r"^        expr: (?:\|\n((?:          .*\n)+)|(.*)\n)", _rules(), re.MULTILINE
     )
@@ -30,13 +30,13 @@ def expressions():
 
 
 def dashboard_expressions():
-    """Of all panels."""
+    """Return the expressions of all dashboard panels."""
     dashboard = json.loads((DIRECTORY / "dashboard.json").read_text())
     return [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
 
 
 def names_in(expression):
-    """The metrics that an expression is about."""
+    """Return the names of the metrics that an expression uses."""
     # Labels and their values are no metrics.
     bare = re.sub(r"\"[^\"]*\"|\bby \([^)]*\)|\{[^}]*\}", "", expression)
     return _NAME.findall(bare)

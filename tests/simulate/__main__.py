@@ -31,7 +31,7 @@ INTERRUPTED = 130
 
 
 class Teller:
-    """Reports on a run: progress goes to one stream, what should be kept to another."""
+    """Reports on a run. Progress goes to one stream, and results to another."""
 
     def __init__(self, tally, progress):
         self.tally = tally

@@ -1,4 +1,4 @@
-"""One history to play: its kind, its seed, and perhaps the few faults that are enough.
+"""One history to run: its kind, its seed, and optionally a subset of its faults.
 
 Rules
 -----
@@ -78,7 +78,7 @@ class Case(msgspec.Struct, frozen=True):
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """What a history broke, and the report about it."""
+    """The invariant that a history violated, and the report about it."""
 
     #: The invariant, or else the beginning of the error. Two failures are the same if it is equal.
     broken: str
@@ -88,7 +88,7 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """The result of a case: a failure, or what the history met."""
+    """The result of a case: a failure, or the rare paths that the history took."""
 
     case: Case
     simulated_s: float = 0.0
@@ -123,7 +123,7 @@ def play(case):
 
 
 def play_apart(cases, at_once=1):
-    """Play each case in a process of its own. One that dies or hangs fails its case, no other."""
+    """Run each case in its own process, so that a crash or a hang fails only that case."""
     for case, result in run_in_forks(cases, _played, at_once):
         if result is None:
             what = f"its process died, or nothing was heard of it for {HUNG_S} s"

@@ -46,7 +46,7 @@ def entries(directory=CORPUS):
 
 
 def keep(case, broken):
-    """Write a failed case, in place of an earlier file of its seed, which has more faults."""
+    """Save a failed case. It replaces any earlier file for its seed, which has more faults."""
     FOUND.mkdir(parents=True, exist_ok=True)
     path = FOUND / f"{case.kind}-{case.seed}.toml"
     path.write_text(as_text(case, broken), encoding="utf-8")
@@ -62,5 +62,5 @@ def as_text(case, found):
 
 
 def quoted(text):
-    """A string in TOML, whose syntax is that of JSON but for one character."""
+    """Quote a string for TOML, whose syntax differs from JSON's in only one character."""
     return msgspec.json.encode(text).decode().replace("\x7f", r"\u007f")

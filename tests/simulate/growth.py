@@ -1,10 +1,12 @@
-"""Measures clusters that are too large for one machine: ``make growth``, after those that are not.
+"""Measures simulated clusters that are too large to run for real.
+
+``make growth`` runs this last.
 
 ``python -m tests.simulate.growth 4x25`` measures four regions of 25 nodes, and renews their lines
 in docs/internals/growth.md. Other sizes keep theirs.
 
 Virtual time costs nothing, so only work counts: frames and their bytes, and calls of the nodes' own
-functions. Processor time would tell of the simulation.
+functions. CPU time would measure the simulator instead.
 """
 
 import asyncio
@@ -81,7 +83,7 @@ async def watched(cluster, seconds):
 
 
 async def calls_per_s(seconds):
-    """How many calls of the nodes' functions begin or go on."""
+    """Return how many calls of the nodes' functions start or resume per second."""
     count = 0
 
     def note(frame, event, _):
@@ -116,7 +118,7 @@ async def use(cluster):
 
 
 async def events(cluster):
-    """A node hangs, another one takes its place with an empty disk, and one more is let in."""
+    """Hang a node, replace it with one that has an empty disk, and add another node."""
     await use(cluster)
     last = cluster.region("a")[-1]
     (newcomer,) = cluster.nodes.keys() - {*cluster.rings.nodes}
@@ -158,7 +160,7 @@ async def events(cluster):
 
 
 def main(sizes):
-    """Measure on all cores, the largest cluster first, and write_to_docs the page."""
+    """Measure on all cores, the largest cluster first, and update the page."""
     sizes = sorted(sizes, key=len, reverse=True)
     for name, measure in (("simulated", traffic), ("events", events)):
         with ProcessPoolExecutor() as cores:

@@ -2,7 +2,7 @@
 
 Rules
 -----
-1. A smaller plan counts only if it breaks the same promise; another failure is another case.
+1. A smaller plan counts only if it violates the same invariant; another failure is another case.
 2. First all faults are left out, then halves of the rest, then quarters, down to single faults.
    What is not needed stays out. In the end every remaining fault is needed, unless the attempts ran
    out before.
@@ -12,7 +12,7 @@ from tests.simulate.case import Case
 
 
 def reduced(failed, play, attempts_max=80):
-    """The failure with as few faults as were found to be enough."""
+    """Return the failure with the smallest set of faults found to reproduce it."""
     kept, smallest, attempts = failed.failure.faults, failed, 0
     size = len(kept)
     while size:

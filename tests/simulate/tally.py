@@ -1,4 +1,4 @@
-"""Adds up the outcomes of a run, and words its result."""
+"""Adds up the outcomes of a run, and formats the result."""
 
 import hashlib
 import time
@@ -73,7 +73,7 @@ class Tally:
         )
 
     def first_of_each(self):
-        """The first failure for each promise that was broken."""
+        """The first failure for each violated invariant."""
         found = {}
         for outcome in self.failures:
             found.setdefault(outcome.failure.broken, outcome)

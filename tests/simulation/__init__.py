@@ -9,16 +9,16 @@ The world:
     ports.py       clocks and randomness                       disk.py      disks and their space
     trace.py       all events of a run, as a digest
 
-The cluster: ``machine.py`` runs production code on one machine, ``cluster.py`` is the whole.
+The cluster: ``machine.py`` runs production code on one machine, ``cluster.py`` joins the machines.
 ``leveldb.py`` gives the machines real files in place of disks in memory.
 
-What happens to it: ``clients.py`` and ``checker`` send requests, and ``programs.py`` does so with
-the Python client; ``nemesis.py``, ``strikes.py`` and ``changes.py`` disturb; ``conditions.py`` and
-``sizes.py`` change what holds all the time; ``plan.py`` selects faults; ``histories.py`` draws all
-that from a seed.
+Requests and faults: ``clients.py`` and ``checker`` send requests, and ``programs.py`` does so with
+the Python client; ``nemesis.py``, ``strikes.py`` and ``changes.py`` inject faults and layout
+changes; ``conditions.py`` and ``sizes.py`` vary the settings of a whole run; ``plan.py`` selects
+faults; ``histories.py`` draws all that from a seed.
 
-What must hold: ``invariants.py`` watches every commit, with ``atlas.py``; ``convergence.py`` waits
-until replicas agree; ``run.py`` plays and judges a scenario, and ``messages.py`` helps to explain a
+Checks: ``invariants.py`` watches every commit, with ``atlas.py``; ``convergence.py`` waits until
+replicas agree; ``run.py`` runs and checks a scenario, and ``messages.py`` helps to explain a
 failure. ``sometimes.py`` counts rare paths, ``ablations`` removes safeguards, and
 ``crash_points.py`` cuts operations short.
 

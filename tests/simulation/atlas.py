@@ -1,14 +1,14 @@
-"""Records which copies faults have destroyed, so that checks know exactly what is still promised.
+"""Records which copies faults have destroyed, so that checks know which guarantees still apply.
 
 Rules
 -----
-1. A copy is destroyed when its disk is wiped, put back to an old copy or damaged. It also counts as
-   destroyed when its machine is away for so long that the others purge without it.
+1. A copy is destroyed when its disk is wiped, restored from an old copy or corrupted. It also
+   counts as destroyed when its machine is away for so long that the others purge without it.
 2. A destroyed copy no longer counts among the replicas of earlier writes.
-3. A document is *lost* only if no other disk had all that was destroyed. All that is promised of a
-   lost document is that it does not come back once it was purged.
-4. A machine that is away can't know what the others purge. It is told, and untrusted, when it
-   returns.
+3. A document is *lost* only if no other disk had all that was destroyed. The only guarantee for a
+   lost document is that it does not reappear once it was purged.
+4. A machine that is away can't know what the others purge. When it returns, it is notified and
+   fenced.
 """
 
 from math import inf
@@ -64,7 +64,7 @@ class Atlas:
                 self.lost[document_id] = None
 
     def damages(self, machine, document_id):
-        """Note damage to a record. Returns False if the record is the last readable copy."""
+        """Record the corruption of a record. Returns False if it is the last readable copy."""
         others = [name for name in self._disks if name != machine]
         held = self._merged(DocumentId(document_id), [machine])
         if held is None or not covers(self._merged(DocumentId(document_id), others), held):
@@ -77,7 +77,7 @@ class Atlas:
         return sum(at_s >= start_s for at_s, _ in self._destroyed.get(document_id, ()))
 
     def was_struck(self, machine, document_id):
-        """Whether a machine's copy of a document was destroyed."""
+        """Whether a fault destroyed a machine's copy of a document."""
         return any(name == machine for _, name in self._destroyed.get(document_id, ()))
 
     def go_away(self, machines):
@@ -93,7 +93,7 @@ class Atlas:
             self.destroys(machine)
 
     def is_told(self, machine):
-        """Record that a machine was untrusted, so it knows that it was away."""
+        """Record that a machine was fenced, and so knows that the others purged without it."""
         if not self._away.get(machine, True):
             self._away[machine] = True
             # What the machine stored meanwhile is destroyed as well.
@@ -123,7 +123,7 @@ class Atlas:
 
 
 def readable(document_id, encoded):
-    """The record; None if there is none, or if it is damaged."""
+    """Decode a record. Returns None if it is missing or corrupt."""
     try:
         return decode(document_id, encoded) if encoded else None
     except CorruptRecord:
@@ -136,7 +136,7 @@ def covers(held, wanted):
 
 
 class Spoken:
-    """The given up regions of one cluster.
+    """Tracks which regions were declared gone, and which nodes know it.
 
     Args:
         region_of: The region of every machine, also of those without a disk.
@@ -157,12 +157,12 @@ class Spoken:
         self._away = []
 
     def said(self, region):
-        """Record that an operator has just given a region up."""
+        """Record that an operator has just declared a region gone."""
         if region not in self._now_away():
             self._away.append((region, self._true_s(), inf))
 
     def heard(self, machine, key, value, changes):
-        """Judge a revision that a disk is about to store. Returns what is wrong with that."""
+        """Check a region state that a disk is about to store. Returns the violation, if any."""
         region, word = name_in_key(key), int.from_bytes(value, "big")
         if word > self._latest.get(region, 0):
             self._latest[region] = word
@@ -195,7 +195,7 @@ class Spoken:
     def is_misled(self, machine, at_s):
         """Whether a machine may return documents that others have purged (rule 3).
 
-        A machine without a disk asks all nodes of its region.
+        For a machine without a disk, all nodes of its region are checked.
         """
         region = self._region_of[machine]
         asked = [machine] if machine in self._disks else self._rings.nodes_of(region)
@@ -203,13 +203,13 @@ class Spoken:
         return any(self._known(name, at_s) < latest for name in asked)
 
     def away_between(self, start_s, end_s):
-        """The regions that a quorum in each region may have been without (rule 4)."""
+        """Return the regions that ``each_quorum`` may have skipped in this period (rule 4)."""
         return [region for region, s, until_s in self._away if s <= end_s and until_s >= start_s]
 
     def unaware(self):
-        """For each region that was given up, the disks of other regions that don't know it.
+        """For each region declared gone, list the nodes of other regions that don't know it yet.
 
-        Absent nodes are left out, for they are untrusted when they return.
+        Absent nodes are left out, because they are fenced when they return.
         """
         return {
             region: unaware
@@ -230,7 +230,7 @@ class Spoken:
         return self.away_between(inf, inf)
 
     def _take_back(self, region, heard):
-        """Record that a region is back, if with this revision all others know it."""
+        """Record that a region is back, once the nodes of all other regions know it."""
         others = [name for name in self._disks if self._region_of[name] != region]
         words = [heard.get(name, _word(self._disks[name].values, region)) for name in others]
         if region in self._now_away() and not any(map(is_gone, words)):
@@ -238,7 +238,7 @@ class Spoken:
             self._away[self._away.index(closing)] = (*closing[:2], self._true_s())
 
     def _known(self, whose, at_s):
-        """The latest revision in ``_risen`` up to a time."""
+        """Return the latest revision that a region or node knew at a given time."""
         return ([0] + [word for s, word in self._risen.get(whose, ()) if s <= at_s])[-1]
 
     def _purge_state(self, machine, partition):

@@ -1,8 +1,8 @@
-"""Random changes of owners, one after the other: nodes join and leave, or get other weights.
+"""Random layout changes, one after the other: nodes join, leave, or change weight.
 
 Rules
 -----
-1. As an operator would, the test asks the first member again and again until it accepts a change.
+1. As an operator would, the test retries the request at the first member until it accepts a change.
 2. The next change is requested as soon as the last one has ended.
 """
 
@@ -21,7 +21,7 @@ _STEP_S = 120.0
 
 
 class Changes(Trouble):
-    """Makes one to three changes of owners."""
+    """Makes one to three layout changes."""
 
     stream = "changes"
 
@@ -39,7 +39,7 @@ class Changes(Trouble):
             await self._wait_for(self._is_over)
 
     async def end(self):
-        """Wait until the present change has ended and every member knows. It ends by itself."""
+        """Wait until the current layout change has finished on every member."""
         steps = sum(layout.moves_left() > 0 for layout in self._cluster.rings.layouts.values())
         within_s = _STEP_S * (steps * self._cluster.settings.replication.copies + 1)
         await self._cluster.until(self._is_over, within_s, lambda: progress(self._cluster))
@@ -92,7 +92,7 @@ class Changes(Trouble):
 
 
 def progress(cluster):
-    """How far each node is with its region's change, as the node knows it."""
+    """Return each node's view of the progress of its region's layout change."""
     return [
         f"{machine.name}: {_of(machine.serving.layouts)}, "
         f"moved {machine.serving.background.transfer.progress()}, "
@@ -111,7 +111,7 @@ def _of(layouts):
 
 
 def strays(cluster):
-    """Records and hints on disks to which they don't belong, once no change is under way."""
+    """List records and hints that are on the wrong node after all layout changes."""
     found = []
     for machine in cluster.nodes.values():
         owned = set(cluster.rings.by_region[machine.region].partitions_of(machine.own.node_id))

@@ -65,7 +65,7 @@ class Clients:
         return self.loop.time()
 
     async def create(self, via, content, *, key=None, ttl_s=None, write=1, **how):
-        """Create a document through a machine. ``how`` is what ``_request`` takes."""
+        """Create a document through a machine. ``how`` is passed on to ``_request``."""
         document_id = id_of_key(key) if key is not None else None
         new = NewDocument(content, ttl_s, key)
 
@@ -99,7 +99,7 @@ class Clients:
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
     def disturb(self, name):
-        """Record for all requests under way at a machine that it was struck."""
+        """Mark all requests in flight at a machine as disturbed by a fault."""
         for operation in self.history:
             if operation.answered_s is None and operation.via == name:
                 operation.disturbed = True

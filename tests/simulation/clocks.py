@@ -1,4 +1,4 @@
-"""Wall clocks that are wrong by seconds to years, and the promises that must still hold.
+"""Wall clocks that are wrong by seconds to years, and the guarantees that must still hold.
 
 Rules
 -----
@@ -69,7 +69,7 @@ class ClockFaults(Trouble):
         self._spans.append((name, from_s, cluster.now_s()))
 
     def judge(self):
-        """Apply rules 3 and 4. To be called when clients have stopped, before any other check."""
+        """Check rules 3 and 4. Call this after clients have stopped, before any other check."""
         deletes = [op for op in self._cluster.history if op.kind is Kind.DELETE]
         deleted_s = {op.document_id: op.invoked_s for op in reversed(deletes)}
         for op in self._cluster.history:

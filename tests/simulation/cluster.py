@@ -1,12 +1,12 @@
-"""A cluster of production nodes in one interpreter, and the means to disturb it.
+"""A cluster of production nodes in one interpreter, with methods to inject faults.
 
 Rules
 -----
-1. The host of a node is its name, for machines of the simulated network have no other address.
+1. The host of a node is its name, because machines of the simulated network have no other address.
 2. Whatever a test is about, every commit is watched (``invariants``), and at its end the whole
    history is judged (``tests.simulation.checker.checks``, called by ``run.simulate``).
-3. Tests never sleep and hope. ``until`` checks a condition on the cluster itself, and says what is
-   missing when it gives up.
+3. Tests never sleep and hope. ``until`` checks a condition on the cluster itself, and reports what
+   is missing when it times out.
 """
 
 import asyncio
@@ -57,12 +57,12 @@ def settings_of(
     gossip=None,
     spares=0,
 ):
-    """The cluster file of nodes a1, a2, ... in zones z1, z2, ..., taken in turn.
+    """Return the settings for nodes a1, a2, ..., assigned to zones z1, z2, ... in turn.
 
     Args:
         nodes: The number of nodes in each region.
         regions: Their names, of one letter each.
-        between: How writes are brought from one to another.
+        between: The settings of cross-region replication.
         spares: The number of further nodes in the first region that run, but own nothing until a
             change lets them in.
     """
@@ -92,7 +92,7 @@ def settings_of(
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """Something that a test did to the cluster, at a true time."""
+    """A fault that a test injected, and its true time."""
 
     at_s: float
     what: str
@@ -187,7 +187,7 @@ class SimCluster(Clients):
         self.nodes[name].disk.replace(values)
 
     async def copied(self, name):
-        """Copy the disk of a machine that is stopped for that."""
+        """Kill a machine, copy its disk, and restart it. Returns the copy."""
         self.kill(name)
         copy = dict(self.nodes[name].disk.values)
         await self.restart(name)
@@ -220,7 +220,7 @@ class SimCluster(Clients):
             self.loop.resume(name)
 
     def request_stop(self, name):
-        """Send SIGTERM. The process ends by itself when its node has finished what is under way."""
+        """Send SIGTERM. The process exits once its node has finished the work in flight."""
         machine = self.nodes[name]
         process = machine.process
         self._strike(name, "is asked to stop")
@@ -278,7 +278,7 @@ class SimCluster(Clients):
             await asyncio.sleep(max(poll_s, min(POLL_S, self.loop.calm_s)))
 
     async def until_none(self, left, within_s, poll_s=POLL_S):
-        """Wait until nothing is ``left()``. If it takes too long, fail with what is."""
+        """Wait until ``left()`` returns nothing. On timeout, fail with what it returns."""
         await self.until(lambda: not left(), within_s, left, poll_s)
 
     async def ready(self, within_s=30.0):
@@ -286,7 +286,7 @@ class SimCluster(Clients):
         await self.until_none(self._unready, within_s)
 
     async def noticed(self, *names, within_s=10.0):
-        """Wait until no running machine sees these as up."""
+        """Wait until no running machine sees the named machines as up."""
 
         def unaware():
             return [
@@ -333,7 +333,7 @@ class SimCluster(Clients):
         )
 
     def _may_be_confirmed(self, machine):
-        """Whether some owner has yet to confirm that a machine's disk is the one that it left."""
+        """Whether a machine's check-in is still waiting for a peer to confirm its disk."""
         running = [other.name for other in self.alive() if other is not machine]
         checkin = machine.serving.checkin
         return bool(checkin.peers_awaiting_checkin) or any(

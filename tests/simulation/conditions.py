@@ -1,7 +1,7 @@
-"""The conditions under which a whole history plays, drawn from a stream of their own.
+"""Conditions that apply to a whole history, drawn from their own random stream.
 
-They are the first "faults" of a plan, so a failure can be played without them, and shows whether it
-needs them. Without them, a seed plays what it did before there were any.
+They are the first "faults" of a plan, so a failure can be replayed without them to see whether it
+needs them. Without them, a seed produces the same history as before conditions were introduced.
 """
 
 from contextlib import contextmanager
@@ -50,7 +50,7 @@ def conditions_of(seed, plan, *, lossless=False):
     line = plan.line("c")
 
     def drawn(what, share=1.0):
-        """The random numbers for a condition, if it is to hold."""
+        """Return a random generator for a condition, or None if the condition is off."""
         chance = Random(f"{seed}/{what}")
         return chance if chance.random() < share and line.admits(what, 0.0) else None
 
@@ -67,7 +67,7 @@ def conditions_of(seed, plan, *, lossless=False):
 
 @contextmanager
 def in_force(conditions):
-    """Change production code for the time of a history, as far as its conditions need that."""
+    """Patch production code for the duration of a history, as its conditions require."""
     with sizes.in_force(conditions.sizes), pytest.MonkeyPatch.context() as patch:
         if conditions.hints_alone:
             patch.setattr(Read, "_repair_after_last_response", lambda _: None)

@@ -1,4 +1,4 @@
-"""Waits until replicas agree, and says what is missing if they don't."""
+"""Waits until replicas agree, and reports the differences if they don't."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ _SHOWN = 5
 
 
 async def settle(cluster, within_s=10.0):
-    """Wait until no hint is held, and all owners of every document hold the same."""
+    """Wait until no hints remain, and all replicas of every document are equal."""
 
     def unsettled():
         return hints(cluster) + unshipped(cluster) + differences(cluster)
@@ -60,9 +60,9 @@ async def converge(cluster):
 
 
 async def delivered(cluster):
-    """Wait until no hint is left, and check what that has done: all owners hold the same.
+    """Wait until no hints remain, and check that all replicas are then equal.
 
-    This needs neither reads nor comparisons, if there was room for every hint, and if every
+    This needs neither read repair nor anti-entropy, if there was room for every hint, and if every
     coordinator has lived to keep its own. The exception is a keyed create that failed with an
     unknown outcome. A peer may have stored it in a fast election, but a coordinator that has not
     learned in time that the body won keeps no hint for it. A read must repair such a document.
@@ -87,7 +87,7 @@ def _is_stranded_keyed_create(cluster, document_id):
 
 
 async def _read_from_all(cluster, via, document_id):
-    """Read at R = N, and once more if a reset still under way broke the first attempt."""
+    """Read at R = N. Retry once if a connection reset in flight breaks the first attempt."""
     try:
         await cluster.read(via, document_id, read=3, sloppy=False)
     except Unavailable:
@@ -97,7 +97,7 @@ async def _read_from_all(cluster, via, document_id):
 
 
 async def level(cluster):
-    """Wait until the cluster has repaired itself without reads: all owners hold the same."""
+    """Wait until all replicas are equal, without the help of read repair."""
 
     def missing():
         undecided = fenced(cluster) + hints(cluster) + stale(cluster) + unshipped(cluster)
@@ -108,7 +108,7 @@ async def level(cluster):
 
 
 async def ended(cluster):
-    """Wait until everything that has ended is off every disk. It must not come back."""
+    """Wait until all deleted and expired documents have left every disk. None may reappear."""
     lifecycle = cluster.settings.lifecycle
     within_s = (
         lifecycle.tombstone_retention_s
@@ -132,7 +132,7 @@ async def ended(cluster):
 
 
 def _judge(cluster):
-    """Judge the whole history and the accounts of every node, once replicas agree."""
+    """Check the whole history and every node's counts and hash trees, once replicas agree."""
     watch = cluster.watch
 
     def stored(document_id):
@@ -169,7 +169,7 @@ def wrong_books(cluster):
 
 
 def damage(cluster):
-    """Unreadable records of which another owner has a copy."""
+    """List the corrupt records of which another replica has a copy."""
     return [
         f"{machine.name} has {key.hex()} damaged"
         for machine in cluster.nodes.values()
@@ -181,7 +181,7 @@ def damage(cluster):
 
 
 def forest_of(machine, like):
-    """Hash trees computed anew from the contents of a disk."""
+    """Rebuild the hash trees from the contents of a disk."""
     forest = HashForest(like.partitions, like.bucket_ms)
     for key, encoded in machine.disk.values.items():
         if key.startswith(RECORD_PREFIX) and readable(document_id_of(key), encoded) is not None:
@@ -198,7 +198,7 @@ def differing(one, other):
 
 
 def fenced(cluster):
-    """Nodes that are not sure that their disk is complete."""
+    """List the nodes that are fenced, because their data may be incomplete."""
     found = []
     for machine in cluster.alive():
         if machine.documents is not None:
@@ -210,13 +210,13 @@ def fenced(cluster):
 
 
 def stale(cluster):
-    """Copies in quarantine that are yet to be decided about."""
+    """List the nodes with quarantined copies that still await a decision."""
     counts = {one.name: one.serving.replica.quarantine.counts for one in cluster.alive()}
     return [f"{name} asks about {one}" for name, one in counts.items() if one[State.ASKED]]
 
 
 def unlevel(cluster):
-    """Partitions of which two owners hold different records or are purged differently."""
+    """List the partitions whose replicas differ in their records or their purge state."""
     found = []
     replicas = {one.name: one.serving.replica for one in cluster.alive()}
     expiring = max(one.lifecycle.first_bucket_to_compare() for one in replicas.values())
@@ -232,7 +232,7 @@ def unlevel(cluster):
 
 
 def not_gone(cluster):
-    """Records on disks that were deleted, or expired, long ago."""
+    """List the records that are still on disk long after their deletion or expiry."""
     lifecycle = cluster.settings.lifecycle
     late_s = 2 * lifecycle.clock_skew_max_s + lifecycle.purge_bucket_s
     expired_ms = START_MS + int((cluster.loop.time() - late_s) * 1000)
@@ -262,7 +262,7 @@ def hints(cluster):
 
 
 def unshipped(cluster):
-    """Writes and comparisons that other regions have yet to get, from nodes that have started."""
+    """List the writes and repairs that started nodes have yet to send to other regions."""
     found = []
     for machine in cluster.alive():
         if machine.documents is None:
@@ -286,8 +286,8 @@ def differences(cluster):
 def difference(cluster, document_id):
     """What each owner would answer for a document; None if all agree.
 
-    Owners of a deleted document agree whatever else they know of it, for only anti-entropy compares
-    what no client can see.
+    Owners of a deleted document agree whatever else their records contain, because only
+    anti-entropy compares what no client can see.
     """
     owners = cluster.owners(document_id)
     held = {name: visible(cluster.nodes[name].stored(document_id)) for name in owners}
@@ -303,5 +303,5 @@ def visible(record):
 
 
 def unready_reasons(node):
-    """Empty if it is ready."""
+    """Return the reasons why a node is not ready; empty if it is ready."""
     return status(node).reasons

@@ -1,18 +1,17 @@
-"""Canonical operations, and the points at which they are cut: after each step, on each node.
+"""Typical operations, and their crash points: after each step, on each node.
 
 Rules
 -----
 1. An operation is a scenario that does its work within ``Crash.during``. It is run once
    undisturbed, and the loop's steps in that part are counted. Then it is run again for every step
-   and every way of striking. Equal seeds take equal steps, so each run is the same up to its
-   strike.
+   and every kind of crash. Equal seeds take equal steps, so each run is the same up to its strike.
 2. A machine that loses power is started again when the others have noticed, a killed process at
    once. So the work is finished in one case by the machines that are left, in the other by the new
    process.
 3. Then the cluster repairs itself without a request. Every document is read, or has left every disk
    if it was to be purged. Every machine works, and the history is judged as any other
    (``run.simulate``).
-4. No strike costs a disk its contents, so no node may come to doubt its own disk.
+4. No strike costs a disk its contents, so no node may fence itself.
 """
 
 import asyncio
@@ -64,7 +63,7 @@ class Crash:
     """One run of an operation.
 
     Args:
-        strike: What happens after the loop's step ``step``; None: nothing.
+        strike: The crash to inject after loop step ``step``; None for no crash.
     """
 
     def __init__(self, cluster, strike, step):
@@ -77,7 +76,7 @@ class Crash:
         self.through = False
 
     async def during(self, work):
-        """Do the operation's work, strike meanwhile, and start again what was struck."""
+        """Run the operation, inject the crash during it, and restart the crashed machines."""
         loop, over = self._cluster.loop, asyncio.Event()
         first = loop.steps + 1
 
@@ -113,7 +112,7 @@ class Crash:
 
 
 async def _outcome(task):
-    """Whether the work is done. If not it is cancelled. Raises errors that no client may get."""
+    """Return whether the work is done, and cancel it if not. Raises errors no client may see."""
     if task.cancel():
         await asyncio.wait([task])
         return False
@@ -182,7 +181,7 @@ async def hint_delivery(cluster, crash):
 
 
 async def restart(cluster, crash):
-    """A process starts, until all others have confirmed that. It may die again meanwhile."""
+    """A process starts, and all its peers confirm the start. It may die again meanwhile."""
     await cluster.create("a1", "known to all", write=3)
     await cluster.lose("a3")
     await cluster.create("a1", "missed", write=2)
@@ -250,14 +249,14 @@ async def _rebuilt(cluster):
 
 
 async def join(cluster, crash, phase):
-    """A node joins, and all nodes go from one phase of that change to the next."""
+    """A node joins, and all nodes go through the phases of the layout change."""
     await _texts(cluster)
     begin(cluster, add=("a4",))
     await _changes(cluster, crash, phase)
 
 
 async def leave(cluster, crash, phase):
-    """A node leaves, and all nodes go from one phase of that change to the next."""
+    """A node leaves, and all nodes go through the phases of the layout change."""
     await _texts(cluster)
     begin(cluster, remove=("a2",))
     await _changes(cluster, crash, phase)
@@ -298,7 +297,7 @@ def _settings(nodes=3, hints=None):
 
 
 def _ending():
-    """The same with months that last seconds."""
+    """Return settings with frequent repairs, in which tombstones are purged within seconds."""
     return settings_of(
         partitions=4,
         antientropy=AntiEntropySettings(interval_s=1.0),
@@ -309,13 +308,13 @@ def _ending():
 
 
 def _spare():
-    """The same with a node that is not a member yet."""
+    """Return settings with frequent repairs and a spare node that is not a member yet."""
     often = AntiEntropySettings(interval_s=1.0)
     return settings_of(spares=1, partitions=4, antientropy=often)
 
 
 class Operation(NamedTuple):
-    """An operation, and how it is cut."""
+    """An operation, and the crashes to inject into it."""
 
     scenario: Callable[[SimCluster, Crash], Coroutine[Any, Any, None]]
     settings: ClusterSettings
@@ -349,7 +348,7 @@ OPERATIONS = {
 
 
 class Point(NamedTuple):
-    """One point at which an operation is cut, and by which strike: ``purge: power a2: 4711``."""
+    """A crash point: an operation, a crash and a step, written ``purge: power a2: 4711``."""
 
     operation: str
     strike: Strike
@@ -377,7 +376,7 @@ def strikes_on(operation):
 
 
 def points_of(operation, stride=1):
-    """Every point, or every so manieth step. The strikes then begin at different steps."""
+    """Yield a crash point for every ``stride``-th step. Each strike starts at another offset."""
     steps = steps_of(operation)
     # Each strike has a point, also in a short operation.
     stride = min(stride, len(steps))
@@ -387,7 +386,10 @@ def points_of(operation, stride=1):
 
 
 def cut(point):
-    """Cut an operation short, and judge the result. True if it was finished all the same."""
+    """Inject a crash into an operation, and check the result.
+
+    True if the operation still finished.
+    """
     try:
         return _play(*point).through
     except BaseException as error:

@@ -33,14 +33,14 @@ class SimDisk(MemoryDisk):
             raise OSError(errno.EIO, "the disk fails")
 
     def lose_power(self, under_way, chance, *, begun):
-        """Cut the power: keep what the next start finds in real files with torn last pages.
+        """Cut the power, and keep what the next start would recover from real, torn files.
 
         Args:
             under_way: The batch that was being written.
             begun: Whether exactly its first page has arrived.
 
         Returns:
-            Why that start puts the database aside; None: it does not.
+            The reason why that start discards the database as corrupt, or None.
         """
         last = dict(islice(reversed(self.values.items()), _LOGGED))
         rows = {IDENTITY_KEY: self.values[IDENTITY_KEY]} | last
@@ -89,4 +89,4 @@ class SimSpace:
         return self.where
 
     def check(self):
-        """Do nothing, for there is nothing to measure."""
+        """Do nothing, because the test sets the free space."""

@@ -1,4 +1,4 @@
-"""One direction of a connection: what the kernels and the wire hold of it.
+"""One direction of a connection: the data in the kernel buffers and on the wire.
 
 Rules
 -----
@@ -21,7 +21,7 @@ WINDOW_BYTES = 64 * 1024
 
 
 class Signal(Enum):
-    """Signals that travel between bytes."""
+    """Control signals that travel in order with the data."""
 
     # The end of the handshake: the server may accept.
     OPEN = auto()
@@ -32,7 +32,7 @@ class Signal(Enum):
 
 
 class Sent(msgspec.Struct):
-    """Something that was sent. It is looked at only if the run fails."""
+    """A record of one transmission. It is used only to explain a failed run."""
 
     at_s: float
     flow: "Flow"
@@ -101,7 +101,7 @@ class Flow:
             self._receiver.arrived(part)
 
     def _break_off_in(self, part):
-        """Reset both ends in the middle of a part; the receiver still gets the beginning of it."""
+        """Reset both ends in the middle of a part. The receiver still gets its first bytes."""
         self._travelling.clear()
         self._receiver.reset()
         arriving = self._network.broken_off(part)

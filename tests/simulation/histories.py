@@ -80,7 +80,7 @@ def random_history(seed, plan=None):
 
 
 def random_lifetimes(seed, plan=None):
-    """Run and judge the history of a seed in which documents end and disks are lost.
+    """Run and check a seed's history in which documents expire or are purged, and disks are lost.
 
     The cluster heals by its own background work alone. In the end every deleted document has left
     every disk.
@@ -109,11 +109,11 @@ def random_lifetimes(seed, plan=None):
 
 
 def random_regions(seed, plan=None):
-    """Run and judge the history of a seed in which regions are cut off and documents end.
+    """Run and check a seed's history with cut-off regions, expiry and purges.
 
     It is judged like ``random_lifetimes``: in the end all regions hold the same, and nothing that
     was deleted. In four of ten histories some requests ask for a quorum in each region. In as many,
-    operators give a region up, and take it back later.
+    operators declare a region gone, and later declare it back.
     """
     plan = plan or Plan()
     conditions = conditions_of(seed, plan)
@@ -144,8 +144,9 @@ def random_regions(seed, plan=None):
 def random_returns(seed, plan=None):
     """Run and judge the history of a seed in which hosts that were replaced come back.
 
-    No disk of a present node is lost, so all that was acknowledged is there in the end, also what a
-    former host has taken while it was cut off. Hints have room, because it keeps that in them.
+    No disk of a present node is lost, so every acknowledged write must survive. That includes
+    writes that a former host accepted while cut off. It keeps those as hints, so hints get enough
+    space.
     """
     plan = plan or Plan()
     conditions = msgspec.structs.replace(conditions_of(seed, plan), secure=True)
@@ -167,7 +168,7 @@ def random_returns(seed, plan=None):
 
 
 def far_apart(chance):
-    """A random cluster of two or three regions, in which months last seconds."""
+    """Return random settings for two or three regions, with retention times of seconds."""
     return _in_regions(short_lived(chance), chance)
 
 
@@ -327,7 +328,7 @@ def _nemeses(cluster, plan, count, kind=Nemesis):
 
 
 def short_lived(chance):
-    """A random cluster in which months last seconds."""
+    """Return random settings with retention times of seconds instead of months."""
     settings = random_settings(chance)
     window_s = chance.choice([3.0, 12.0, 10_800.0])
     return msgspec.structs.replace(
@@ -357,7 +358,7 @@ def random_settings(chance):
 
 
 def random_order(chance):
-    """Mostly the order of a real cluster, and sometimes any order: code must work in both."""
+    """Usually pick a real cluster's callback order, sometimes any order. Code must work in both."""
     return chance.choice([Order.PROCESSES, Order.PROCESSES, Order.UNIFORM])
 
 
@@ -398,7 +399,7 @@ async def works(cluster):
 
 
 async def works_without_one(cluster):
-    """Check that the present members of a region stand in for one that fails."""
+    """Check that writes still succeed with fallback nodes when one member of a region fails."""
     layout, hints = cluster.rings.layouts[REGION], cluster.settings.hints
     room_bytes = min(hints.target_bytes_max, hints.total_bytes_max)
     if len(layout.ids) == layout.copies or room_bytes < HintSettings().target_bytes_max:
@@ -410,7 +411,7 @@ async def works_without_one(cluster):
 
 
 def _low(cluster):
-    """Nodes that refuse creates, for they have not noticed yet that their disk has room again."""
+    """List the nodes that still reject creates because they consider their disk low on space."""
     return [machine.name for machine in cluster.alive() if machine.serving.replica.disk_low]
 
 
@@ -428,7 +429,7 @@ def random_many(seed, _=None):
 
 
 def large_history(seed, regions, nodes):
-    """Run and judge a history with so many nodes in each region."""
+    """Run and check a history with the given number of nodes in each region."""
     chance = Random(f"{seed}/large")
     away = chance.choice(regions)
     dies = f"{chance.choice(regions)}{chance.randint(2, nodes)}"
@@ -437,7 +438,7 @@ def large_history(seed, regions, nodes):
         created = []
 
         async def work():
-            """Create documents everywhere but through the node that dies."""
+            """Create documents through every node except the one that dies."""
             for number in range(_CREATES):
                 via = f"{regions[number % len(regions)]}{chance.randint(1, nodes)}"
                 if via == dies:

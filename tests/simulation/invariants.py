@@ -1,4 +1,4 @@
-"""What must hold at every commit of every disk, whatever happens around it.
+"""Invariants that are checked at every commit of every disk.
 
 Rules
 -----
@@ -6,24 +6,24 @@ Rules
    disappears only when it has expired, when it goes into quarantine, or when it is deleted and
    every owner has its tombstone or has purged it already (I6).
 2. A hint leaves a disk when its target has everything in it on disk (I15), in quarantine or not, or
-   when its record has expired. It may also be given up for its age, if an owner has it (I1), or for
-   damage. Then the same batch notes that the target is owed a comparison, if the holder is an
-   owner. A holder that has not heard that the target was replaced may give it to the former host.
-   Then it remembers an incarnation that the target does not know, and so the target rebuilds its
-   copy when they meet (``kvnode.services.membership.checkin``).
+   when its record has expired. It may also be dropped for its age, if an owner has it (I1), or for
+   corruption. Then the same batch schedules a repair of the target, if the holder is an owner. A
+   holder that has not heard that the target was replaced may give it to the former host. Then it
+   remembers an incarnation that the target does not know, and so the target rebuilds its copy when
+   they meet (``kvnode.services.membership.checkin``).
 3. A vote does not change before its document has ended, or two bodies could both be elected (I9).
 4. A record is stored only by owners of its partition (I19).
-5. A disk that was wiped or put back to an old copy is untrusted once its node has found its peers
+5. A disk that was wiped or put back to an old copy is fenced once its node has found its peers
    (I22).
 6. When a client learns that a write succeeded, at least as many distinct nodes as the answer says
-   have it on disk, and as many of them as replicas (I18). A hint counts even if it was given up for
+   have it on disk, and as many of them as replicas (I18). A hint counts even if it was dropped for
    its age right after it was acknowledged.
 7. A watermark that a node sends to another region is true (I20): of every write that the node has
    logged before that time, a majority of the owners there has everything that was in the log's
    batch, unless it has ended.
-8. When a disk learns that its own region was given up, or is back, it is untrusted in the same
-   batch. Nothing is purged without a region before the disks of all other nodes know that it was
-   given up (I22).
+8. When a disk learns that its own region was declared gone or back, it is fenced in the same batch.
+   Nothing is purged without a region before the disks of all other nodes know that it was declared
+   gone (I22).
 9. A power cut costs no node its database, whatever was being written (I1). Peers could fill a new
    one without anybody noticing, but they may have lost power too.
 
@@ -141,7 +141,7 @@ class DiskWatch:
         self._true_s = true_s
 
     def judge_by_true_time(self):
-        """Stop believing the clocks of machines, because they will be wrong (``clocks``)."""
+        """Check by true time, because the machines' clocks will be wrong (``clocks``)."""
 
         def latest_ms():
             return START_MS + 1000 * (self._true_s() + BOUNDS.clock_error_s)
@@ -240,7 +240,7 @@ class DiskWatch:
         return ring.primaries(partition_of(document_id, ring.partitions))
 
     def _handed_over(self, disk, document_id, old):
-        """Check that records that a node no longer owns leave its disk."""
+        """Check that a node may remove a record of a partition that it no longer owns."""
         partition = partition_of(document_id, self._rings.partitions)
         encoded = disk.values.get(purge_key(partition))
         if old is None:
@@ -289,7 +289,7 @@ class DiskWatch:
                 self._violated("I20", f"{what} {logged}", document_id)
 
     def _has_all(self, owner, document_id, wanted):
-        """Whether an owner has a record, has had it, or the record has ended there."""
+        """Whether an owner has a record, or validly lacks it (expired, purged, or disk lost)."""
         disk = self._disks[owner]
         return (
             covers(readable(document_id, disk.values.get(record_key(document_id))), wanted)
@@ -305,7 +305,7 @@ class DiskWatch:
         return 0 < expires_at_ms <= (self._latest_ms or self._wall_ms[disk.name])()
 
     def _purged(self, disk, document_id):
-        """Check that a deleted record may leave a disk."""
+        """Check that a tombstone may be removed from a disk."""
         self.purged.setdefault(document_id, []).append(disk.name)
         self._ever_purged.setdefault(document_id, {})[disk.name] = None
         self.gone_s.setdefault(document_id, self._true_s())
@@ -338,10 +338,10 @@ class DiskWatch:
                 self._violated("I6", what, document_id)
 
     def _came_later(self, owner, document_id, held):
-        """Whether a new owner is yet to get everything, or got it without what was purged.
+        """Whether a new owner is still being filled, or was filled without the purged record.
 
-        What was agreed before a change of owners may be carried out during the change, and after
-        it.
+        A purge that was agreed before a layout change may be carried out during or after the
+        change.
         """
         partition = partition_of(document_id, self._rings.partitions)
         disk = self._disks[owner]
@@ -362,7 +362,7 @@ class DiskWatch:
         return all(state and decode_purge_state(state).promised > bucket for state in purges)
 
     def is_purged(self, disk, document_id, record):
-        """Whether a deletion is older than what the owner of a disk has agreed to purge."""
+        """Whether a tombstone is older than the purge mark on a disk."""
         encoded = disk.values.get(purge_key(partition_of(document_id, self._rings.partitions)))
         if encoded is None or record.tombstone is None:
             return False
@@ -438,7 +438,7 @@ class DiskWatch:
             self._violated("I15", f"{what}, and says nowhere that it is lost", document_id)
 
     def _is_with_an_owner(self, document_id, wanted):
-        """Whether an owner has a record on disk, or had it on a disk that was taken away."""
+        """Whether an owner has a record on disk, or had it on a disk that was replaced."""
         for owner in self._owners(document_id):
             values = self._disks[owner].values
             held = readable(document_id, values.get(record_key(document_id)))
@@ -480,10 +480,10 @@ class DiskWatch:
         return any(_is_news(disk.values.get(met), values) for disk in self._disks.values())
 
     def lost_power(self, machine, damage):
-        """Judge what a node's next start makes of its files after a power cut.
+        """Check what a node's next start recovers from its files after a power cut.
 
         Args:
-            damage: Why the start puts them aside; None: it does not.
+            damage: The reason why the start discards the files as corrupt, or None.
         """
         if damage is not None:
             self._violated("I1", f"a power cut costs {machine} its database: {damage}", None)
@@ -538,11 +538,11 @@ class DiskWatch:
         return self.spoken.is_misled(machine, at_s)
 
     def away_between(self, start_s, end_s):
-        """The regions that a quorum in each region may have been without (``Spoken``)."""
+        """Return the regions that ``each_quorum`` may have skipped in this period (``Spoken``)."""
         return self.spoken.away_between(start_s, end_s)
 
     def holders_during(self, document_id, start_s, end_s):
-        """The replicas that reads asked and that had something of it on disk all the time."""
+        """Return the readable replicas that had a record of the document throughout a period."""
         found = {}
         readers = self._readers_during(document_id, start_s, end_s)
         for commit in self.commits.get(DocumentId(document_id), []):
@@ -554,7 +554,7 @@ class DiskWatch:
         return [name for name in found if name in readers]
 
     def _readers_during(self, document_id, start_s, end_s):
-        """The nodes that all nodes took for readers: none is over a phase behind the newest."""
+        """Return the readers common to all layouts in use. No node lags by more than one phase."""
         partition = partition_of(document_id, self._rings.partitions)
         found = []
         for region, first in self._first_layouts.items():
@@ -573,7 +573,7 @@ class DiskWatch:
 
 
 def _is_news(met, values):
-    """Whether a peer has met an incarnation of a node that the node's disk does not know."""
+    """Whether a peer has seen an incarnation of a node that is missing from the node's disk."""
     found = decode_incarnations(met) if met is not None else []
     return any(own_incarnation_key(*incarnation) not in values for incarnation in found)
 

@@ -5,15 +5,15 @@ The engine is production code, unmodified. It is opened by the code that ``pytho
 Rules
 -----
 1. The simulated loop writes a batch when the latency of the disk has passed. The engine's own
-   threads get no work, for they are not repeatable.
+   threads get no work, because they are not repeatable.
 2. LevelDB's threads still compact when they like. That changes its files, but not what they hold.
    So no random number that matters may be drawn after one that depends on the number of files.
 3. ``values`` is what LevelDB returned for each key right after its last commit. Every start must
    find exactly that.
 4. A killed process leaves its files as they are. A power cut tears the end of the log, or the
    tables of a machine that was starting.
-5. Now and then somebody fills the disk. Then a part of a batch gets into the log, and the engine
-   must make room, open the database again, and repeat the batch.
+5. Occasionally the disk fills up. Then a part of a batch gets into the log, and the engine must
+   make room, open the database again, and repeat the batch.
 """
 
 import errno
@@ -91,13 +91,13 @@ class LevelDBDisk(SimDisk):
         self.is_damaged = False
 
     def close(self):
-        """Release the files, as the end of a process does. LevelDB writes nothing then."""
+        """Release the files, as a process exit does. LevelDB writes nothing at that point."""
         if self._engine is not None and not self._engine._database.closed:
             self._engine._release()
         self._engine = None
 
     def release(self):
-        """Make room, as ``DiskGuard`` does by deleting the ballast."""
+        """Free some space, as ``DiskGuard`` does by deleting the ballast."""
 
     # Commits ------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class LevelDBDisk(SimDisk):
     # Faults -------------------------------------------------------------------------------
 
     def lose_power(self, under_way, chance, *, begun):
-        """Tear the files, and look into a copy of them for what the next start will find."""
+        """Tear the files, and open a copy of them to learn what the next start will find."""
         left = self._torn(under_way, Random(chance.random()), begun=begun)
         put_files(self.directory, left)
         found = found_at_start(left, decode_identity(self.values[IDENTITY_KEY]))
@@ -158,7 +158,7 @@ class LevelDBDisk(SimDisk):
         return f"the next start finds {_changes(before, found)}"
 
     def _torn(self, under_way, chance, *, begun):
-        """Let the process end, and return what of its files has reached the disk."""
+        """End the process, and return the parts of its files that have reached the disk."""
         if under_way:
             database = self._engine._database
             self._pad(database, under_way, chance)
@@ -178,7 +178,10 @@ class LevelDBDisk(SimDisk):
         return files
 
     def _pad(self, database, under_way, chance):
-        """Have a page of the log end within the next batch. Without that, few batches tear."""
+        """Pad the log so that the next batch crosses a page boundary.
+
+        Otherwise few batches tear.
+        """
         _, end_bytes = self._end_of_log()
         batch_bytes = sum(len(key) + len(value or b"") for key, value in under_way.items())
         room_bytes = -end_bytes % PAGE_BYTES - _HEADERS_BYTES - chance.randint(0, batch_bytes)
@@ -202,8 +205,8 @@ class LevelDBDisk(SimDisk):
     def damage(self, key):
         """Invert a bit of a key in the tables, so that LevelDB's index leads to another key.
 
-        The database must have been opened since the key was written. Who reads it now gets an
-        error, and with it for all keys of the same block.
+        The database must have been opened since the key was written. Reading that key, or any other
+        key of the same block, then fails.
         """
         self.is_damaged = True
         value = self.values[key]
@@ -268,7 +271,7 @@ class LevelDBMachine(NodeMachine):
 
 
 class _Writer:
-    """Takes the place of the engine's writer, which has a thread (rule 1)."""
+    """Replaces the engine's writer, which has a thread (rule 1)."""
 
     def __init__(self, machine, engine):
         self._machine = machine
@@ -290,7 +293,7 @@ class _Writer:
 
 
 class _AtOnce(Executor):
-    """Compacts within the call, for nobody can notice how long it takes."""
+    """Compacts synchronously, because the duration is not observable in virtual time."""
 
     def submit(self, call, /, *arguments, **more):
         done = Future()
@@ -300,10 +303,10 @@ class _AtOnce(Executor):
 
 @contextmanager
 def on_leveldb(*, full_one_in=40):
-    """Have the nodes of every cluster that is made meanwhile run on LevelDB.
+    """Run the nodes of every cluster created in this context on LevelDB.
 
     Args:
-        full_one_in: One commit in so many finds no space; None: none does.
+        full_one_in: One in this many commits finds the disk full; None for never.
     """
     disks = []
 

@@ -11,14 +11,14 @@ Rules
    more, for it breaks asyncio's promise to run callbacks of one loop in the order of their
    registration. PROCESSES keeps that promise within each process and takes turns between processes
    at random, as a real cluster does.
-4. All chance comes from named streams of the one seed, so another draw in one part does not change
-   the others. No decision depends on addresses, hashes or the real clock.
+4. All randomness comes from named streams of the one seed, so another draw in one part does not
+   change the others. No decision depends on addresses, hashes or the real clock.
 5. The digest covers every callback that ran: time, owner, name. Equal seeds give equal digests.
 6. If nothing is ready and no timer is set, the run is deadlocked and ends. A run without an end is
    stopped as well.
-7. The garbage collector is off during a run, for it would finalise a dead process's coroutines.
+7. The garbage collector is off during a run, because it would finalise a dead process's coroutines.
 8. Exceptions that nobody caught, in callbacks and in tasks, fail the run at its end. Those of a
-   dead process don't, for they ended with it.
+   dead process don't, because they ended with it.
 9. A run ends with its main coroutine. What is pending then stands still, so that a test can look at
    it, until ``close`` throws it away; only then do ``finally`` blocks run, and reach nothing.
 """
@@ -78,7 +78,7 @@ class SimLoop(asyncio.BaseEventLoop):
     Args:
         seed: Determines everything, together with the code.
         order: How callbacks that are ready at once are ordered.
-        steps_max: Steps after which the run is taken for endless.
+        steps_max: Steps after which the run counts as a livelock.
     """
 
     def __init__(self, seed, *, order=Order.UNIFORM, steps_max=5_000_000):
@@ -111,11 +111,11 @@ class SimLoop(asyncio.BaseEventLoop):
     # Running ------------------------------------------------------------------------------
 
     def run(self, main):
-        """Run ``main`` to its end, in a process named TEST. Once; close the loop after it.
+        """Run ``main`` to completion in a process named TEST. Call once, then close the loop.
 
         Raises:
             Deadlock, Livelock: ``main`` can't or does not end.
-            ExceptionGroup: ``main`` ended well but something in the background did not.
+            ExceptionGroup: ``main`` succeeded, but a background task or callback failed.
         """
         with _without_garbage_collection():
             try:
@@ -232,7 +232,7 @@ class SimLoop(asyncio.BaseEventLoop):
             super()._asyncgen_finalizer_hook(agen)
 
     def _run_once(self):
-        """Run callbacks until ``stop``. They run within a single call, for there are many."""
+        """Run callbacks until ``stop``. One call runs them all, to save overhead."""
         ready, timers, at_step, record = self._ready, self._timers, self._at_step, self.trace.record
         while not self._stopping:
             if not ready:
@@ -266,7 +266,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 at_step.pop(step)()
 
     def _pass_time(self):
-        """Advance to the next timer. Void ones are dropped without moving the clock."""
+        """Advance to the next timer. Void timers are dropped without moving the clock."""
         timers = self._timers
         while timers and self._is_void(timers[0][2]):
             heapq.heappop(timers)
@@ -351,14 +351,14 @@ class SimLoop(asyncio.BaseEventLoop):
         return await self.network.connect(protocol_factory, host, port, options)
 
     def run_in_executor(self, executor, func, *args):
-        """Raise an exception, for threads are not repeatable."""
+        """Raise an exception, because threads are not deterministic."""
         raise RuntimeError(f"{func} wants a thread, and a simulation has none")
 
     def add_reader(self, fd, callback, *args):
-        """Nothing is ever there to read: what would tell it has its place taken."""
+        """Do nothing, because whatever would signal a file descriptor is simulated."""
 
     def remove_reader(self, fd):
-        """Nobody is asked."""
+        """Do nothing, because ``add_reader`` registers nothing."""
 
     def _write_to_self(self):
         # A real loop is woken here by ``call_soon_threadsafe``; this one never sleeps.

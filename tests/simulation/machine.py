@@ -1,4 +1,4 @@
-"""One machine of a simulated cluster: what ``python -m kvnode`` starts, on simulated ports.
+"""One machine of a simulated cluster, which runs ``python -m kvnode`` on simulated ports.
 
 Rules
 -----
@@ -123,7 +123,7 @@ class Papers:
     """Stands in for ``kvnode.security.certificates.Certificates``, and encrypts nothing.
 
     Args:
-        issued_at_s: When the machine's file was made.
+        issued_at_s: When the machine's certificate file was issued.
     """
 
     contexts = None
@@ -132,10 +132,10 @@ class Papers:
         self.issued_at_s = issued_at_s
 
     def reload_if_changed(self):
-        """Find that nothing has changed."""
+        """Do nothing, because simulated certificates never change on disk."""
 
     def shown_by(self, own, cluster_id):
-        """What the other end of a connection sees."""
+        """Return the certificate as the other end of a connection sees it."""
         begins = datetime.fromtimestamp(self.issued_at_s - BACKDATE_S, UTC)
         subject = uri_of(Subject("node", cluster_id, own.id))
         return {
@@ -191,7 +191,7 @@ class NodeMachine(Machine):
         self.disk.replace(self.empty)
 
     def secure(self, issued_at_s):
-        """Give it a file with certificates, which was made at that time."""
+        """Give the machine certificates that were issued at the given time."""
         self.release, self.papers = "1.0", Papers(issued_at_s)
         shown = self.papers.shown_by(self.own, self.settings.cluster_id)
         self.loop.network.certificates[self.name] = shown
@@ -282,24 +282,24 @@ class NodeMachine(Machine):
         return self.mounted.lose_power(under_way, self._power, begun=begun)
 
     def _start_anew(self, reason):
-        """Put a damaged database aside and start again, as ``kvnode.__main__`` does."""
+        """Move a corrupt database aside and start again, as ``kvnode.__main__`` does."""
         self.put_aside.append(reason)
         replaced = ReplacementMarker(0, reason, "damaged")
         self.mounted.replace(self.empty | {REPLACEMENT_MARKER_KEY: replaced.encode()})
         self.start()
 
     def _engine_failed(self, _):
-        """End the process: after a failed write only a new start can find out what is durable."""
+        """End the process. After a failed write, only a restart can determine what is durable."""
         self.failed_commits += 1
         self.exit()
 
     def exit(self):
-        """Let the process end by itself."""
+        """Exit the process voluntarily."""
         self.loop.kill(self.name)
         self.ended()
 
     def _show_absences(self, node):
-        """Tell the observers about every node without which others purge."""
+        """Notify the observers whenever a purge treats a node as absent."""
         purge = node.background.purge
         is_absent = purge._is_absent
 

@@ -4,7 +4,8 @@
     16.3193 a1 to a3: MERGE, never came
     16.3213 a2 to a1: answer to MERGE, 0.4 ms
 
-They are those that name the document or concern a purge of its partition, and the answers to them.
+It lists the requests that name the document or concern a purge of its partition, and their
+responses.
 """
 
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder
@@ -18,7 +19,7 @@ _ANSWERS = (Op.REPLY, Op.FAILED)
 
 
 def messages(cluster, document_id):
-    """Each with the time at which it was sent."""
+    """Return the messages about a document, each with the time at which it was sent."""
     partition = partition_of(document_id, cluster.ring.partitions)
     #: Requests that concern the document, by direction and request number.
     asked = {}

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Any number of machines may be struck at once, even all. No disk is lost, so nothing that was
-   acknowledged may be. (``strikes`` has the faults that destroy copies.)
+1. Any number of machines may be struck at once, even all. No disk is lost, so no acknowledged write
+   may be lost. (``strikes`` has the faults that destroy copies.)
 2. Clocks stay within the bound that the cluster relies on.
 3. Every fault is recorded in the cluster's timeline.
 4. A fault that the plan leaves out does nothing, but draws the same random numbers and takes the
@@ -123,7 +123,7 @@ class Nemesis(Trouble):
             self._start_again(machines[name])
 
     async def _are_writing(self, names):
-        """Wait until as many disks are written as a document has owners, so that all may tear."""
+        """Wait until as many disks are writing as a document has replicas, so that all may tear."""
         nodes = [self._cluster.nodes[name] for name in names if name in self._cluster.nodes]
         enough = min(len(nodes), self._cluster.settings.replication.copies)
         for _ in range(_WRITING_LOOKS):
@@ -289,7 +289,7 @@ class Nemesis(Trouble):
 
 
 class GentleNemesis(Nemesis):
-    """Faults that no process dies of, so every coordinator lives to keep its hints."""
+    """Faults that kill no process, so that every coordinator survives to store its hints."""
 
     def __init__(self, cluster, plan, number):
         super().__init__(cluster, plan, number)
@@ -343,7 +343,7 @@ class RegionNemesis(Nemesis):
 
 
 class PhaseNemesis(Nemesis):
-    """Faults that begin together with a phase of a change of owners, and may outlast it.
+    """Faults that start with a phase of a layout change, and may outlast it.
 
     They strike a node that loses partitions. Writes that it misses are kept as hints, and when it
     can be reached again it may no longer be an owner.
@@ -364,7 +364,7 @@ class PhaseNemesis(Nemesis):
             await asyncio.sleep(_LOOK_S)
 
     async def _part(self):
-        """Cut the links from some other nodes to it, which must not stop the change."""
+        """Cut the links between one node and some others. That must not stop the layout change."""
         name = self._any()
         others = [other for other in self._cluster.machines if other != name]
         some = self._chance.sample(others, self._chance.randrange(1, len(others)))

@@ -112,7 +112,7 @@ class SimNetwork:
             transport.reset()
 
     def break_off(self, one, other):
-        """Reset them in the middle of the next part, of which only the beginning arrives."""
+        """Reset the connections between two machines in the middle of the next part sent."""
         for transport in self._between(one, other):
             transport.break_off()
 
@@ -124,7 +124,7 @@ class SimNetwork:
         ]
 
     def half_open(self):
-        """Ends of connections whose other end is gone, and that have not noticed."""
+        """Return the connection ends that have not noticed that their other end is gone."""
         return [transport for transport in self._open if transport.half_open]
 
     def process_killed(self, process):
@@ -217,7 +217,7 @@ class SimNetwork:
         )
 
     def at(self, when_s, action):
-        """Run an action of the wire or a kernel, whatever happens to the processes."""
+        """Schedule an action of the wire or a kernel. It runs whatever happens to the processes."""
         self._loop.call_at(when_s, action, context=self._unowned)
 
     def hold(self, source, target, action):
@@ -234,7 +234,7 @@ class SimNetwork:
                 self.at(self.arrival_s(*link), action)
 
     def carried(self, source, target, part):
-        """A part as it arrives, perhaps with a changed byte."""
+        """Return a part as it arrives, possibly with a corrupted byte."""
         one_in = self.damaging.get((source, target))
         if one_in is None or self._random.randrange(one_in):
             return part
@@ -245,7 +245,7 @@ class SimNetwork:
         return bytes(damaged)
 
     def broken_off(self, part):
-        """The beginning of a part in which the connection breaks; perhaps nothing."""
+        """Return the bytes of a part that arrive before the connection breaks; possibly none."""
         self.broken_off_count += 1
         return part[: self._random.randrange(len(part))]
 
@@ -319,7 +319,7 @@ class SimServer(asyncio.AbstractServer):
 
     @property
     def sockets(self):
-        """This object stands for its own socket, of which callers only need the name."""
+        """Return this object as its own socket, because callers need only the socket's name."""
         return (self,)
 
     def getsockname(self):
@@ -340,4 +340,4 @@ class SimServer(asyncio.AbstractServer):
             self.close()
 
     async def wait_closed(self):
-        """Do nothing, for closing takes no time."""
+        """Do nothing, because closing takes no time."""

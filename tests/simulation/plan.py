@@ -18,7 +18,7 @@ FAULTS = ("b", "n0", "n1", "n2", "p", "r", "s", "t")
 
 
 class Trouble:
-    """What goes on in a cluster until it is told to stop.
+    """A source of faults or requests that runs until it is stopped.
 
     Each has a random stream of its own, so that its draws don't change those of the others.
     """
@@ -33,12 +33,12 @@ class Trouble:
         self._stopped = False
 
     def stop(self):
-        """Begin nothing more. ``run`` returns when all that was begun has ended."""
+        """Start nothing new. ``run`` returns when everything in progress has finished."""
         self._stopped = True
 
 
 class PlannedFault(msgspec.Struct, frozen=True):
-    """A fault that was due, at a true time."""
+    """A fault that was scheduled, and its true time."""
 
     name: str
     what: str
@@ -52,7 +52,7 @@ class Plan:
     """The faults of one history.
 
     Args:
-        only: The names of the faults that happen; None: all do.
+        only: The names of the faults that happen; None for all.
     """
 
     def __init__(self, only=None):

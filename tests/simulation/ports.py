@@ -49,7 +49,7 @@ class SimClock:
         return self._monotonic_start_s + self._true_s() * self._rate
 
     def elapsed_s(self):
-        """Like ``monotonic_s``, but it goes on while the machine is suspended."""
+        """Like ``monotonic_s``, but it keeps counting while the machine is suspended."""
         return self.monotonic_s() + self._slept_s
 
     def sleep(self, seconds):
@@ -67,7 +67,7 @@ class SimClock:
         return max(self.wall_ms(), self._moved_at_ms)
 
     def coarsen(self, tick_ms):
-        """Set the wall clock right, and let it show only multiples of ``tick_ms``."""
+        """Correct the wall clock, and round its readings to multiples of ``tick_ms``."""
         self._wall_ahead_s, self._tick_ms = 0.0, tick_ms
 
     def jump(self, seconds):

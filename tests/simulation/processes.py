@@ -7,8 +7,8 @@ these belong to the process that created them.
 Rules
 -----
 1. Nothing of a dead process ever runs again: no callback, no ``except``, no ``finally``. Its
-   coroutines are kept until the run ends, for the interpreter would finalise dropped ones, and so
-   run their ``finally`` blocks.
+   coroutines are kept until the run ends, because the interpreter would finalise dropped ones, and
+   so run their ``finally`` blocks.
 2. A paused process (SIGSTOP) runs nothing. Its timers fire late, when it is resumed.
 3. A restart creates a new Process with the next epoch. A dead one is never revived.
 4. A killed process leaves a machine that still answers: with resets, and "connection refused". A
@@ -56,7 +56,7 @@ class Process:
         return self.shown
 
     def withholds(self, handle):
-        """Whether a callback that is due must not run now. It is then kept here."""
+        """Whether a due callback must not run now. If so, the process keeps it."""
         if self.running:
             return False
         self._withheld.append(handle)
@@ -144,8 +144,8 @@ class SimTask(asyncio.Task[Any]):
         """Close the coroutine of a task that will never run again.
 
         Otherwise the interpreter would close it when the garbage collector finds it, inside
-        whatever runs then. What its ``finally`` blocks do or raise is ignored, for their world has
-        ended.
+        whatever runs then. What its ``finally`` blocks do or raise is ignored, because the run is
+        over.
         """
         self._log_destroy_pending = False
         coroutine = self.get_coro()

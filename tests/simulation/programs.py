@@ -1,9 +1,9 @@
-"""Programs that use the Python client, over HTTP, while a cluster is in trouble.
+"""Programs that use the Python client over HTTP while faults are injected.
 
 Rules
 -----
-1. The client is the shipped one, with its retries, deadlines, keys and bulk calls. Only what opens
-   its connections is simulated, and its randomness comes from the seed.
+1. The client is the shipped one, with its retries, deadlines, keys and bulk calls. Only its
+   connector is simulated, and its randomness comes from the seed.
 2. Each document of a call is an operation of the history. The client does not tell which node has
    answered, or how many replicas. So an operation belongs to the machine of the test, and counts
    as many replicas as its level requires; of a sloppy write, none.
@@ -93,7 +93,7 @@ class Programs(Trouble):
         self._cluster.watch.violations += self._doubled()
 
     def client(self, deadline_s, **options):
-        """A client of all nodes whose requests follow from the seed."""
+        """Return a client of all nodes whose requests are determined by the seed."""
         nodes = [machine.own for machine in self._cluster.nodes.values()]
         urls = [f"http://{node.host}:{node.http_port}" for node in nodes]
         client = AsyncClient(urls, deadline_s=deadline_s, **options)
@@ -155,7 +155,7 @@ class Programs(Trouble):
         self._end(operations, results)
 
     def _new(self, *, keyed):
-        """A document that nobody else creates, or one of two bodies under a key that others use."""
+        """Return a unique document, or one of two bodies under a key shared with other programs."""
         chance = self._chance
         if keyed and chance.random() < _KEYED:
             key = f"of programs {int(self._cluster.now_s() / _KEY_LASTS_S)}.{chance.randrange(2)}"
@@ -223,7 +223,7 @@ async def _result(call):
 
 
 def _answer(operation, result):
-    """What the history has for a result; see rule 2."""
+    """Convert a client's result to the response that the history records; see rule 2."""
     required = operation.options.quorum
     hints = required if operation.options.sloppy else 0
     if isinstance(result, SteleError):

@@ -1,11 +1,12 @@
-"""Hosts that were lost and replaced come back, with the file and the disk that they had.
+"""Hosts that were lost and replaced come back, with their old node file and disk.
 
 Rules
 -----
-1. The successor has the machine of the node's name. So its word is told before the former host
-   starts, as ``stele replace`` does, but other nodes may hear of it much later.
-2. A former host is cut off from some of the others at first, or from all, and takes creates. When
-   it can reach them it must end by itself. What it has acknowledged must be with the owners then.
+1. The successor has the machine of the node's name. So its address is announced before the former
+   host starts, as ``stele replace`` does, but other nodes may hear of it much later.
+2. A former host is cut off from some of the others at first, or from all, and accepts creates. When
+   it can reach them it must exit by itself. By then the replicas must have every write that it
+   acknowledged.
 3. It meets no node that has not heard of its successor. Neither could know, and in a small cluster
    they are a majority (docs/lost-disk.md).
 4. Its service manager starts it again, so what it could not hand over waits until then.
@@ -44,7 +45,7 @@ _WEEK_S = 7 * 86_400
 
 
 class FormerHost(NodeMachine):
-    """A host that was replaced. Nobody watches its disk, which counts for nothing."""
+    """A host that was replaced. Its disk is not watched, and does not count as a copy."""
 
     def __init__(self, cluster, name, values):
         successor = cluster.nodes[name]
@@ -66,7 +67,7 @@ class FormerHost(NodeMachine):
         self.ended_for = ""
 
     async def main(self, entropy):
-        """Run until the node ends by itself, and let it stop as ``kvnode.__main__`` does."""
+        """Run until the node exits by itself, and shut it down as ``kvnode.__main__`` does."""
         try:
             await super().main(entropy)
         except* CannotStart as error:
@@ -93,14 +94,14 @@ class FormerHost(NodeMachine):
 
 
 def tell_replaced(cluster, name, via):
-    """Have a node hear that another one is where its machine is, as ``stele replace`` does."""
+    """Announce the address of node ``name`` through node ``via``, as ``stele replace`` does."""
     own = cluster.nodes[name].own
     at = Address(own.host, own.http_port, own.rpc_port, own.ops_port)
     cluster.nodes[via].serving.access_sync.set_address(name, at)
 
 
 class Returns(Trouble):
-    """Former hosts of random nodes, one after the other."""
+    """Brings back the former hosts of random nodes, one after the other."""
 
     stream, line = "returns", "b"
 
@@ -156,14 +157,14 @@ class Returns(Trouble):
         assert "was replaced and now runs on" in host.ended_for, host.ended_for
 
     async def over(self):
-        """Check that owners have all that former hosts have acknowledged, or get it soon."""
+        """Check that every write acknowledged by a former host soon reaches the replicas."""
         for host in self._hosts:
             host.start()
             await self._end_of(host)
         await self._cluster.until_none(self.missing, _ENDS_S)
 
     def missing(self):
-        """What was acknowledged and no owner has."""
+        """List the acknowledged writes that no replica has."""
         return [
             f"{document_id.hex()}, which a former host has acknowledged, is nowhere"
             for document_id in self.acknowledged

@@ -1,4 +1,4 @@
-"""Runs scenarios with many seeds, and says how to repeat a failure.
+"""Runs scenarios with many seeds, and prints how to reproduce a failure.
 
 STELE_SEED=17 runs only that seed, STELE_SEEDS=200 runs 200 of them instead of each test's own few.
 """
@@ -42,11 +42,11 @@ def each_seed(count):
 
 
 def simulated(settings=None, *, seeds=1, conditions=USUAL):
-    """Make a test of a coroutine that gets a started cluster. Then its history is judged.
+    """Turn a coroutine into a test that gets a started cluster, and check its history afterwards.
 
     Args:
-        seeds: With how many seeds it is played (``each_seed``).
-        settings, conditions: Or functions that make them of the seed.
+        seeds: The number of seeds to run (``each_seed``).
+        settings, conditions: Values, or functions that derive them from the seed.
     """
 
     def decorate(scenario):
@@ -106,14 +106,14 @@ def _raise_first(violations):
 
 
 def name_the_unnamed(cluster):
-    """Give the id to creates whose client never learned it, for nobody answered."""
+    """Fill in the document id of creates whose client got no response."""
     for operation in cluster.history:
         if operation.document_id is None and operation.content is not None:
             operation.document_id = cluster.watch.contents.get(operation.content.encode())
 
 
 def report(cluster, error):
-    """The report of a failed run. What broke first comes first, for it may have caused the rest."""
+    """Format the report of a failed run. The earliest violation leads, as it may cause the rest."""
     loop, settings = cluster.loop, cluster.settings
     configuration = [
         ", ".join(f"{node.id} in {node.zone}" for node in settings.node),

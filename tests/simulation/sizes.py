@@ -1,4 +1,4 @@
-"""Makes sizes small that a history of some hundred documents would never reach.
+"""Shrinks size limits that a history of a few hundred documents would never reach.
 
 Pages, batches, windows and units of work are constants of the modules that use them. A mistake in
 what happens after a full page shows only when there is a second page. So a history draws a small
@@ -10,7 +10,7 @@ Rules
    for them, and does not become slower.
 2. A constant that several modules have imported is listed with each of them. Both sides of a
    protocol must agree about some of them.
-3. Bounds beyond which requests are refused stay as they are: a small one would refuse everything.
+3. Limits that reject requests stay as they are, because a small one would reject everything.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""Counts rare paths that histories must take now and then, for a checker sees only what happens.
+"""Counts rare paths that histories must sometimes take, because a checker sees only what happens.
 
 If a count is zero over many seeds, the checks of that path no longer check anything.
 """
@@ -54,7 +54,7 @@ _GIVEN_UP = {
 
 
 def met_in_history(cluster):
-    """What any history can meet, with a zero for what this one did not."""
+    """Count the rare paths that any history can take, including those with a count of zero."""
     answers = Counter(type(operation.answer) for operation in cluster.history)
     met = Counter({f"answered {error.__name__}": answers[error] for error in _ERRORS})
     met.update(_faults(cluster, _FAULTS))
@@ -82,14 +82,14 @@ def met_in_history(cluster):
 
 
 def met_in_sessions(cluster):
-    """The same, and how often a session token decided an answer."""
+    """Count the paths of ``met_in_history`` and those of ``met_with_tokens``."""
     met = met_in_history(cluster)
     met.update(met_with_tokens(cluster))
     return met
 
 
 def met_with_tokens(cluster):
-    """What only histories with tokens can meet."""
+    """Count the rare paths that need session tokens."""
     met = Counter()
     of_sessions = [op for op in cluster.history if op.session is not None]
     met["session answered without a read"] = sum(
@@ -108,7 +108,7 @@ def met_with_tokens(cluster):
 
 
 def met_in_lifetimes(cluster):
-    """The same as any history, and what takes ended documents and lost disks."""
+    """Count the paths of ``met_in_history``, and those that need purges, expiry or lost disks."""
     met = met_in_history(cluster)
     met.update(_faults(cluster, _STRIKES))
     for machine in cluster.nodes.values():
@@ -130,7 +130,7 @@ def met_in_lifetimes(cluster):
 
 
 def met_in_regions(cluster):
-    """The same, and what takes several regions."""
+    """Count the paths of ``met_in_lifetimes``, and those that need several regions."""
     met = met_in_lifetimes(cluster)
     met.update(_faults(cluster, _APART))
     everywhere = [op for op in cluster.history if op.options.each_region]
@@ -148,7 +148,7 @@ def met_in_regions(cluster):
 
 
 def met_with_words(cluster):
-    """What takes an operator who gives a region up."""
+    """Count the rare paths that need a region to be declared gone."""
     watch, answered = cluster.watch, [op for op in cluster.history if op.acknowledged]
     written_s = [op.answered_s for op in answered if op.stored is not None]
     met = _faults(cluster, _GIVEN_UP)
@@ -178,7 +178,7 @@ def met_with_words(cluster):
 
 
 def met_in_layouts(cluster):
-    """The same as for lifetimes, and what takes a change of owners or a token."""
+    """Count the paths of ``met_in_lifetimes``, and those that need a layout change or a token."""
     met = met_in_lifetimes(cluster)
     met.update(met_in_changes(cluster))
     met.update(met_with_tokens(cluster))
@@ -186,7 +186,7 @@ def met_in_layouts(cluster):
 
 
 def met_in_changes(cluster):
-    """What takes a change of owners."""
+    """Count the rare paths that need a layout change."""
     met = Counter()
     for phase in Phase:
         met[f"acknowledged in {phase.name}"] = met[f"crash in {phase.name}"] = 0
@@ -216,7 +216,7 @@ def met_in_changes(cluster):
 
 
 def _phase_at(cluster, at_s):
-    """The phase, at that time, of the first region whose owners are changing."""
+    """Return the phase, at a given time, of the first region whose layout is changing."""
     newest = {layout.region: Phase.STABLE for _, layout in cluster.watch.layouts}
     newest |= {
         layout.region: layout.phase for since_s, layout in cluster.watch.layouts if since_s <= at_s

@@ -2,7 +2,7 @@
 
 Rules
 -----
-1. The next strike waits until the last one has healed: no node is untrusted, and no record damaged.
+1. The next strike waits until the last one has healed: no node is fenced, and no record is corrupt.
    So at most one of N copies is destroyed at a time. ``atlas`` knows what no other disk had.
 2. A disk is changed only while its machine is down, after everything under way there has ended.
 3. A strike that the plan leaves out does nothing, but draws the same random numbers and takes the
@@ -160,7 +160,7 @@ class Strikes(Trouble):
         return self._stopped or self._sure(name)
 
     def _sure(self, name):
-        """Whether a machine runs, all peers know its incarnation, and nothing is untrusted."""
+        """Whether all nodes run, none is fenced, and all peers know this machine's incarnation."""
         machine = self._cluster.nodes[name]
         return (
             all(
@@ -189,14 +189,14 @@ class Strikes(Trouble):
 
 
 class OldDisks(Strikes):
-    """Strikes after which a node knows less than before."""
+    """Strikes that wipe a disk, restore an old copy of it, or keep a node away."""
 
     def __init__(self, cluster, plan):
         super().__init__(cluster, plan)
         self._strikes = [self._wipe, self._put_back, self._put_back, self._back_up, self._stay_away]
 
     async def run(self):
-        """Run as usual, after copying some disks in their first state."""
+        """Copy some disks in their initial state, then cause strikes."""
         for name in self._chance.sample(list(self._cluster.nodes), _COPIED):
             self._happens = self._line.admits(f"_back_up {name}", self._cluster.loop.time())
             await self._back_up(name)
@@ -215,7 +215,7 @@ _SAID_S = 100.0
 
 
 class Words(Strikes):
-    """A sequence of such decisions and of strikes. It begins with a region that is given up."""
+    """Strikes that also declare regions gone and back. The first one declares a region gone."""
 
     def __init__(self, cluster, plan):
         super().__init__(cluster, plan)
@@ -231,12 +231,12 @@ class Words(Strikes):
         self._ailments = [*[self._cut] * 3, *[self._darken] * 2, *[self._lose] * 3, self._spare]
 
     async def run(self):
-        """Run as usual, after a region was given up and taken back."""
+        """Declare a region gone and back, then cause strikes."""
         await self._carry_out(self._give_up, self._chance.choice(list(self._cluster.nodes)))
         await super().run()
 
     async def _give_up(self, name):
-        """Give up the region of a node, and take it back later."""
+        """Declare a node's region gone, and later declare it back."""
         region, chance = self._cluster.nodes[name].region, self._chance
         ails, early = chance.choice(self._ailments), chance.random() < _BACK_EARLY
         away_s, gone_s = chance.uniform(*_REGION_AWAY_S), chance.uniform(*_GONE_S)
@@ -296,7 +296,10 @@ class Words(Strikes):
                 self._bring_up(name)
 
     def _sure(self, name):
-        """As usual, and every disk knows the latest decision. Until then some node is rebuilt."""
+        """Also require that every disk has the latest region state.
+
+        Until then, some node rebuilds.
+        """
         nodes = self._cluster.nodes.values()
         keys = map(region_state_key, self._cluster.rings.by_region)
         heard = all(len({machine.disk.values.get(key) for machine in nodes}) == 1 for key in keys)
@@ -309,7 +312,7 @@ class Words(Strikes):
             )
 
     def _is_said(self, region, gone):
-        """Whether some disk has stored the decision. If not, ask a node."""
+        """Whether some disk has stored the region's new state. If not, send it to a random node."""
         nodes, key = self._cluster.nodes, region_state_key(region)
         rows = [machine.disk.values.get(key, b"") for machine in nodes.values()]
         if is_gone(max(int.from_bytes(row, "big") for row in rows)) == gone:

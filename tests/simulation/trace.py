@@ -1,4 +1,4 @@
-"""The events of a run, as a digest to compare runs and as lines to read.
+"""The events of a run, as a digest for comparing runs and as readable lines.
 
 Rules
 -----

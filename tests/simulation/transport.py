@@ -85,7 +85,7 @@ class SimTransport(transports._FlowControlMixin):
         self._wake_reader()
 
     def window_opened(self):
-        """Send more, for the peer has read something."""
+        """Send more data, because the peer has read some."""
         self._wake_writer()
 
     def reset(self):

@@ -1,4 +1,4 @@
-"""Backups that no cluster has made."""
+"""Builds synthetic backups without a cluster."""
 
 import hashlib
 

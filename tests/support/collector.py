@@ -1,4 +1,4 @@
-"""A collector of traces, which keeps what it gets."""
+"""A trace collector that keeps the spans that it receives."""
 
 import asyncio
 import gzip

@@ -1,4 +1,4 @@
-"""The parts of a node that its services share, of which a test needs only some."""
+"""Builds the context that a node's services share. A test supplies only the parts that it needs."""
 
 from types import SimpleNamespace
 
@@ -15,7 +15,7 @@ UNBOUNDED = SimpleNamespace(allowed_bytes=lambda *_: 1 << 40, spend=lambda *_: N
 
 
 def context_of(node=NodeId("a1"), **parts):  # noqa: B008
-    """What the services of a node get. Tables of settings are named like those of the file."""
+    """Build the context for a node's services. Settings tables are named as in the cluster file."""
     rings = parts.get("rings") or rings_with({"a": [(node,)]})
     # ``log`` is where services write their log, and not the table of that name.
     names = [name for name in ClusterSettings.__struct_fields__ if name in parts and name != "log"]

@@ -13,7 +13,7 @@ class Timer:
         self._args = args
 
     def __lt__(self, other):
-        """Of those that are due at the same time the oldest comes first."""
+        """Order by due time, then by order of creation."""
         return (self.due_s, self._number) < (other.due_s, other._number)
 
     def cancel(self):
@@ -25,7 +25,7 @@ class Timer:
 
 
 class HandCrankedLoop:
-    """What code without coroutines needs of an event loop; also a ``kvnode.ports.Clock``."""
+    """A minimal event loop for code without coroutines. It is also a ``kvnode.ports.Clock``."""
 
     def __init__(self):
         self.now_s = 0.0
@@ -50,7 +50,7 @@ class HandCrankedLoop:
     elapsed_s = monotonic_s
 
     def call_soon(self, callback, *args):
-        """Run a callback as soon as the test turns the crank."""
+        """Schedule a callback for the next time that the test advances the loop."""
         return self.call_later(0.0, callback, *args)
 
     def call_later(self, delay_s, callback, *args):

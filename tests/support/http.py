@@ -84,14 +84,14 @@ REAL_HEADERS = {
 
 
 def without_core():
-    """Whatever is constructed within this block runs in plain Python, also after the block."""
+    """Objects constructed in this block never use the native core, even after the block."""
     return patch.object(native, "core", None)
 
 
 class StoppedWallClock:
     """Wall time stands still until a test moves it; the monotonic clock is the event loop's.
 
-    ``Served.let_pass`` moves the latter ahead.
+    ``Served.let_pass`` advances the monotonic clock.
     """
 
     def __init__(self):
@@ -103,7 +103,7 @@ class StoppedWallClock:
         return self.now_ms
 
     def monotonic_s(self):
-        """The time of the event loop, and what a test has let pass."""
+        """The event loop's time, plus the time that the test has skipped."""
         return asyncio.get_running_loop().time() + self.ahead_s
 
     elapsed_s = monotonic_s
@@ -139,7 +139,7 @@ class Response(msgspec.Struct):
 
     @property
     def problem(self):
-        """The body of a refusal, checked for everything that a refusal must contain."""
+        """Return the body of an error response, after checking all its required fields."""
         assert self.headers["content-type"] == MEDIA_TYPE
         problem = msgspec.json.decode(self.body, type=Problem)
         kind = CATALOGUE[problem.code]
@@ -156,7 +156,7 @@ class Response(msgspec.Struct):
 
     @property
     def unquoted(self):
-        """A refusal without its sentence, the only part that may quote what was sent."""
+        """Return the raw error response without ``detail``, the only part that may quote input."""
         return self.raw.replace(msgspec.json.encode(self.problem.detail), b"")
 
 
@@ -197,7 +197,7 @@ class Wire:
         self._writer.transport.resume_reading()
 
     async def answers(self):
-        """Wait until the server closes. Returns whether anything came before that."""
+        """Wait until the server closes. Returns whether it sent anything first."""
         try:
             return await self.rest() != b""
         except ConnectionResetError:
@@ -214,7 +214,7 @@ class Wire:
         self._writer.transport.abort()
 
     async def receive(self, *, head=False):
-        """The next answer. With ``head``, one to HEAD, which has no body."""
+        """Return the next response. Pass ``head`` for a response to HEAD, which has no body."""
         async with asyncio.timeout(PATIENCE_S):
             raw = await self._reader.readuntil(b"\r\n\r\n")
             status_line, *lines = raw.decode("ascii").split("\r\n")[:-2]
@@ -236,17 +236,17 @@ class Wire:
         return response
 
     async def ask(self, data):
-        """Send a request, and return the next answer."""
+        """Send a request, and return the next response."""
         self.send(data)
         return await self.receive()
 
     async def continues(self):
-        """Read the answer ``100 Continue``, which asks for the body."""
+        """Read the ``100 Continue`` response."""
         async with asyncio.timeout(PATIENCE_S):
             assert await self._reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
 
     async def ends(self):
-        """Wait until the server closes properly. Returns whether nothing more came before that."""
+        """Wait until the server closes cleanly. Returns whether it sent nothing more first."""
         return await self.rest() == b""
 
 
@@ -269,7 +269,7 @@ class Served:
 
     @cached_property
     def port(self):
-        """The port, also once nobody listens on it any more."""
+        """The listener's port. It stays available after the listener has stopped."""
         return self.listener.port
 
     @property
@@ -282,9 +282,10 @@ class Served:
         return [line for line in self.logged if line["log_level"] == "error"]
 
     def let_pass(self, seconds):
-        """Have the listener find that so much time has passed since it looked last.
+        """Advance the listener's clock, and make it check its deadlines.
 
-        So a test of deadlines waits for none, and no stall of the machine can end anything early.
+        A test of deadlines then needs no real waiting, and a stalled machine can't expire one
+        early.
         """
         self.clock.ahead_s += seconds
         self.listener.tick()
@@ -293,7 +294,7 @@ class Served:
         return await Wire.open(self.port)
 
     async def ask(self, raw, *, head=False):
-        """Send bytes on a new connection, and return the first answer."""
+        """Send bytes on a new connection, and return the first response."""
         async with await self.connect() as wire:
             wire.send(raw)
             response = await wire.receive(head=head)
@@ -307,7 +308,7 @@ class Served:
 
 
 def bearer(*scopes, name="shop", tenant="", issued_s=0, life_s=3600):
-    """The header with a new token, by default with one that permits everything.
+    """Return an Authorization header with a new token, which by default permits everything.
 
     ``issued_s`` is relative to NOW_MS.
     """
@@ -327,7 +328,7 @@ def request(method, target, body=None, **headers):
 
 
 class LocalReplica:
-    """What the store has, in a database of the native core. So that answers reads as on a node."""
+    """Mirrors the store into a native database, so the core serves reads as on a node."""
 
     def __init__(self, store, partitions, directory):
         self._store = store
@@ -368,9 +369,9 @@ async def serving(
 ):
     """A listener on a free port, which is stopped when the block is left.
 
-    With a book it is the listener of a secure cluster, and asks for tokens.
-
-    The test fails if something of it is left then, or if an exception reached only the event loop.
+    With an access book it acts as the listener of a secure cluster, and requires tokens. The test
+    fails if the listener leaves anything behind, or if an unhandled exception reached the event
+    loop.
     """
     unheard = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unheard.append(context))

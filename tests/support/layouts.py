@@ -1,4 +1,4 @@
-"""Changes of owners for tests: each with all layouts that it goes through."""
+"""Sample layout changes, each with all the layouts that it goes through."""
 
 from functools import partial
 from random import Random
@@ -10,7 +10,7 @@ PARTITIONS = 8
 
 
 def some_changes(count=30):
-    """Regions that grow, shrink and change weights. The first layout of each is from before."""
+    """Regions that grow, shrink and change weights. Each change starts with the old layout."""
     return [_change(Random(seed)) for seed in range(count)]
 
 
@@ -33,7 +33,7 @@ def _node(random, name, number):
 
 
 def steps(layout):
-    """The layouts that follow, and this one before them."""
+    """Yield this layout, then the layout of each later phase."""
     yield layout
     while (following := next_phase_layout(layout, layout.ids)) is not None:
         yield following

@@ -1,4 +1,4 @@
-"""Small file systems for tests, which are skipped where that is impossible."""
+"""Mounts small file systems. Tests are skipped where mounting is impossible."""
 
 from contextlib import ExitStack, contextmanager
 

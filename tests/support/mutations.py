@@ -1,4 +1,4 @@
-"""Nearly valid bytes, with which tests see how parsers deal with mistakes."""
+"""Generates nearly valid bytes for fuzzing parsers."""
 
 #: The first and last bytes of their kinds: signs, lengths, types of msgpack.
 EDGES = (0x00, 0x01, 0x7F, 0x80, 0x90, 0x9F, 0xC0, 0xC1, 0xD9, 0xDD, 0xDF, 0xFF)
@@ -6,7 +6,7 @@ _NOISE_ONE_IN = 10
 
 
 def changed(samples, chance):
-    """One of some valid values with a few mistakes in it, or sometimes noise of that length."""
+    """Return a valid value with a few mutations, or sometimes noise of the same length."""
     value = bytearray(chance.choice(samples))
     if chance.randrange(_NOISE_ONE_IN) == 0:
         return chance.randbytes(chance.randint(0, len(value) + 1))

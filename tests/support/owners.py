@@ -1,4 +1,4 @@
-"""Nodes of one region in one process, who merge, read and compare over a wire in memory."""
+"""The nodes of one region in one process, which merge, read and repair over an in-memory wire."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,7 @@ from tests.support.replicas import disk_failed, new_replica
 
 
 def virtually(test):
-    """Run a coroutine, such as a test, in virtual time: it may wait for as long as it likes."""
+    """Run a coroutine, such as a test, in virtual time, so that waiting takes no real time."""
 
     @wraps(test)
     def run(*given, **named):
@@ -50,7 +50,7 @@ class LoopClock:
 
 
 class Owner:
-    """A replica, and what it answers to other owners."""
+    """A replica, and its handlers for requests from other replicas."""
 
     def __init__(self, clock, partitions, owned=lambda _: True, *, hints=None, regions=()):
         loop = asyncio.get_running_loop()
@@ -83,7 +83,7 @@ class Owner:
 
 
 class Fate(Enum):
-    """What becomes of requests to a node."""
+    """How a node treats the requests that it is sent."""
 
     ANSWERS = auto()
     #: It answers reads, and its disk takes no writes.
@@ -99,7 +99,7 @@ class Fate(Enum):
 
 
 class Wire:
-    """Takes requests to the owners, as a transport does. All fields are packed on the way."""
+    """An in-memory transport to the replicas. All fields are serialized on the way."""
 
     def __init__(self, owners):
         self._owners = owners

@@ -1,4 +1,4 @@
-"""Reads the worked examples of pages."""
+"""Extracts worked examples from the documentation."""
 
 import re
 from pathlib import Path

@@ -70,7 +70,7 @@ class Peer:
         return HOST, self.transport._server.sockets[0].getsockname()[1]
 
     async def until(self, condition):
-        """Wait for a condition that changes when a request arrives or a peer comes or goes."""
+        """Wait for a condition that changes when a request arrives or a peer (dis)connects."""
         async with asyncio.timeout(PATIENCE_S):
             while not condition():
                 self._changed.clear()
@@ -111,7 +111,7 @@ class Asked:
         self._settled = asyncio.Event()
 
     def settle(self, outcome):
-        """Take an outcome, as an ``OnOutcome``."""
+        """Record an outcome. This is an ``OnOutcome`` callback."""
         self.outcomes.append(outcome)
         self._settled.set()
 
@@ -122,7 +122,7 @@ class Asked:
         return self.outcomes[0]
 
     async def lost(self):
-        """(code, sent) of a request that must not get an answer."""
+        """Check that the request got no response, and return its (code, sent)."""
         outcome = await self.outcome()
         assert isinstance(outcome, Lost), f"answered: {outcome}"
         return outcome.code, outcome.sent
@@ -148,7 +148,7 @@ async def pair(smaller="a1", larger="a2", *, encrypted=False):
 
 
 async def eventually(condition):
-    """Wait until a condition holds that nothing announces."""
+    """Poll until a condition holds. Use this if no event signals the change."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.002)
@@ -221,7 +221,7 @@ class RawPeer:
 def handshake_of(name, *, dialer, **changed):
     """One side of a handshake that matches a Peer's, except for what is changed.
 
-    It speaks no features, so that a test need not answer when it is asked for signs of life.
+    It advertises no features, so that a test need not respond to liveness probes.
     """
     fields = {"secret": SECRET, "cluster_id": CLUSTER, "layouts": LAYOUTS}
     fields |= {"features": ()} | changed

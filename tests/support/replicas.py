@@ -1,4 +1,4 @@
-"""A replica over any engine, with the defaults that a test does not care about."""
+"""Builds a replica over any engine, with defaults for whatever a test does not specify."""
 
 import asyncio
 from types import SimpleNamespace
@@ -49,10 +49,10 @@ def memory_engine(loop=None, disk=None, *, commit_s=0.0001):
 
 
 def disk_failed(error):
-    """For an engine whose disk has no failures."""
+    """Fail the test. This is the failure callback of an engine whose disk must not fail."""
     raise AssertionError("the disk does not fail in this test") from error
 
 
 def residue_of(engine):
-    """For a test of one part of a replica, which marks what it drops."""
+    """Return a ``Residue`` for a test of one replica part that marks the data it drops."""
     return Residue(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)

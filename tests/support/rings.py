@@ -12,7 +12,7 @@ def member(name, region="a", zone="z1", number=1, **more):
 
 
 def candidate(name, zone, host, weight=1.0):
-    """A member as ``claim`` looks at it."""
+    """Return a member with the attributes that ``claim`` uses."""
     return member(name, zone=zone, host=host, weight=weight)
 
 

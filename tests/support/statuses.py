@@ -1,10 +1,10 @@
-"""What nodes say of themselves to operators."""
+"""Builds the status reports that nodes give to operators."""
 
 from kvnode.views.nodes import NodeStatus, RingShare, StorageState
 
 
 def status_of(node, **said):
-    """The status of a node that is well, but for what is said."""
+    """Return the status of a healthy node, with the given fields overridden."""
     well = {
         "version": "1",
         "incarnation": 1,

@@ -8,9 +8,9 @@ from kvnode.store import WriteOptions
 
 
 class MemoryStore(standin.MemoryStore):
-    """The store in memory, which tests can stop, break and look into.
+    """An in-memory store that tests can block, break and inspect.
 
-    They look at ``records`` and ``writes``, and set ``failure`` and ``gate``.
+    Tests read ``records`` and ``writes``, and set ``failure`` and ``gate``.
     """
 
     def __init__(self, *, copies=3, partition=None):

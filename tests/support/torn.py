@@ -1,4 +1,4 @@
-"""What a power cut leaves of a real LevelDB database, and what a node's next start makes of that.
+"""Simulates a power cut on a real LevelDB database, and the recovery at the next start.
 
 Rules
 -----
@@ -44,13 +44,13 @@ _STEPS = 5
 
 
 def torn_at(log):
-    """Where the torn last batch of a log begins; None if the log is whole or damaged."""
+    """Return the offset of a log's torn last batch; None if the log is intact or corrupt."""
     found = find_invalid_batch(BytesIO(log))
     return found.at if found is not None and not found.is_corruption else None
 
 
 def end_of(log):
-    """Where the last record of a log ends. Behind it are zeros, over which it is written."""
+    """Return the end offset of a log's last record. Preallocated zeros follow it."""
     end = place = 0
     while place + _HEADER_BYTES <= len(log):
         if -place % _BLOCK_BYTES in range(1, _HEADER_BYTES):
@@ -85,7 +85,7 @@ def write(database, changes, *, sync=False):
 
 
 def rows_in(database, start=b""):
-    """All rows whose keys begin so, however damaged they are."""
+    """Return all rows whose keys have this prefix, even corrupt ones."""
     rows = {}
     with closing(database.raw_iterator()) as found:
         found.seek(start)
@@ -97,7 +97,7 @@ def rows_in(database, start=b""):
 
 
 def torn(synced, written, chance, former, *, begun=False):
-    """What is left of a file that was written on (rule 1).
+    """Return what a power cut leaves of a file that was being appended to (rule 1).
 
     Args:
         former: What the disk may have held there before: deleted logs, which look like new ones.
@@ -123,7 +123,7 @@ def torn(synced, written, chance, former, *, begun=False):
 
 
 def interrupted(before, after, chance):
-    """The files if the power goes while LevelDB changes from one state to the next (rule 2)."""
+    """Return the files after a power cut while LevelDB moves between two states (rule 2)."""
     step, left = chance.randrange(_STEPS), dict(before)
     former = _all(before, ".log")
     for name in [name for name in after if name not in before and not name.startswith("MANIFEST")]:
@@ -149,7 +149,7 @@ def interrupted(before, after, chance):
 
 
 def found_after_power_cut(rows, under_way, chance, *, begun=False):
-    """What a node's next start finds in real files, found by the product's own code.
+    """Return the rows that production code recovers from real files after a power cut.
 
     Args:
         rows: Some rows that are on disk, with the node's identity.
@@ -172,7 +172,7 @@ def found_after_power_cut(rows, under_way, chance, *, begun=False):
 
 
 def found_at_start(files, identity):
-    """The rows that a node's start finds in a copy of these files, after it has mended them."""
+    """Return the rows that a node's start recovers from a copy of these files."""
     with memory_directory() as name:
         directory = Path(name)
         put_files(directory, files)
@@ -230,7 +230,7 @@ def _padding(rows, under_way, chance):
 
 
 def memory_directory():
-    """A directory in memory if there is such a file system, for every write is synced."""
+    """A directory on a memory file system if there is one, because every write is synced."""
     quick = _IN_MEMORY if _IN_MEMORY.is_dir() else None
     return tempfile.TemporaryDirectory(prefix="stele-power-", dir=quick)
 

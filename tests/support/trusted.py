@@ -1,4 +1,4 @@
-"""Authorities and credentials for tests, and the files of a secure cluster on loopback."""
+"""Certificate authorities, credentials, and the files of a secure cluster on loopback."""
 
 import time
 from functools import cache
@@ -20,7 +20,7 @@ HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 
 
 def authority(cluster_id=CLUSTER):
-    """The authority of a cluster: the same one each time."""
+    """Return a cluster's certificate authority, which is the same on every call."""
     return _authority(cluster_id)
 
 
@@ -31,7 +31,7 @@ def _authority(cluster_id):
 
 @cache
 def credentials(name, kind="node", *, cluster_id=CLUSTER, age_days=0):
-    """Credentials of that cluster that last for a day, and were made some days ago."""
+    """Return credentials for a cluster that are valid for a day and were issued some days ago."""
     issued_at_s = time.time() - age_days * DAY_S
     return authority(cluster_id).credentials(
         kind, cluster_id, name, HOSTS, now_s=issued_at_s, days=1
@@ -40,7 +40,7 @@ def credentials(name, kind="node", *, cluster_id=CLUSTER, age_days=0):
 
 @cache
 def contexts(name, kind="node", *, cluster_id=CLUSTER):
-    """What a member of that cluster needs for its links."""
+    """Return the TLS contexts for a member of a cluster."""
     own = credentials(name, kind, cluster_id=cluster_id)
     return NodeContexts(authority(cluster_id).certificate, own)
 

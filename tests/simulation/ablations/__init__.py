@@ -1,6 +1,6 @@
-"""Takes single safeguards out of the production code, and states which failure must follow.
+"""Ablations: each removes one production safeguard, and states which failure must follow.
 
-Histories are played with all faults under the usual conditions, which a few seeds are enough for.
+Histories run with all faults under the default conditions, so a few seeds are enough.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ _SEEDS = range(16)
 
 
 class Ablation(NamedTuple):
-    """A safeguard that is taken out."""
+    """The removal of one safeguard, and the check that must then fail."""
 
     patch: Any
     #: A regular expression that the message of the failure must match.
@@ -30,7 +30,7 @@ class Ablation(NamedTuple):
 
     @property
     def failures(self):
-        """The exceptions by which it may fail. Further broken promises are in their notes."""
+        """Return the exception types of a failed check. Their notes list any further violations."""
         return AssertionError, pytest.fail.Exception, StoreError
 
     def must_be_caught(self, monkeypatch):
@@ -54,7 +54,10 @@ def ablation(caught_as, check):
 
 
 def instead(target, name, caught_as, check):
-    """Register what stands in the place of a safeguard. As ``original`` it gets the safeguard."""
+    """Register a replacement for a safeguard.
+
+    If the replacement has a parameter named ``original``, it receives the real safeguard there.
+    """
 
     def register(other):
         def patch(monkeypatch):
@@ -70,7 +73,7 @@ def instead(target, name, caught_as, check):
 
 
 def played(play, seed, faults=FAULTS):
-    """A check of some random histories, beginning with this seed."""
+    """Return a check that runs a few random histories, starting with this seed."""
 
     def check():
         for each in (seed, *_SEEDS):
@@ -89,7 +92,7 @@ def without_comparing(patch):
 
 
 def first_failing(test, seeds=6):
-    """A check that runs a test over several seeds, for with some a race hides the failure."""
+    """Return a check that runs a test with several seeds, since a race may hide the failure."""
 
     def check():
         for seed in range(seeds):

@@ -1,4 +1,4 @@
-"""For wrong clocks."""
+"""Ablations of the safeguards against wrong clocks."""
 
 from functools import partial
 

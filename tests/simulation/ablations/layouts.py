@@ -1,4 +1,4 @@
-"""For changes of owners."""
+"""Ablations of the safeguards for layout changes."""
 
 from functools import partial
 

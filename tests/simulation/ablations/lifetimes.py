@@ -1,4 +1,4 @@
-"""For ended documents and doubtful disks."""
+"""Ablations of the safeguards for purges, and for stale or lost disks."""
 
 from functools import partial
 from math import inf

@@ -1,4 +1,4 @@
-"""For writes to other regions, regions that were given up, and hosts that come back."""
+"""Ablations for cross-region replication, regions declared gone, and replaced hosts that return."""
 
 import asyncio
 from functools import partial

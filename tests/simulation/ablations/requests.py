@@ -1,4 +1,4 @@
-"""For requests, hints, and what matters only on the second page or at the second try."""
+"""Ablations for requests, hinted handoff, pagination and retries."""
 
 from functools import partial
 from math import inf
@@ -440,7 +440,7 @@ def watermark_sent_before_it_is_durable(patch):
 
 
 class _Unlisted(list[Any]):
-    """A list that knows what it has, but does not tell."""
+    """A list that supports membership tests, but yields nothing when iterated."""
 
     def __iter__(self):
         return iter(())

@@ -1,4 +1,4 @@
-"""For session tokens."""
+"""Ablations of the safeguards for session tokens."""
 
 from functools import partial
 from itertools import islice

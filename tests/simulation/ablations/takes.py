@@ -1,4 +1,7 @@
-"""For read-once: two winners, or none where one is promised."""
+"""Ablations for takes (read-once).
+
+Each leads to two winners, or to none where one is guaranteed.
+"""
 
 from functools import partial
 

@@ -1,5 +1,5 @@
-"""Clients, and a judge of what they saw.
+"""Simulated clients, and a checker for the responses that they received.
 
-``workload`` sends requests, ``history`` records them with their answers, and ``checks`` finds in a
-history what must not happen.
+``workload`` sends requests, ``history`` records them with their responses, and ``checks`` finds
+invariant violations in that history.
 """

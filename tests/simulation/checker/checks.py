@@ -1,4 +1,4 @@
-"""Judges a history: what no sequence of faults may let a client see.
+"""Checks a history for results that no client may see, whatever the faults.
 
 The invariants have the numbers of the design, and N is the number of copies. w is the number of
 replicas that had a write when it was acknowledged, without hints; r is the number of owners that
@@ -7,7 +7,8 @@ answered a read.
 Rules
 -----
 I1   An acknowledged create is never absent for a read with w + r > N, and never deleted by itself.
-I2   A majority of the owners, and R of them, are absent for a 404; none of those had it on disk.
+I2   A 404 needs "absent" from a majority of the owners, and from at least R. None of them had the
+     document on disk.
 I3   An acknowledged delete is never undone for a strict read with w + r > N.
 I33  A deletion that a strict read with R has reported is not undone for one with R + r > N.
 I8   All reads of an id give the same bytes.
@@ -20,14 +21,14 @@ I12  A create that was refused leaves no content on any disk, a refused delete n
 I34  At most one take returns a document. A take that won counts as a delete at a quorum in each
      region, and every take as a read there.
 I13, I14  What sessions promise: ``sessions``.
-I27  A machine that runs undisturbed answers by the deadline, whatever befalls the others.
+I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
 
 And once every fault is over and all replicas were repaired:
 
 I1   What was acknowledged or read, and never deleted, is on every owner's disk.
 I4   What was acknowledged or read as deleted is deleted there, or purged.
 I35  What was taken, or erased by an acknowledged delete, has no content in any owner's record.
-I22  A disk that was wiped, or put back to an old copy, has been untrusted (``invariants``).
+I22  A disk that was wiped, or put back to an old copy, has been fenced (``invariants``).
 
 A replica whose copy was destroyed by a fault (``atlas``) no longer counts. Of a document whose last
 copy was destroyed, only I4 is promised.
@@ -36,9 +37,9 @@ With several regions, all this holds within each region, and between regions for
 for a quorum in each. For all other requests, regions only promise that nothing acknowledged is
 lost, and I20 says from when on it is everywhere (``invariants`` of the simulation).
 
-The copies of a region that an operator gave up count as destroyed, and a quorum in each region does
-not include it until it is back. Its machines may return documents that others have purged until
-they hear that it was given up.
+The copies of a region that an operator declared gone count as destroyed, and a quorum in each
+region does not include it until it is back. Its machines may return documents that others have
+purged until they learn that it was declared gone.
 
 "Absent" counts only from owners, so it needs no strictness. "Found" counts from nodes with hints
 too.
@@ -58,7 +59,7 @@ from tests.simulation.checker.history import Kind, NoAnswer, Refused
 
 
 def judge(history, evidence):
-    """Everything in a finished history that must not happen."""
+    """Return all invariant violations in a finished history."""
     documents = {}
     for operation in history:
         yield from _in_time(operation, evidence.bounds)
@@ -79,7 +80,7 @@ def judge(history, evidence):
 
 
 def judge_converged(history, stored, evidence, now_s):
-    """Everything that must not be left once all faults are over and all replicas were repaired.
+    """Return the violations that remain after all faults have ended and all replicas are repaired.
 
     Args:
         stored: What each owner of a document has on disk, or would have if the owners had not
@@ -276,7 +277,7 @@ def _bodies(creates, found, evidence):
 
 
 def _strong(creates, copies, destroyed):
-    """Whether one body is promised: there is no key, or every W under it was a majority."""
+    """Whether only one body may win: there is no key, or every create used a majority for W."""
     return all(op.key is None or op.options.quorum - destroyed > copies // 2 for op in creates)
 
 
@@ -318,13 +319,13 @@ def _may_store(create, evidence):
 
 
 def _that_meet(operations, other, evidence):
-    """The operations whose quorums overlap with another one's in some region."""
+    """Return the operations that used a quorum in at least one of the same regions as ``other``."""
     asked = _regions_of(other, evidence)
     return [op for op in operations if not asked.isdisjoint(_regions_of(op, evidence))]
 
 
 def _regions_of(operation, evidence):
-    """The regions in which a quorum of the owners was asked."""
+    """Return the regions in which an operation needed a quorum."""
     region_of, own = evidence.bounds.region_of, evidence.bounds.region_of.get(operation.via)
     if not operation.options.each_region:
         return {own}
@@ -387,7 +388,7 @@ def created_after(create, purged_s, bounds):
 
 
 def expired_s(document_id, evidence):
-    """The true times at which the first and the last clock says that a document has expired."""
+    """Return the true times at which a document expires on the fastest and on the slowest clock."""
     expires_ms = evidence.expires_ms.get(document_id or b"")
     if expires_ms is None:
         return inf, inf
@@ -397,7 +398,7 @@ def expired_s(document_id, evidence):
 
 
 def judge_sessions(history, evidence):
-    """All answers that a session must not get."""
+    """Return all violations of the session guarantees."""
     for op in history:
         for before in op.heard_before:
             if before.document_id == op.document_id is not None:
@@ -408,7 +409,7 @@ def judge_sessions(history, evidence):
 
 
 def _older(before, op, evidence):
-    """What is wrong with an answer after an earlier one; None if nothing is."""
+    """Describe how a response contradicts an earlier one of its session; None if it does not."""
     assert op.document_id is not None
     assert op.answered_s is not None or op.answer is None
     purged_s = evidence.purged_s.get(op.document_id, inf)
@@ -444,11 +445,11 @@ def _shown(operation):
 
 
 def judge_next(history, unwell=(), since_s=0.0):
-    """What later requests have missed.
+    """Return a violation for each request that missed an earlier acknowledged write.
 
     Args:
-        history: Of documents without a time to live, none of which was purged.
-        unwell: Machines that were struck. Nothing is promised to their clients.
+        history: Must contain no document with a TTL, and no purged one.
+        unwell: Machines that had a fault. Their clients get no guarantee.
         since_s: Requests that began earlier are not judged.
     """
     acknowledged = {}

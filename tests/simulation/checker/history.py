@@ -1,11 +1,11 @@
-"""What clients requested and what they were told: all that a cluster can be judged by.
+"""The history of client requests and responses, against which a cluster is checked.
 
 Rules
 -----
 1. An operation without an answer, or with an unknown outcome, may have taken effect or may still do
    so. One that definitely failed must never have an effect.
-2. A content belongs to one create, or to one body of one key and its retries. So it shows which
-   operation it comes from.
+2. Each content is unique to one create, or to one body of one key and its retries. So the content
+   identifies the operation.
 """
 
 from enum import Enum
@@ -39,7 +39,7 @@ Answer = Created | Found | Stored | StoreError | NoAnswer | None
 
 
 class Operation(msgspec.Struct, eq=False):
-    """One request and its result. Times are true ones, in seconds since the beginning."""
+    """One request and its result. Times are true (virtual) seconds since the start."""
 
     number: int
     kind: Kind
@@ -99,7 +99,9 @@ class Operation(msgspec.Struct, eq=False):
 
     @property
     def counted(self):
-        """How many of these later requests can rely on: not on owners that join or leave.
+        """How many of ``replicas`` later requests can rely on.
+
+        Joining or leaving owners don't count.
 
         While owners change, a write needs one more acknowledgement (``kvnode.topology.layout``,
         rule 2).
@@ -110,7 +112,7 @@ class Operation(msgspec.Struct, eq=False):
         return max(0, self.replicas - max(0, stored.required - self.options.quorum))
 
     def heard(self, answered):
-        """How many owners of one region answered a read."""
+        """How many replicas of one region responded to a read."""
         return self.options.quorum if self.options.each_region else answered
 
     @property

@@ -4,7 +4,7 @@ Rules
 -----
 1. Clients do nothing to help the cluster. They use any machine and any level, repeat keys with the
    same and with other bodies, and read and delete ids whose create was never answered.
-2. A key is used either in the strong mode or in the weak mode, for they promise different things.
+2. A key is used either in the strong mode or in the weak mode, because their guarantees differ.
 3. Every content belongs to one create without a key, or to one body of one key.
 """
 
@@ -123,7 +123,7 @@ class Workload(Trouble):
 
 
 class EachRegion(Workload):
-    """A single client, for its requests take the longest way there is."""
+    """A workload at level ``each_quorum``. It has one client, because these requests are slow."""
 
     stream = "each region"
     clients = 1
@@ -147,7 +147,7 @@ _IN_SESSIONS |= {"other": 3, "delete": 2}
 
 
 class Sessions(Trouble):
-    """Clients that carry tokens from machine to machine."""
+    """Clients that carry session tokens from machine to machine."""
 
     stream = "sessions"
 

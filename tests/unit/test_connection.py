@@ -69,7 +69,7 @@ async def connected(request):
 
 
 class Listening:
-    """a2, which knows a1 to a5, and the raw sockets that a test opens to it."""
+    """Node a2, which knows a1 to a5, and the raw sockets that a test opens to it."""
 
     def __init__(self, peer, address):
         self.peer = peer
@@ -610,7 +610,7 @@ async def test_a_newer_connection_of_a_peer_replaces_the_older_one(listening):
 
 
 async def test_node_with_the_smaller_id_opens_the_connection():
-    """Else every pair would have two connections, or none."""
+    """Otherwise every pair would have two connections, or none."""
     a3 = Peer("a3")
     a3_address = await a3.listen()
     a2 = Peer("a2", {NodeId("a3"): a3_address, A1: ("127.0.0.1", 1)})

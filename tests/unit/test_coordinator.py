@@ -66,7 +66,7 @@ FIRST = Record(Create(b"y", 4, 0, b"d" * 32, b"g" * 16))
 #: A later create, which loses to the others.
 LATER = Record(Create(b"z", 6, 0, b"e" * 32, b"h" * 16))
 DELETED = Record(LIVE.create, Tombstone(7, 10**12))
-#: What a delete writes.
+#: The record that a delete writes.
 GONE = Record(tombstone=Tombstone(7, 10**12))
 DEADLINE_S = 2.0
 #: Far below the deadline: a request that takes longer has waited for a hung node.

@@ -105,7 +105,7 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
         assert source == {"path": files[region]}
         assert (dynamic.pop("type"), cluster.pop("type")) == ("EDS", "STATIC")
         assert dynamic == cluster
-        (of_file,) = envoy_nodes(settings, region)["resources"]  # Envoy rejects several
+        (of_file,) = envoy_nodes(settings, region)["resources"]  # Envoy allows only one
         assert of_file.pop("@type").endswith("ClusterLoadAssignment")
         assert of_file == assignment
     # Otherwise a create without a key could be sent on a closing connection and be lost.

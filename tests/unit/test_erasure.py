@@ -104,7 +104,7 @@ class Node:
 
 
 async def test_erasure_removes_the_records_digest_from_the_merkle_trees():
-    """A leaf with one record is a hash of that record's checksum."""
+    """A leaf with one record is a hash of its checksum, so it could reveal the content."""
     node, deleted = Node(), Tombstone(NOW_MS, ERASED.purge_at_ms)
     records = Record(SECRET), Record(SECRET, deleted)
     digests = [digest_of(ID, encode(ID, record)).to_bytes(8, "big") for record in records]

@@ -208,7 +208,7 @@ def test_merges_the_same_finding_of_many_nodes():
 
 
 def test_does_not_merge_different_findings():
-    """Other codes, other severities, and what is said of several nodes together."""
+    """Findings stay separate if their codes or severities differ, or they cover several nodes."""
     apart = [make_finding("links", "a1", name, ports=[1], hosts=["h"]) for name in NAMES[1:9]]
     clocks = [
         make_finding("clock", name, severity=severity, apart_s=9.0, others=["b1"], most_s=5.0)

@@ -95,7 +95,7 @@ class Region:
 
 @virtually
 async def test_unresponsive_target_is_retried_with_growing_backoff():
-    """Others get their hints meanwhile; and it gets them at once when it has come back."""
+    """Other targets still get their hints, and delivery resumes once the target reconnects."""
     region = Region()
     lost, others = await region.miss(A2, 5), await region.miss(A3, 5)
     region.wire.fates = {A2: Fate.GONE}

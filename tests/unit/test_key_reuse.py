@@ -67,7 +67,7 @@ async def test_idempotency_vote_is_removed_if_its_document_arrives_expired():
 async def test_late_copy_of_an_expired_document_does_not_clear_the_vote_for_a_new_create(
     voted_before_the_end,
 ):
-    """The replica could then help to elect a second body."""
+    """If the vote were cleared, the replica could help to elect a second create for the key."""
     voter = Voter()
     if voted_before_the_end:
         await voter.vote(SECOND)

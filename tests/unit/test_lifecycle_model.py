@@ -325,7 +325,7 @@ class Lives(RuleBasedStateMachine):
 
     @invariant()
     def what_an_owner_has_only_grows(self):
-        """Until its document is over, or the owner was left out and knows no better."""
+        """A replica loses data only if the document has ended or a purge left the replica out."""
         for one, owner in enumerate(self.owners):
             before, self.held[one] = self.held[one], owner.durable()
             held_back = owner.quarantined()

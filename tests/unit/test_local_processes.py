@@ -362,7 +362,7 @@ def test_stop_signal_is_forwarded_and_ends_the_supervisor(code, ends_with):
 
 
 def test_closing_the_supervisors_terminal_stops_its_nodes(monkeypatch):
-    """For them SIGHUP means to open the log again, so it alone would end nobody."""
+    """Nodes treat SIGHUP as a request to reopen the log, so it alone would not stop them."""
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     host = Host()

@@ -105,7 +105,7 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
                 b.node, names, now_s=now_s, incarnation=b.own_state().incarnation + 1
             )
 
-    for _ in range(2):  # one round to refute, one to tell
+    for _ in range(2):  # one round to refute, one to spread it
         for a in nodes:
             for b in nodes:
                 exchange(a, b, now_s)

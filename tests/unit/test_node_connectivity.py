@@ -170,7 +170,7 @@ def other(monkeypatch):
 
 
 def test_only_responsive_nodes_of_this_cluster_are_used(other):
-    """Not another cluster on the port of one, nor one that hangs: a request would wait for it."""
+    """Another cluster's nodes are skipped, and so are hung nodes, which would delay requests."""
     var = directory(2)
     a1 = var.settings().node[0]
     other |= {"a1": WrongCluster(a1, "cd" * 16), "a2": NoResponse("no answer within 1 s")}

@@ -129,7 +129,7 @@ def read_rows(rows):
 
 
 def log_of(payloads):
-    """As LevelDB writes it: what does not fit in a block of 32 KiB goes on in the next one."""
+    """Build a LevelDB log. A record that overflows a 32 KiB block continues in the next one."""
     log = bytearray()
     for payload in payloads:
         at = 0
@@ -224,7 +224,7 @@ def met(parser, given):
 
 @pytest.mark.parametrize("name", PARSERS)
 def test_arbitrary_bytes_are_parsed_or_rejected_cleanly(name):
-    """Never another exception: it would end a connection's task, a start or a command."""
+    """Any other exception would crash a connection's task, a node's startup or a command."""
     parser, chance = PARSERS[name], Random(name)
     assert {met(parser, sample) for sample in parser.samples} == {"value"}
     for _ in range(1000):
@@ -233,7 +233,7 @@ def test_arbitrary_bytes_are_parsed_or_rejected_cleanly(name):
 
 @pytest.mark.parametrize("name", PARSERS)
 def test_long_inputs_take_bounded_time_and_memory(name):
-    """A few bytes that ask for gigabytes, or for hours, are refused for what they are."""
+    """A short input that would need gigabytes or hours to parse must be rejected."""
     parser, chance = PARSERS[name], Random(name)
     for _ in range(3):
         parts = [changed(parser.samples, chance) for _ in range(50)]
@@ -242,7 +242,7 @@ def test_long_inputs_take_bounded_time_and_memory(name):
         long = (b"".join(parts) * 100)[:LONG_BYTES]
         began_s = time.process_time()
         met(parser, long)
-        # It takes some hundredths of a second, and minutes if it grows with the square.
+        # This takes tens of milliseconds, but minutes if the cost is quadratic.
         assert time.process_time() - began_s < 3
         tracemalloc.start()
         met(parser, long)

@@ -1,4 +1,4 @@
-"""A node gives away all that it no longer owns, and keeps it until others have it."""
+"""A node hands over all data that it no longer owns, and keeps it until other nodes have it."""
 
 from collections import Counter
 from random import Random
@@ -23,7 +23,7 @@ from tests.support.rings import member
 
 A1, A2, A3, A4 = A = [NodeId(f"a{number}") for number in range(1, 5)]
 PARTITIONS = 8
-#: a1 keeps the first two partitions, loses four, and was no owner of the last two.
+#: a1 keeps the first two partitions, loses four, and never owned the last two.
 OLD = ((A1, A2), (A2, A1), (A1, A2), (A2, A1), (A1, A3), (A1, A4), (A2, A3), (A4, A3))
 NEW = ((A1, A2), (A2, A1), (A3, A2), (A2, A4), (A4, A3), (A3, A4), (A2, A3), (A4, A3))
 KEPT, LOST, FOREIGN = range(2), range(2, 6), range(6, 8)
@@ -31,7 +31,7 @@ CREATE = Create(b"x", 1000, 0, b"c" * 32, b"f" * 16)
 
 
 class Leaver:
-    """Node a1 in the last phase of a change, with the present owners."""
+    """Node a1 in the last phase of a layout change, with the current replicas."""
 
     def __init__(self, phase=Phase.RETIRE):
         self.clock = LoopClock()
@@ -86,10 +86,10 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
     random = Random(seed)
     leaver = Leaver()
     replica, ledger = leaver.replica, leaver.ledger
-    replica.quarantine.copies = None  # It is empty, and not looked through.
+    replica.quarantine.copies = None  # It is empty, and must not be scanned.
     ids = {one: [leaver.put(one, n) for n in range(5)] for one in range(PARTITIONS)}
     fenced = [random.choice(LOST), FOREIGN[0]]
-    # What is to be rebuilt here stays, and so does what nobody has doubted.
+    # Partitions that are to be rebuilt here stay, and so do those that were never fenced.
     replica.set_fenced(KEPT[1], True)
     kept = [*ids[0], *ids[1], *ids[FOREIGN[1]]]
     for one in fenced:
@@ -166,7 +166,7 @@ async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypat
 
 @virtually
 async def test_leaving_node_drops_a_fenced_record_only_after_storing_it_as_a_hint():
-    """A hint that can't be read can't take it in; and what is damaged itself is no loss."""
+    """The record is kept while its hints are unreadable. A corrupt record can be dropped."""
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]
     leaver.replica.set_fenced(partition, True)
@@ -191,7 +191,7 @@ async def test_leaving_node_drops_a_fenced_record_only_after_storing_it_as_a_hin
 
 @virtually
 async def test_leaving_node_waits_until_its_hints_and_outbox_are_delivered():
-    """Each kind is told in words, and the phase waits for it."""
+    """The status describes each kind of backlog, and the phase waits for all of them."""
     leaver = Leaver()
     leaver.settled = True
     layout = msgspec.structs.replace(leaver.rings.layouts["a"], old=NEW, leaving=(A1,))
@@ -235,7 +235,7 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
     leaver.settled = True
     await leaver.transfer.run_once()
     for comparison in early:
-        # A write to an old owner may have ended meanwhile.
+        # These repairs started too early: a write to an old replica may have finished since.
         leaver.ledger.finish_attempt(comparison, gained)
     await leaver.transfer.run_once()
     for number, one in enumerate(gained):
@@ -259,7 +259,7 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
 
 @virtually
 async def test_handover_progress_does_not_carry_over_to_the_next_phase():
-    """It may be the one that the next change takes away, with records in it again."""
+    """The next change may take the same partition away again, after it has received new records."""
     leaver = Leaver()
     leaver.settled = True
     await leaver.transfer.run_once()

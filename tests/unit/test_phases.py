@@ -1,4 +1,4 @@
-"""Nodes agree on the phases of a change: none goes on before all others have done their part."""
+"""No phase of a layout change starts until all nodes have finished the previous one."""
 
 import asyncio
 import sys
@@ -62,7 +62,7 @@ class Net:
 
 
 class Node:
-    """A node, of which all but its layouts is made up; it watches what they do."""
+    """A node with real layout code and fakes for the rest, which checks the layouts' behaviour."""
 
     def __init__(self, net, name, rings):
         self.net, self.name, self.rings = net, name, rings
@@ -74,7 +74,7 @@ class Node:
         )
         self.cut = set()
         self.can_do = True
-        #: When the present layout was adopted, and the epochs whose part was done.
+        #: When the current layout was adopted, and the epochs whose work this node has finished.
         self.adopted_s = net.clock.monotonic_s()
         self.did = set()
         self.newest = None
@@ -84,7 +84,7 @@ class Node:
         self.told = 0
         self.sent = 0
         self.asked = set()
-        #: How many one message had at most.
+        #: The largest number of layouts in one message.
         self.told_at_once = 0
         self.layouts = LayoutProtocol(
             context_of(
@@ -105,7 +105,7 @@ class Node:
         self.handlers = self.layouts.handlers()
 
     def adopted(self, before, after):
-        """Each phase begins when all members have done the one before, and not sooner."""
+        """Check that a phase starts only after all members have finished the previous one."""
         assert self.rings.layouts[after.region] == after
         self.newest = after
         assert before.order() < after.order()
@@ -150,7 +150,7 @@ class Node:
     peers_with_usable_link = persistent_peers = connected_peers
 
     def request(self, peer, op, _, fields, __, on_outcome):
-        """See ``Transport``. A node says that it knows a layout when that is on its disk."""
+        """Implement ``Transport``. A node acknowledges a layout only once it is on its disk."""
         assert op is Op.LAYOUT
         assert peer != self.name
         for region, epoch, _digest in fields[0]:
@@ -185,7 +185,7 @@ def _epoch_of(encoded):
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.5)])
 @virtually
 async def test_layout_change_completes_all_phases_despite_message_loss(seed, loss):
-    """What must hold at each step is checked where it happens."""
+    """The fake nodes check the invariants at each step."""
     net = Net(loss, seed)
     await net.run(30)
     first = net.nodes[A1].layouts
@@ -214,7 +214,7 @@ async def test_layout_change_completes_all_phases_despite_message_loss(seed, los
 
 @virtually
 async def test_phase_advances_as_soon_as_all_nodes_are_done():
-    """As long as a request may, and what the nodes have to do; it is said who holds it up."""
+    """A phase waits for in-flight requests and for each node's work, and reports who blocks it."""
     net = Net()
     await net.run(1)
     first = net.nodes[A1].layouts
@@ -241,7 +241,7 @@ async def test_phase_advances_as_soon_as_all_nodes_are_done():
 
 @virtually
 async def test_unreachable_region_blocks_only_the_last_phase():
-    """Its nodes must know who may still write to them when a member has left."""
+    """Its nodes must know which nodes may still write to them after a member has left."""
     net = Net()
     await net.run(1)
     for node in (B1, B2):
@@ -258,7 +258,7 @@ async def test_unreachable_region_blocks_only_the_last_phase():
 
 @virtually
 async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_connected():
-    """Each must be connected, and know what is to be changed."""
+    """Every member must be connected and know the layout that is to be changed."""
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
     change = start_layout_change(first.own, weights={A1: 0.1})
@@ -280,7 +280,7 @@ async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_conn
 @pytest.mark.parametrize(("teller", "listener"), [(A1, A3), (A3, A1)])
 @virtually
 async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, listener):
-    """Its disk may be an old copy; it hears what it lacks, whoever speaks first."""
+    """Its disk may be an old copy. It gets the missing layouts, whichever side sends first."""
     net = Net()
     await net.run(1)
     net.nodes[A3].cut |= {*net.nodes}
@@ -356,7 +356,7 @@ async def test_messages_per_node_do_not_grow_with_cluster_size():
 
 @virtually
 async def test_idle_work_per_node_does_not_grow_with_cluster_size():
-    """A call for each of a thousand nodes, again and again, was most of what they did."""
+    """Regression: in a 1,000-node cluster, most idle work was repeated calls for every node."""
     counts = []
     for far in (40, 120):
         node, calls = Net(far=far).nodes[A1], []
@@ -391,7 +391,7 @@ async def test_idle_work_per_node_does_not_grow_with_cluster_size():
 @pytest.mark.parametrize(("bytes_less", "at_once"), [(0, 2), (1, 1), (9999, 1)])
 @virtually
 async def test_large_layouts_are_split_across_messages(monkeypatch, bytes_less, at_once):
-    """Eight regions of a large cluster have more to tell than a frame holds."""
+    """The layouts of eight large regions do not fit into one frame."""
     net = Net()
     knowing = net.nodes[A1]
     newest = [
@@ -408,7 +408,7 @@ async def test_large_layouts_are_split_across_messages(monkeypatch, bytes_less, 
 
 @virtually
 async def test_rejects_a_layout_from_another_cluster():
-    """And so is a peer that is kept apart; whoever refuses learns nothing of it."""
+    """A peer that is cut off is rejected too, and the rejecting node adopts nothing from it."""
     net = Net()
     node = net.nodes[A1]
     later = msgspec.structs.replace(first_layout("a", [member(A1)], 8, 1), epoch=9)
@@ -418,7 +418,7 @@ async def test_rejects_a_layout_from_another_cluster():
     hear = partial(node.handlers[Op.LAYOUT], answer, 7, 1.0)
     with pytest.raises(ValueError, match="the layout belongs to another cluster"):
         hear([A2, *fields])
-    # This region was given up, and taken out of this node's file.
+    # This region was declared gone and removed from this node's file.
     lost = msgspec.structs.replace(first_layout("c", [member("c1", "c")], 4, 1), epoch=9)
     hear([A2, [["a", 1, b""], ["c", 9, b""]], [lost.encoded], "a", 1, []])
     assert "c" not in node.rings.layouts

@@ -1,4 +1,4 @@
-"""Plans: whom a write is sent to, whom a read may ask, and how soon another one."""
+"""Request plans: the targets of a write, the candidates for a read, and the hedge delay."""
 
 from random import Random
 
@@ -23,7 +23,7 @@ PARTITIONS = 16
 
 
 class Region:
-    """A ring, and who is up: a test changes ``up`` and calls ``placement.refresh``."""
+    """A ring and the set of live nodes. A test changes ``up`` and calls ``placement.refresh``."""
 
     def __init__(self, nodes, copies, up, *, is_client):
         self.nodes = [NodeId(f"a{number}") for number in range(nodes)]
@@ -43,7 +43,7 @@ class Region:
 
 
 def plans_of(placement):
-    """All that it says, which it keeps from then on."""
+    """Return all plans of a placement, which caches them from then on."""
     return [placement.quorum_share(required) for required in (1, 2, 3)], [
         (plan(PartitionId(one), sloppy=sloppy), placement.owns(one))
         for plan in (placement.write_plan, placement.read_plan)
@@ -76,7 +76,7 @@ def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, part
         stands_in = target.node not in primaries
         assert stands_in == (target.hint_for is not None)
         assert not stands_in or (sloppy and not region.is_up(target.hint_for))
-    # A node that is asked already would add no copy.
+    # A fallback node that is already a target would add no copy.
     asked = [*nodes, *plan.fallbacks]
     assert len(set(asked)) == len(asked)
     assert all(map(region.is_up, plan.fallbacks))
@@ -85,7 +85,7 @@ def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, part
         assert set(asked) == set(filter(region.is_up, region.nodes))
     else:
         assert plan.fallbacks == ()
-    # Its own copy costs no hop.
+    # The coordinator's own copy needs no network hop.
     assert region.self_node not in nodes[1:]
     assert plan.is_healthy == all(map(region.is_up, primaries))
     assert (plan.local_target is not None) == (plan.is_healthy and region.self_node in primaries)
@@ -110,7 +110,7 @@ def test_write_plans_in_the_same_batching_group_have_the_same_targets(region, sl
 
 @given(regions, partitions, st.booleans())
 def test_read_plan_lists_every_primary_once_with_reachable_ones_first(region, partition, sloppy):
-    """The down ones stay in: absence needs a majority of all owners, not of those at hand."""
+    """Down replicas stay in the plan, because absence needs a majority of all replicas."""
     primaries = region.ring.primaries(partition)
     order = region.placement.read_plan(partition, sloppy=sloppy)
     nodes = [target.node for target in order]
@@ -124,7 +124,7 @@ def test_read_plan_lists_every_primary_once_with_reachable_ones_first(region, pa
 
 @given(regions)
 def test_node_owns_exactly_the_partitions_that_the_ring_assigns_to_it(region):
-    """It vouches for the absence of exactly these; a client owns nothing."""
+    """It may report documents as absent only in these partitions. A client owns none."""
     every = [set(region.ring.primaries(PartitionId(p))) for p in range(PARTITIONS)]
     is_fully_replicated = region.placement.is_fully_replicated(region.ring.copies)
     assert not is_fully_replicated or every == [set(region.nodes)] * PARTITIONS
@@ -139,7 +139,7 @@ def test_node_owns_exactly_the_partitions_that_the_ring_assigns_to_it(region):
 def test_cached_plans_are_recomputed_only_when_placement_is_notified_of_a_peer_change(
     region, changes
 ):
-    """One by one, for a large region is not looked through for each of its connections."""
+    """Peers are updated one at a time, to avoid scanning a large region for every connection."""
     for change in changes:
         node, before = NodeId(f"a{change}"), plans_of(region.placement)
         region.up ^= {node} & set(region.nodes)
@@ -163,7 +163,7 @@ def test_adopting_a_new_ring_discards_cached_plans(region, nodes):
 
 
 def test_read_plan_prefers_the_local_zone_then_low_latency():
-    """The own zone, then what was measured to be fast; latencies are read when a plan is made."""
+    """Latencies are read at the time when the plan is built."""
     region = Region(6, 3, frozenset(range(6)), is_client=False)
     partition = next(PartitionId(p) for p in range(PARTITIONS) if not region.placement.owns(p))
     primaries = region.ring.primaries(partition)
@@ -195,14 +195,14 @@ def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
 
 
 def test_reads_use_a_new_replica_only_after_it_has_its_data():
-    """Until then it may lack documents, though it gets all writes."""
+    """Until then it may lack older documents, although it receives all new writes."""
     old, new, other = [NodeId(f"a{number}") for number in range(1, 4)]
     zones = dict.fromkeys((old, new, other), "z1")
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old,), (new,))})
     for node, answered in ((old, {0}), (new, set()), (other, {1})):
         placement = Placement(moving, node, zones, lambda _: True, {})
         assert {one for one in range(2) if placement.serves_reads[one]} == answered
-    # Its readers are still others than its owners, so W owners are too few.
+    # The readers still differ from the primaries, so W primaries are not enough.
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old, other), ())})
     placement = Placement(moving, old, zones, lambda _: True, {})
     assert not placement.write_plan(PartitionId(0), sloppy=True).is_healthy
@@ -223,7 +223,7 @@ SHAPES = {
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("scale_s", [2e-4, 1e-2, 1.0])
 def test_latency_estimate_converges_to_the_95th_percentile(shape, scale_s):
-    """Over orders of magnitude: a hedge is to be sent for one read in twenty."""
+    """This holds across orders of magnitude, so that one read in twenty is hedged."""
     rng = Random(f"{shape}/{scale_s}")
     latencies = Latencies()
     below = 0
@@ -237,7 +237,7 @@ def test_latency_estimate_converges_to_the_95th_percentile(shape, scale_s):
 
 @given(st.lists(st.floats(0, 1e6), max_size=200))
 def test_latency_estimate_stays_positive_and_finite(samples_s):
-    """Positive and finite, so that it can rise again after a thousand answers of zero."""
+    """The estimate must be able to rise again after a thousand samples of zero."""
     latencies = Latencies()
     for sample_s in samples_s:
         latencies.add(PEER, sample_s)
@@ -247,7 +247,7 @@ def test_latency_estimate_stays_positive_and_finite(samples_s):
 
 
 def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
-    """A hundredfold within a hundred answers: until then every read is hedged."""
+    """It must rise a hundredfold within a hundred responses. Until then every read is hedged."""
     latencies = Latencies()
     for _ in range(1000):
         latencies.add(PEER, 0.001)
@@ -258,7 +258,7 @@ def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
 
 
 def test_hedge_delay_has_a_lower_limit():
-    """Below a few milliseconds, what is slow is more likely here than there."""
+    """Below a few milliseconds, a delay is more likely to be local than the peer's."""
     latencies = Latencies()
     for _ in range(10_000):
         latencies.add(PEER, 0.0)

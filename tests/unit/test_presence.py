@@ -1,4 +1,4 @@
-"""Only what is surely absent may be called so: the engine is not asked then."""
+"""The presence filter skips the disk, so it may report only ids that are certainly absent."""
 
 import pytest
 from hypothesis import given, settings
@@ -15,14 +15,14 @@ _minted = st.builds(
 _keyed = st.integers(0, 40).map(lambda number: uuid8_of_key(bytes(16), "", str(number)))
 
 
-#: The class of Python, and that of the native core where it was built.
+#: The Python class, and that of the native core if it is built.
 both = pytest.mark.parametrize(
     "make", dict.fromkeys([_Presence, Presence]), ids=lambda one: one.__module__
 )
 
 
 class Remembering(RuleBasedStateMachine):
-    """Against the set of everything that was stored, with generations of four ids."""
+    """Checks the filter against the set of all stored ids, with generations of four ids."""
 
     make = _Presence
 
@@ -45,21 +45,21 @@ class Remembering(RuleBasedStateMachine):
 
     @rule(one=_minted | _keyed)
     def store(self, one):
-        """As a replica does: looked up first, added when it was not there."""
+        """Store an id as a replica does: look it up first, and add it if it is new."""
         if one not in self.stored:
             self.stored.add(one)
             self.presence.add(one)
 
     @rule()
     def restart(self):
-        """Only ``newest_ms`` is kept."""
+        """Restart, which preserves only ``newest_ms``."""
         self.presence = self.small(self.presence.newest_ms)
         self.lowers_floor = False
         self.unindexed = sorted(self.stored)
 
     @rule(count=st.integers(1, 5))
     def index(self, count):
-        """In the background; what is stored meanwhile is added as it comes."""
+        """Continue the background scan. Ids that are stored meanwhile are added directly."""
         for one in self.unindexed[:count]:
             self.presence.add_stored(one)
         self.unindexed = self.unindexed[count:]
@@ -70,7 +70,7 @@ class Remembering(RuleBasedStateMachine):
 
     @rule(horizon_ms=_times_ms)
     def move_horizon(self, horizon_ms):
-        """As ``RecordStore.set_horizon`` does, by a clock that jumps in both directions."""
+        """Move the horizon like ``RecordStore.set_horizon``, with a clock that jumps both ways."""
         if not self.lowers_floor:
             self.presence.set_horizon(horizon_ms)
             if self.presence.floor_ms > horizon_ms:
@@ -78,7 +78,7 @@ class Remembering(RuleBasedStateMachine):
 
     @invariant()
     def nothing_stored_is_called_absent(self):
-        """Or a create would overwrite a tombstone."""
+        """Otherwise a create could overwrite a tombstone."""
         assert not [one for one in self.stored if self.presence.surely_absent(one)]
 
     @invariant()
@@ -100,7 +100,7 @@ test_stored_id_is_never_reported_absent_by_the_native_core = RememberingNatively
 @both
 @given(times_ms=st.lists(_times_ms, min_size=1))
 def test_id_newer_than_all_stored_ids_is_reported_absent_without_a_disk_lookup(make, times_ms):
-    """Or every create would pay for a look-up on every replica."""
+    """Otherwise every create would need a disk lookup on every replica."""
     presence = make(0, generation_ids=8)
     for number, time_ms in enumerate(times_ms):
         presence.add(uuid7(time_ms, number.to_bytes(10, "big")))
@@ -109,7 +109,7 @@ def test_id_newer_than_all_stored_ids_is_reported_absent_without_a_disk_lookup(m
 
 @both
 def test_presence_filter_keeps_at_most_two_generations_of_ids(make):
-    """A bound on memory, however many are stored in one millisecond."""
+    """This limits memory, however many ids are stored in one millisecond."""
     presence = make(0, generation_ids=8)
     ids = [uuid7(number, bytes(10)) for number in range(1, 200)]
     for one in ids:
@@ -118,7 +118,7 @@ def test_presence_filter_keeps_at_most_two_generations_of_ids(make):
         make is not _Presence or len(presence._new_generation) + len(presence._old_generation) <= 16
     )
     assert not any(presence.surely_absent(one) for one in ids)
-    # The last sixteen are known one by one, and the others by their time.
+    # The last sixteen ids are tracked individually, and the others only by their timestamp.
     assert presence.surely_absent(uuid7(190, b"a" * 10))
     assert not presence.surely_absent(uuid7(180, b"a" * 10))
 
@@ -126,7 +126,7 @@ def test_presence_filter_keeps_at_most_two_generations_of_ids(make):
 @both
 @given(numbers=st.sets(st.integers(0, 2000), min_size=1, max_size=300))
 def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
-    """A filter that says "maybe" to everything would be right, and of no use."""
+    """A filter that always says "maybe" would be correct but useless."""
     presence = make(0, filter_ids=64)
     presence.complete = True
     for number in numbers:
@@ -138,7 +138,7 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
 
 @both
 def test_keyed_ids_need_a_disk_lookup_until_the_startup_scan_is_complete(make):
-    """What was stored before the start may be among those not seen yet."""
+    """An id that was stored before the start may not have been scanned yet."""
     presence = make(0)
     assert not presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))
     presence.complete = True

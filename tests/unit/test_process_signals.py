@@ -1,4 +1,4 @@
-"""Signals and the log: no end without a word, and no line is lost that could be kept."""
+"""Signals and logging: every exit is logged, and no log line is lost unnecessarily."""
 
 import asyncio
 import json
@@ -47,7 +47,7 @@ class Process:
 
 
 async def test_sigterm_drains_and_then_stops_the_process():
-    """What a load balancer needs to hear about it."""
+    """The drain gives a load balancer time to notice."""
     process = Process(0.3)
     await process.receives(signal.SIGTERM, process.draining)
     assert not process.stopped.is_set()
@@ -57,7 +57,7 @@ async def test_sigterm_drains_and_then_stops_the_process():
 
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT])
 async def test_second_signal_skips_the_drain(second):
-    """Whoever asks twice means it."""
+    """A second signal means that the operator does not want to wait."""
     process = Process(LONG_S)
     await process.receives(signal.SIGTERM, process.draining)
     await process.receives(second, process.stopped)
@@ -68,7 +68,7 @@ async def test_second_signal_skips_the_drain(second):
     [(LONG_S, signal.SIGINT), (LONG_S, signal.SIGQUIT), (0.0, signal.SIGTERM)],
 )
 async def test_process_stops_at_once_when_no_drain_is_needed(drain_s, number):
-    """Ctrl-C, the end of a whole cluster, and one that has no load balancer."""
+    """This applies to Ctrl-C, to stopping a whole cluster, and without a load balancer."""
     process = Process(drain_s)
     await process.receives(number, process.stopped)
     assert not process.draining.is_set()
@@ -76,7 +76,7 @@ async def test_process_stops_at_once_when_no_drain_is_needed(drain_s, number):
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1])
 async def test_renamed_log_file_is_reopened_on_a_signal(tmp_path, number):
-    """Regression: whoever rotated logs in the usual way ended the node, without a line."""
+    """Regression: ordinary log rotation killed the node, without a log line."""
     path = tmp_path / "a1.log"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
     process = Process(LONG_S, LogFile(descriptor))
@@ -88,14 +88,14 @@ async def test_renamed_log_file_is_reopened_on_a_signal(tmp_path, number):
 
 
 async def test_sigusr2_is_logged_and_ignored():
-    """SIGUSR2 ends a process that says nothing about it."""
+    """The default action of SIGUSR2 would terminate the process silently."""
     process = Process(LONG_S)
     await process.receives(signal.SIGUSR2, process.told)
     assert not process.stopped.is_set()
 
 
 async def test_closing_the_terminal_stops_the_process_unless_under_nohup():
-    """Nobody would see it any more. Under nohup it was told to live on."""
+    """Without its terminal the process would run unseen. With nohup, that is intended."""
     terminal, descriptor = os.openpty()
     # The tests themselves may run under nohup.
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -110,7 +110,7 @@ async def test_closing_the_terminal_stops_the_process_unless_under_nohup():
 
 
 def test_only_stop_signals_terminate_a_starting_process():
-    """While it opens its database; and a rotation then ends nothing."""
+    """While the process opens its database, a log rotation signal must not terminate it."""
     ended = []
     file = LogFile()
     Signals(process_log(None, file), file, ended.append)
@@ -130,7 +130,7 @@ print("ready")
 
 
 def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
-    """Logs are rotated at any time, and Python needs most of a second to begin."""
+    """Logs may be rotated at any time, and Python takes almost a second to start."""
     log = tmp_path / "a1.log"
     with node_signals_blocked():
         child = processes.spawn([sys.executable, "-c", STARTS], log)
@@ -154,7 +154,7 @@ def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
     ],
 )
 def test_fatal_error_is_logged_as_one_line_without_a_traceback(capfd, error, event, detail):
-    """One sentence for its operator, not a traceback."""
+    """The operator needs a one-sentence message."""
 
     async def serve(_):
         raise error
@@ -165,7 +165,7 @@ def test_fatal_error_is_logged_as_one_line_without_a_traceback(capfd, error, eve
 
 
 def test_unexpected_exception_propagates_with_its_traceback():
-    """Its traceback says where to look."""
+    """The traceback is needed to find the bug."""
 
     async def serve(_):
         raise ExceptionGroup("", [CannotStart("the disk is gone"), ZeroDivisionError()])
@@ -176,7 +176,7 @@ def test_unexpected_exception_propagates_with_its_traceback():
 
 @given(acts=st.lists(st.sampled_from(["write", "rename", "copytruncate", "reopen"]), max_size=30))
 def test_log_rotation_loses_no_lines_and_leaves_no_null_bytes(tmp_path_factory, acts):
-    """Whoever opened the file, here without O_APPEND, as ``> a1.log`` in a shell does."""
+    """This must work even if the file was opened without O_APPEND, as by ``> a1.log``."""
     directory = tmp_path_factory.mktemp("log")
     path = directory / "a1.log"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
@@ -199,7 +199,7 @@ def test_log_rotation_loses_no_lines_and_leaves_no_null_bytes(tmp_path_factory, 
 
 
 def test_unwritable_log_does_not_raise_and_lost_lines_are_reported(tmp_path):
-    """Regression: a full disk raised an error in the middle of a request. What is lost is told."""
+    """Regression: a full disk raised an error in the middle of a request."""
     path = tmp_path / "a1.log"
     descriptor = os.open("/dev/full", os.O_WRONLY)
     log = LogFile(descriptor)
@@ -219,7 +219,7 @@ def test_unwritable_log_does_not_raise_and_lost_lines_are_reported(tmp_path):
 
 
 def test_broken_log_pipe_does_not_raise():
-    """``python -m kvnode run ... 2>&1 | head``."""
+    """This happens with ``python -m kvnode run ... 2>&1 | head``."""
     reader, writer = os.pipe()
     log = LogFile(writer)
     os.close(reader)
@@ -229,7 +229,7 @@ def test_broken_log_pipe_does_not_raise():
 
 
 def test_old_log_file_stays_open_if_reopening_fails(tmp_path):
-    """VAR was moved: better a line in the old file than none."""
+    """If VAR was moved, logging to the old file is better than losing the lines."""
     (tmp_path / "log").mkdir()
     descriptor = os.open(tmp_path / "log" / "a1.log", os.O_WRONLY | os.O_CREAT)
     log = LogFile(descriptor)

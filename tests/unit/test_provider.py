@@ -1,4 +1,4 @@
-"""Tokens of an identity provider: what counts, and how its keys arrive and stay."""
+"""Identity provider tokens: which ones are accepted, and how keys are fetched and cached."""
 
 import asyncio
 import json
@@ -70,13 +70,13 @@ VERIFIER, PROVIDER = verifier(published(**KEYS))
 
 
 def token(algorithm="ES256", kid=None, **claims):
-    """A token of the provider with some claims changed; None leaves one out."""
+    """Return a provider token with some claims changed. None omits a claim."""
     said = {name: value for name, value in (CLAIMS | claims).items() if value is not None}
     return jwt.encode(said, KEYS[algorithm], algorithm, headers={"kid": kid or algorithm})
 
 
 def reason(text, now_s=NOW_S):
-    """Why a token is refused, in a sentence that fits into a header."""
+    """Return why a token is rejected. The message must be a sentence that fits in a header."""
     with pytest.raises(Rejected) as refused:
         VERIFIER.verify(text, now_s)
     said = str(refused.value)
@@ -88,7 +88,7 @@ def reason(text, now_s=NOW_S):
 
 @pytest.mark.parametrize("algorithm", KEYS)
 def test_tokens_signed_with_each_supported_key_type_are_accepted(algorithm):
-    """Scopes that the provider has for others are ignored. Revocations go by when it was issued."""
+    """Scopes for other services are ignored. Revocations are compared with the issue time."""
     grant = Grant(
         "auth0|ann", "shop", frozenset({Scope.READ, Scope.DELETE}), NOW_S - 10, NOW_S + 10
     )
@@ -122,7 +122,7 @@ def test_rejects_a_token_with_wrong_or_missing_claims(claims, expected):
 
 
 def test_token_algorithm_must_match_its_key():
-    """Neither none, nor one that takes the public key for a password."""
+    """The known attacks are "none" and an HMAC that uses the public key as its secret."""
     header = {"kid": "RS256"}
     assert reason(jwt.encode(CLAIMS, None, "none", headers=header)) is Reason.ALGORITHM
     assert reason(jwt.encode(CLAIMS, "x" * 32, "HS256", headers=header)) is Reason.ALGORITHM
@@ -130,7 +130,7 @@ def test_token_algorithm_must_match_its_key():
 
 
 def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
-    """Whoever remembers tokens hears of it; keys that can't be read change nothing."""
+    """Token caches are notified of the rotation. An unreadable key set changes nothing."""
     before, after = ec.generate_private_key(ec.SECP256R1()), KEYS["ES256"]
     checked, provider = verifier(published(old=before))
     heard = []
@@ -164,7 +164,7 @@ def test_scopes_are_read_from_several_configured_claims():
 
 
 def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_down():
-    """Else the sender is to come again: the token may be signed with a new key."""
+    """The token may be signed with a new key that could not be fetched yet."""
     keys = published(ES256=KEYS["ES256"])
     checked, provider = verifier(keys)
     provider.fetch_error = "away"
@@ -186,7 +186,7 @@ _WORDS = [*Scope, "stele:read", "cooperate", "already", "undelete", "stele:recre
 @settings(max_examples=30)
 @given(st.lists(st.sampled_from(_WORDS), max_size=4))
 def test_scopes_are_matched_as_whole_words(words):
-    """Others have scopes too, whose names may contain ours. It is a text, a list, or nothing."""
+    """Another service's scope may contain ours. The claim may be a string, a list or missing."""
     expected = {scope for scope in Scope if {scope, f"stele:{scope}"} & {*words}}
     for claim in (words, " ".join(words)):
         assert VERIFIER.verify(token("EdDSA", scope=claim), NOW_S).scopes == expected
@@ -196,7 +196,7 @@ def test_scopes_are_matched_as_whole_words(words):
 
 @pytest.mark.parametrize("name", [*NAMES, "ä" * (NAME_BYTES_MAX // 2)])
 def test_every_accepted_subject_can_be_revoked(name):
-    """Regression: a name was measured in characters here, and in bytes where it is revoked."""
+    """Regression: a name's length was checked in characters here, but in bytes on revocation."""
     book = AccessRegistry()
     book.revoke(VERIFIER.verify(token(sub=name), NOW_S).name, NOW_S, 0)
     assert book.is_revoked(name, NOW_S)
@@ -205,7 +205,7 @@ def test_every_accepted_subject_can_be_revoked(name):
 
 
 def test_weak_and_symmetric_keys_are_ignored():
-    """A secret one that is published is known to everybody."""
+    """A symmetric key that is published is no longer a secret."""
     weak = rsa.generate_private_key(65537, 1024)
     secret = b'{"keys":[{"kty":"oct","k":"c2VjcmV0","kid":"a"}]}'
     for keys in (published(weak=weak), secret):
@@ -230,7 +230,7 @@ def log(logged):
 async def test_unknown_signing_key_triggers_a_refetch_of_the_providers_keys(
     log, logged, monkeypatch
 ):
-    """A provider that is away, or answers nonsense, changes nothing, and the log says so once."""
+    """An unreachable provider or an invalid response changes nothing, and is logged once."""
     monkeypatch.setattr(providerkeys, "FETCH_INTERVAL_MIN_S", 0.0)
     answers = iter([OLD, OSError("refused"), OSError("refused"), b"{}", NEW, *[NEW] * 9])
     asked = asyncio.Queue()
@@ -282,7 +282,7 @@ async def test_unresponsive_provider_delays_startup_only_until_the_deadline(
 
 
 async def test_cached_keys_survive_a_restart_without_the_provider(tmp_path, log, logged):
-    """But no keys of other settings: an operator may have changed them for a reason."""
+    """Keys cached under different settings are dropped, as the change may be deliberate."""
     (tmp_path / "keys.json").write_bytes(OLD)
     async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
         assert provider.has_keys
@@ -303,7 +303,7 @@ async def test_cached_keys_survive_a_restart_without_the_provider(tmp_path, log,
 
 
 async def test_key_download_uses_the_proxy_from_the_environment(serve, monkeypatch):
-    """Hosts in companies often have no other way out."""
+    """Corporate hosts often have no other route to the internet."""
     proxy = await serve(web.Response(body=OLD))
     monkeypatch.setenv("http_proxy", proxy.removesuffix("/keys"))
     monkeypatch.delenv("no_proxy", raising=False)
@@ -337,7 +337,7 @@ async def serve():
 
 
 async def test_key_fetch_rejects_redirects_errors_and_oversized_responses(serve):
-    """Another address than that of the settings could be anybody's."""
+    """An address other than the configured one could belong to anyone."""
     assert await download_keys(await serve(web.Response(body=OLD))) == OLD
     with pytest.raises(UnusableKeys, match="longer than"):
         await download_keys(await serve(web.Response(body=b" " * (KEY_SET_BYTES_MAX + 1))))

@@ -1,4 +1,4 @@
-"""A purge needs every node's word, and each refusal is known by who and why."""
+"""A purge needs every node's agreement, and each veto is recorded with its node and reason."""
 
 import asyncio
 from types import SimpleNamespace
@@ -29,7 +29,7 @@ from tests.support.rings import rings_with
 A1, A2, A3, A4, B1, B2, B3 = NODES = [
     NodeId(name) for name in ("a1", "a2", "a3", "a4", "b1", "b2", "b3")
 ]
-#: a4 is no owner; a1 leads the first two partitions.
+#: a4 owns no partition, and a1 leads the first two.
 OWNERS = {
     "a": [(A1, A2, A3), (A1, A2, A3), (A2, A1, A3), (A2, A3, A4)],
     "b": [(B1, B2, B3)] * 4,
@@ -41,7 +41,7 @@ DELETED_MS, DUE = 1_000_500, 1005
 
 
 class Node:
-    """A node with the same deletions as all others, and what it knows of them."""
+    """A node with the same tombstones as the others, and its view of those nodes."""
 
     def __init__(self, net, name):
         self.name, self.net, self.clock = name, net, LoopClock(1_005_200)
@@ -78,14 +78,14 @@ class Node:
 
 
 class Net:
-    """All nodes. The first one proposes."""
+    """All nodes. The first one proposes purges."""
 
     def __init__(self):
         self.nodes = {name: Node(self, name) for name in NODES}
         self.first = self.nodes[A1]
         self.up, self.silent, self.unaware = {*NODES}, set(), set()
         self.away = set()
-        #: What happens while others are asked.
+        #: An action to run while the other nodes are being queried.
         self.meanwhile = lambda: None
         self.asked = []
         self.events = []
@@ -113,7 +113,7 @@ class Net:
                     await node.delete(partition, number)
 
     def request(self, node, op, *rest):
-        """See ``Transport``. What a node has promised is on its disk when it answers."""
+        """Implement ``Transport``. A node's promise is on its disk before it responds."""
         self.asked.append((node, op))
         if len(self.asked) == 1 or op is Op.PURGED:
             assert self.first.replica._engine.is_all_durable(), (
@@ -167,7 +167,7 @@ async def test_tombstones_are_purged_once_all_replicas_agree():
 
 @virtually
 async def test_purge_records_the_newest_delete_time_across_buckets():
-    """Copies from before it may be of purged documents. Its id may be the first one."""
+    """Older copies may be of purged documents. The newest delete may have the lowest id."""
     net = Net()
     for node in net.nodes.values():
         await node.delete(0, 2)
@@ -182,7 +182,7 @@ async def test_purge_records_the_newest_delete_time_across_buckets():
 )
 @virtually
 async def test_rejects_an_invalid_purge_proposal(proposed):
-    """Promised, it would be on the disk."""
+    """Otherwise the node would store a promise for it on disk."""
     node = Net().nodes[A2]
     with pytest.raises(ValueError, match=r"."):
         node.handlers[Op.PROMISE](None, 1, 1.0, [*proposed, []])
@@ -256,7 +256,7 @@ REFUSALS = {
 @pytest.mark.parametrize("case", REFUSALS)
 @virtually
 async def test_one_node_can_veto_a_purge(case):
-    """Nobody purges then, and it is known since when, until it is purged."""
+    """No node purges, and the time of the first veto is kept until the purge succeeds."""
     happens, refusal = REFUSALS[case]
     net = Net()
     await net.fill()
@@ -274,7 +274,7 @@ async def test_one_node_can_veto_a_purge(case):
 
 @virtually
 async def test_veto_is_cleared_when_the_partition_moves_away():
-    """Its new owners try again, and nobody else would ever take it back here."""
+    """Its new replicas retry the purge, and nothing else would ever clear the veto here."""
     net = Net()
     await net.fill()
     net.silent.add(B1)
@@ -308,7 +308,7 @@ async def test_replica_with_different_tombstones_vetoes_the_purge(where):
     net = Net()
     await net.fill()
     await net.nodes[where].delete(0, 9)
-    # What is deleted later, or elsewhere, is nobody's concern.
+    # Later deletes, and deletes in other partitions, do not block the purge.
     await net.nodes[A3].delete(0, 10, 1_005_000)
     await net.nodes[A3].delete(1, 10, 1_005_000)
     await net.one_pass()
@@ -335,7 +335,7 @@ async def test_replica_with_different_tombstones_vetoes_the_purge(where):
 async def test_purge_skips_a_remote_node_only_if_the_nodes_of_its_region_report_it_absent(
     silent, tellers, refusal
 ):
-    """All that answer must agree. From here an absent node looks like a cut network."""
+    """All that respond must agree, because remotely an absent node looks like a network fault."""
     net = Net()
     await net.fill()
     net.silent |= silent
@@ -383,7 +383,7 @@ async def test_purge_is_proposed_only_after_its_tombstones_have_expired_allowing
 
 @pytest.mark.parametrize("copies", range(1, 6))
 async def test_purge_requires_more_than_half_of_the_replicas(copies):
-    """Half of them are none: the other half could purge as well."""
+    """Exactly half is not enough, because the other half could purge as well."""
     purge = Net().purge
     owners = NODES[:copies]
     purge._rings = rings_with({"a": [tuple(owners)]})
@@ -402,7 +402,7 @@ async def test_purge_request_for_an_unknown_partition_is_rejected():
 @pytest.mark.parametrize("page", [1, 2, 5, 1000])
 @pytest.mark.parametrize("newest", [0, 3, 4])
 async def test_purge_proposal_finds_the_newest_delete_time_across_pages(page, newest, monkeypatch):
-    """Other regions must have had all of them before any is purged."""
+    """Other regions must have received all of the deletes before any is purged."""
     monkeypatch.setattr(purge, "_TOMBSTONES_PER_PAGE", page)
     node = Net().first
     for number in range(5):

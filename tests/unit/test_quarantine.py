@@ -1,4 +1,4 @@
-"""Copies in quarantine, and keys that had two bodies: counted, listed, and found again."""
+"""Quarantined copies and key conflicts can be counted, listed and looked up."""
 
 from random import Random
 
@@ -19,7 +19,7 @@ from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine, residue_of
 from tests.unit.test_outbox import Wall
 
-#: In the order of their keys, which begin with the end of the id.
+#: Sorted by their keys, which start with the id's suffix.
 IDS = [DocumentId(bytes([9 - number]) * 14 + bytes([0, number])) for number in range(6)]
 STEPS = 150
 
@@ -34,7 +34,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
     for step in range(STEPS):
         document_id, encoded = random.choice(IDS), b"%d" % step
         deed = random.randrange(4)
-        # Whoever decides may have read the copy before somebody else has decided.
+        # A decision may use a copy that was read before another decision was made.
         copy = random.choice(seen[-20:]) if seen else None
         if deed == 0 and copy is not None:
             quarantine.mark_orphan(copy)
@@ -68,7 +68,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
 
 
 def test_unknown_quarantine_state_is_reported_as_corruption():
-    """Nobody may guess whether the copy was decided."""
+    """The node must not guess whether the copy was resolved."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     quarantine = Quarantine(engine, residue_of(engine), loop)

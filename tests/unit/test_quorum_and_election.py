@@ -1,4 +1,4 @@
-"""Replies are counted as by recounting, and at most one body is ever elected for a key."""
+"""Quorum counting matches a reference, and at most one create is ever elected for a key."""
 
 import asyncio
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ from tests.support.rings import rings_with
 
 NODES = [NodeId(f"n{i}") for i in range(4)]
 
-#: What becomes of one request: (node, "hint" | "copy" | "lost").
+#: The outcome of one request: (node, "hint" | "copy" | "lost").
 write_replies = st.lists(
     st.tuples(st.sampled_from(NODES), st.sampled_from(["copy", "hint", "lost"])), max_size=7
 )
@@ -31,7 +31,7 @@ read_replies = st.lists(st.sampled_from(["found", "absent", "unknown"]), max_siz
 
 
 def write_verdict(required, asked, replies):
-    """Rules 2 and 3, by recounting."""
+    """Reference implementation of rules 2 and 3, which recounts all responses."""
     nodes = {node for node, reply in replies if reply != "lost"}
     if len(nodes) >= required:
         return Verdict.REACHED
@@ -41,7 +41,7 @@ def write_verdict(required, asked, replies):
 
 
 def read_verdict(required, copies, queryable_count, replies, straggler_wait_expired):
-    """Rule 4, by recounting."""
+    """Reference implementation of rule 4, which recounts all responses."""
     found = [reply for reply in replies if reply == "found"]
     absent = replies.count("absent")
     answered = len(found) + absent
@@ -61,7 +61,7 @@ def read_verdict(required, copies, queryable_count, replies, straggler_wait_expi
 
 
 def first_decision(verdicts):
-    """Rule 1: the first that is not PENDING stands."""
+    """Rule 1: the first verdict other than PENDING is final."""
     return next((one for one in verdicts if one is not Verdict.PENDING), Verdict.PENDING)
 
 
@@ -74,7 +74,7 @@ def feed(tally, node, reply):
 
 @given(st.integers(1, 4), write_replies)
 def test_write_ack_counting_matches_a_reference_implementation(required, replies):
-    """W distinct nodes, whatever their role and however often they answer."""
+    """A write needs W distinct nodes, whatever their roles and however often they respond."""
     tally, roles = WriteTally(required), {}
     for _ in replies:
         tally.add_pending()
@@ -121,7 +121,7 @@ elections = st.lists(st.sampled_from(BODIES), min_size=1, max_size=7)
 
 @given(elections, st.data())
 def test_conflicting_creates_never_both_win_with_any_subset_of_votes(votes, data):
-    """Rule 3 and the majority must never name different winners, for no two subsets of votes."""
+    """Rule 3 and the majority rule must agree on the winner, whichever votes each has seen."""
     winners = set()
     for body in BODIES:
         seen = data.draw(st.lists(st.sampled_from(range(len(votes))), unique=True))
@@ -132,14 +132,14 @@ def test_conflicting_creates_never_both_win_with_any_subset_of_votes(votes, data
 
 @given(elections, st.randoms(use_true_random=False))
 def test_election_has_one_winner_once_all_votes_are_in_whatever_their_order(votes, rng):
-    """In whatever order the votes came; a body that nobody voted for has lost."""
+    """A create that got no vote always loses."""
     arrived = votes[:]
     rng.shuffle(arrived)
     claims = [election_verdict(body, arrived, len(votes)) for body in BODIES]
     assert claims == [election_verdict(body, votes, len(votes)) for body in BODIES]
     assert claims.count(Verdict.REACHED) == 1
     assert claims.count(Verdict.PENDING) == 0
-    # Nodes of other releases must find the same one.
+    # Nodes of other releases must pick the same winner.
     most = max(map(votes.count, votes))
     assert claims.index(Verdict.REACHED) == [votes.count(body) for body in BODIES].index(most)
 
@@ -154,7 +154,7 @@ def test_election_result_does_not_change_with_later_votes(votes, body):
 
 
 class Voters:
-    """The primaries of one key, as an election's context shows them; no network between."""
+    """The primaries of one key, as an election sees them, without a network."""
 
     own_error = None
 
@@ -169,7 +169,7 @@ class Voters:
         self.waiting = []
 
     def request(self, _node, _op, *rest):
-        """A vote of another primary, which a test answers through ``waiting``."""
+        """Queue a vote request to another primary. The test responds through ``waiting``."""
         self.waiting.append(rest[-1])
 
     def _vote(self, _id, _body, done):
@@ -183,7 +183,7 @@ RING = Ring(1, 1, 3, (OWNERS,))
 
 
 async def election(*, ring=RING, deadline_s=60.0, own_error=None):
-    """The answer that a coordinator waits for, once all primaries were asked."""
+    """Start an election, and return its pending result once all primaries were asked."""
     voters = Voters()
     voters.own_error = own_error
     deadline_s += voters.clock.monotonic_s()
@@ -196,7 +196,7 @@ LOST = Lost("unreachable", "", sent=False)
 
 
 async def test_election_finishes_once_a_majority_agrees():
-    """The slowest replica is not waited for."""
+    """The election does not wait for the slowest replica."""
     answer, voters = await election()
     voters.waiting[0]([BODIES[0], None])
     assert not answer.done()
@@ -207,7 +207,7 @@ async def test_election_finishes_once_a_majority_agrees():
 
 
 async def test_split_vote_is_decided_only_if_the_partition_is_not_rebalancing(monkeypatch):
-    """Rule 3: one that takes over later was not asked."""
+    """Rule 3: a replica that takes over the partition later was not asked to vote."""
     monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):
         moves = {} if moved is None else {moved: MoveRoles(OWNERS, ())}
@@ -221,7 +221,7 @@ async def test_split_vote_is_decided_only_if_the_partition_is_not_rebalancing(mo
 
 
 async def test_election_ends_as_soon_as_a_replica_reports_an_existing_record():
-    """It was elected before: its body is the key's, whatever the other votes are."""
+    """That record won an earlier election, so it holds the key whatever the other votes are."""
     held = Record(Create(b"x", 1, 0, b"c" * 32, BODIES[1]))
     answer, voters = await election()
     voters.waiting[1]([BODIES[1], encode(ID, held)])
@@ -229,7 +229,7 @@ async def test_election_ends_as_soon_as_a_replica_reports_an_existing_record():
 
 
 async def test_vote_with_a_corrupt_record_does_not_count():
-    """The replica may have forgotten more than the record."""
+    """The replica may have lost more than this record."""
     answer, voters = await election()
     voters.waiting[0]([BODIES[0], None])
     voters.waiting[1]([BODIES[0], b"damaged"])
@@ -240,7 +240,7 @@ async def test_vote_with_a_corrupt_record_does_not_count():
 
 
 async def test_split_vote_with_an_unresponsive_third_replica_is_undecided():
-    """The third may decide either way: nothing may be stored, and the client may repeat."""
+    """The third vote could go either way, so nothing is stored and the client may retry."""
     answer, voters = await election(deadline_s=0.0)
     voters.waiting[0]([BODIES[0], None])
     voters.waiting[1]([BODIES[1], None])
@@ -248,11 +248,11 @@ async def test_split_vote_with_an_unresponsive_third_replica_is_undecided():
         await answer
     assert (caught.value.acked, caught.value.required) == (2, 2)
     assert caught.value.outcome == "not_applied"
-    voters.waiting[2]([BODIES[0], None])  # too late: the answer stands
+    voters.waiting[2]([BODIES[0], None])  # too late to change the result
 
 
 async def test_peers_are_asked_to_vote_even_if_the_local_replica_fails():
-    """A refusal of the own replica must not overtake the requests that are yet to be sent."""
+    """The local failure must not end the election before the other requests are sent."""
     answer, voters = await election(own_error=Overloaded("the disk does not keep up"))
     assert not answer.done()
     assert len(voters.waiting) == 2
@@ -263,7 +263,7 @@ async def test_peers_are_asked_to_vote_even_if_the_local_replica_fails():
 
 
 async def test_cross_region_election_visits_regions_in_order_and_skips_those_declared_gone():
-    """A region that was given up has no vote, and those behind it have theirs."""
+    """A region that was declared gone has no vote, but the regions after it still vote."""
     voters = Voters()
     voters.node = NodeId("b1")
     voters.rings = rings_with(

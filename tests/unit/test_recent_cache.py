@@ -1,4 +1,4 @@
-"""What was used lately is kept, within bounds, and never mixed up."""
+"""The cache keeps recently used entries within its size limit, and never mixes them up."""
 
 from copy import deepcopy
 
@@ -28,14 +28,14 @@ def test_cache_returns_the_latest_value_or_nothing_and_is_bounded(steps):
             model[key], sizes[number] = number, size
             assert recent.get(key) == number
         assert recent.get(key) in (None, model.get(key))
-        # A look at a value may let others go, so a copy is looked at.
+        # A lookup may evict other entries, so inspect a copy.
         seen = deepcopy(recent)
         kept = [value for one in KEYS if (value := seen.get(one)) is not None]
         assert sum(sizes[value] for value in kept) <= BYTES_MAX
 
 
 def test_frequently_used_entry_is_not_evicted():
-    """A document that everybody reads is not pushed out by others that are read once."""
+    """A popular document is not evicted by documents that are read only once."""
     recent = RecentCache(BYTES_MAX)
     recent.put(b"popular", "x", 1)
     for number in range(100):

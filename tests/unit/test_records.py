@@ -1,7 +1,7 @@
-"""The records of a node and everything that follows from them, against a dictionary.
+"""A node's record store and all data derived from it, checked against a dictionary.
 
-Records come, change, go and are damaged in any order. Then each public function has to say what the
-dictionary says, and so has the same database after a restart.
+Records are added, changed, removed and corrupted in any order. Every public function must then
+agree with the dictionary, both before and after a restart.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from tests.support.replicas import memory_engine, residue_of
 
 PARTITIONS = 2
 BUCKET_MS = 10
-#: At the edges of partitions, and two documents in most leaves.
+#: Ids at partition boundaries, with two documents in most leaves.
 TAILS = [0, 1, 0x7FFF, 0x8000, 0xFFFF]
 STEPS = 120
 
@@ -49,7 +49,7 @@ class Store:
         assert self.records.restore(), "the hash trees belong to the records"
 
     def drawn(self, document_id):
-        """A record of any family. Few of them end at the same time."""
+        """Return a random record of any family. Few end times are used, so some coincide."""
         draw = self.random.choice
         create = Create(draw([b"", b"x"]), 1, draw([0, 5, 9, 10, 25]), b"c" * 32)
         tombstone = Tombstone(draw([3, 4]), draw([9, 10, 25]))
@@ -71,14 +71,14 @@ class Store:
             assert self.records.latest(document_id) is None
 
     def forget(self):
-        """Other nodes have these, whether or not they are here."""
+        """Remove records as if handed over to other nodes, whether or not they are stored here."""
         gone = self.random.sample(self.ids, 4)
         self.records.remove_transferred_records(gone)
         for document_id in gone:
             self.held.pop(document_id, None)
 
     def damage(self):
-        """Some records can't be decoded. They are replaced, removed or forgotten, and scrubbed."""
+        """Corrupt some records, then replace, remove or forget them, and scrub."""
         self.loop.run_all()
         damaged = self.random.sample([*self.held], min(3, len(self.held)))
         for document_id in damaged:
@@ -101,7 +101,7 @@ class Store:
         self.scrub()
 
     def scrub(self):
-        """Correct the digests of all leaves, and of the buckets that are known."""
+        """Correct the digests of all leaves and of all known buckets."""
         self.put()
         assert not self.records.correct_leaf_digest(0, 1), "a write is under way"
         assert not self.records.correct_bucket_digest(Bucket(Family.DELETED, 0, 9), 1)
@@ -172,7 +172,7 @@ class Store:
         self.check_sizes()
 
     def check_sizes(self):
-        """Compacting partitions takes their records, and nothing else."""
+        """Check that compacting partitions covers their records and nothing else."""
         for first, last in combinations_with_replacement(range(PARTITIONS), 2):
             size_bytes = sum(
                 len(key) + len(value)
@@ -184,7 +184,7 @@ class Store:
 
 
 def bucket_of(document_id, encoded):
-    """The bucket of a record; None for one that lasts."""
+    """Return a record's bucket, or None if it is neither expiring nor deleted."""
     lifetime = lifetime_of(encoded)
     if lifetime.family is Family.LASTING:
         return None
@@ -221,7 +221,7 @@ def test_counts_indexes_and_digests_match_the_reference_model(seed):
 
 @pytest.mark.parametrize("stored", range(6))
 def test_creating_a_new_document_needs_no_disk_lookup(stored):
-    """Every create asks for an id that is absent. Here, to look would fail."""
+    """Every create looks up an absent id. In this test, a disk lookup would fail."""
     store = Store(Random(0))
     for document_id in store.ids[:stored]:
         encoded = store.drawn(document_id)
@@ -245,7 +245,7 @@ def test_creating_a_new_document_needs_no_disk_lookup(stored):
 
 
 def test_tree_rebuild_skips_corrupt_records():
-    """The scrub finds and replaces them; until then they are counted."""
+    """The scrub finds and replaces them later. Until then they are counted."""
     store = Store(Random(0))
     for document_id in store.ids:
         store.held[document_id] = store.drawn(document_id)
@@ -270,9 +270,9 @@ def test_tree_rebuild_skips_corrupt_records():
 
 
 def test_tombstone_restored_after_corruption_is_indexed_again():
-    """An owner that did not know of it has given its copy in the meantime.
+    """A replica that missed the delete has sent its live copy in the meantime.
 
-    Regression: the bucket looked empty, so the deletion stayed for ever, and held purges up.
+    Regression: the bucket looked empty, so the tombstone stayed forever and blocked purges.
     """
     store = Store(Random(0))
     document_id, create = store.ids[0], Create(b"", 1, 0, b"c" * 32)

@@ -1,4 +1,4 @@
-"""Who may talk with whom while operators give up regions and take them back, beside a model."""
+"""Which nodes may communicate as regions are declared gone and back, checked against a model."""
 
 from random import Random
 from types import SimpleNamespace
@@ -52,7 +52,7 @@ class Links:
 
 
 def _expected(words, heard):
-    """What must follow from higher words, which are taken over; then all peers are told."""
+    """Return the expected actions: adopt each higher state counter, then notify all peers."""
     done = []
     for region, word in heard.items():
         if word > words.get(region, 0):
@@ -142,7 +142,10 @@ def test_rejects_invalid_region_state(row):
 
 
 def test_node_stores_the_state_of_a_region_that_it_does_not_know():
-    """It was given up and taken out before this node came. Links broke, and purges waited."""
+    """The region was declared gone and removed before this node joined.
+
+    Regression: links broke, and purges were blocked.
+    """
     at = Links()
     lost = "lost" * 8
     hear(at, A2, [lost, 1], ["c", 1])

@@ -1,4 +1,4 @@
-"""What could not be shipped to another region is made up for, and no region is told too much."""
+"""Writes that could not be shipped to a region are repaired, and no watermark advances early."""
 
 import asyncio
 from random import Random
@@ -47,7 +47,7 @@ class Regions:
         self.down = set()
         self.incarnations = {node: bytes([number]) for number, node in enumerate(A)}
         self.ledgers = {node: self._ledger(node) for node in A}
-        #: Documents that owners refuse, and what they took: from whom, and which.
+        #: The documents that replicas reject, and the sender and id of those that they accepted.
         self.refused = set()
         self.entrusted = []
         self.events = []
@@ -117,9 +117,9 @@ async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repa
     random = Random(seed)
     regions = Regions()
     under_way = []
-    #: When each owner was first asked about a debt, and in which of its incarnations.
+    #: When each replica was first asked about a pending repair, and in which incarnation.
     asked = {}
-    #: When the last comparison began that has ended: of whom, with whom, of which partition.
+    #: The start time of the last finished repair, by node, peer and partition.
     ended = {}
     paid = 0
     for step in range(2000):
@@ -178,7 +178,7 @@ async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repa
 
 @virtually
 async def test_response_of_the_wrong_length_leaves_the_repair_pending():
-    """An error would end the node."""
+    """An exception would stop the node."""
     regions = Regions()
     regions.outbox.schedule_repair("c", 1, 5)
     answers = [[b"boot", 7, []], [b"boot", 7, [True, True]]]
@@ -218,7 +218,10 @@ async def test_repair_tolerates_a_concurrent_layout_change():
 @pytest.mark.parametrize("seed", range(4))
 @virtually
 async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
-    """None before an owner has it, none that need not be, and each region is owed what it lacks."""
+    """A write is dropped only if necessary, and only once a replica has it.
+
+    Each region gets a pending repair for the writes that it lacks.
+    """
     random = Random(seed)
     monkeypatch.setattr(
         region_repair, "_OUTBOX_BYTES_DROPPED_PER_RUN", random.choice([32, 100, 300])

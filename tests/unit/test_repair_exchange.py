@@ -1,4 +1,4 @@
-"""One comparison makes two replicas equal, whatever either has, and however small its pages are."""
+"""One repair exchange makes two replicas equal, for any contents and any page size."""
 
 import asyncio
 from collections import Counter
@@ -22,9 +22,9 @@ from tests.support.owners import LoopClock, Owner, Wire
 
 PARTITIONS = 2
 HERE, THERE = NodeId("a1"), NodeId("a2")
-#: Later than the clock of these tests will ever be.
+#: A time that the clock of these tests never reaches.
 LATER_MS = 10**9
-#: Few leaves, with several records each: at both ends of both partitions.
+#: A few leaves with several records each, at both ends of both partitions.
 TAILS = [b"\x00\x00", b"\x00\x01", b"\x7f\xff", b"\x80\x00", b"\xff\xff"]
 
 ID = DocumentId(bytes(16))
@@ -55,7 +55,7 @@ def drawn(random, count):
 
 
 class Two:
-    """Two owners that have some documents, and comparisons that one of them makes."""
+    """Two replicas with some documents. The first one starts the repairs."""
 
     def __init__(self, documents):
         self.documents = documents
@@ -88,7 +88,7 @@ class Two:
         return found
 
     def wrong(self):
-        """Documents of which an owner has something else than all that was known."""
+        """Return the documents for which a replica differs from the expected merge."""
         return [
             document_id.hex()
             for document_id, (one, other) in self.documents.items()
@@ -103,7 +103,7 @@ def _join(one, other):
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_one_exchange_makes_both_replicas_equal(seed, page):
-    """No record is sent that need not be, and nothing is left for the next comparison."""
+    """No record is sent unnecessarily, and nothing is left for the next repair."""
     documents = drawn(Random(seed), 300)
     two = Two(documents)
     first = await two.compare()
@@ -140,7 +140,7 @@ async def test_exchange_stops_at_its_bandwidth_limit():
 
 
 async def test_records_created_before_the_last_purge_are_still_repaired():
-    """Both are owners: what one of them has was not purged, and is no stale copy."""
+    """Both nodes are replicas, so a record on either was not purged and is not a stale copy."""
     two = Two(drawn(Random(3), 200))
     for owner in (two.here, two.there):
         owner.replica.set_purge_state(1, PurgeState(1, 1, newest_deleted_ms=10**7))
@@ -150,7 +150,7 @@ async def test_records_created_before_the_last_purge_are_still_repaired():
 
 
 async def test_replica_learns_of_a_missed_purge_from_the_first_response():
-    """If all else is equal. This side had promised it, so it need not doubt what it has."""
+    """No other message is needed. The replica had promised the purge, so it is not fenced."""
     two = Two({})
     two.there.replica.set_purge_state(0, PurgeState(5, 5, 99))
     two.here.replica.set_purge_state(0, PurgeState(0, 5, 0))
@@ -194,7 +194,7 @@ async def test_in_flight_requests_are_limited_in_number_and_bytes(mine, monkeypa
 
 @pytest.mark.parametrize("deleted_ms", [None, 3])
 async def test_received_records_are_durable_when_the_exchange_completes(deleted_ms):
-    """Whether it was fetched, or came as the answer to what this side knew."""
+    """This covers both fetched records and those returned in response to a push."""
     mine, other = (Record(tombstone=Tombstone(ms, LATER_MS)) for ms in (2, deleted_ms or 2))
     two = Two({ID: (mine, other) if deleted_ms else (None, ALONE)})
     assert (await two.compare()).repaired_partitions == [0, 1]
@@ -203,12 +203,12 @@ async def test_received_records_are_durable_when_the_exchange_completes(deleted_
 
 
 async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
-    """Nothing is asked for it then, nor for a bucket in which all is the same."""
+    """No page is requested for an expired bucket, or for a bucket that is equal on both sides."""
     ending = Record(Create(b"", 1, LATER_MS, b"c" * 32, b"f" * 16))
     deleted = Record(tombstone=Tombstone(2, LATER_MS))
     two = Two({ID: (ending, None), bytes(15) + b"\x01": (deleted, deleted)})
     over = LATER_MS // two.here.replica.lifecycle.bucket_ms + 1
-    # A row of the index may be all that is left of a record.
+    # An index row may be all that is left of a record.
     two.here.disk.apply({expiry_index_key(Bucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
     assert (await two.compare(first_expiring=over)).repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
@@ -219,7 +219,7 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
 
 
 async def test_records_held_only_by_a_fenced_replica_are_quarantined():
-    """It may have been purged. What is too new for that stays, and is believed again then."""
+    """They may have been purged. Records too new for that are kept, and served again later."""
     new = Record(Create(b"", 10**8, 0, b"c" * 32, b"f" * 16))
     late, later = DocumentId(bytes(16)), DocumentId(b"\x01" * 16)
     two = Two({late: (ALONE, None), later: (new, None)})
@@ -234,7 +234,7 @@ async def test_records_held_only_by_a_fenced_replica_are_quarantined():
 
 @pytest.mark.parametrize("what", ["purge", "fence"])
 async def test_concurrent_purge_or_fencing_aborts_the_repair(what):
-    """A record that was asked for before may be of a purged document."""
+    """A record that was requested earlier may belong to a purged document."""
     two = Two({DocumentId(bytes([number]) * 16): (None, ALONE) for number in range(3)})
     fetch, replica = two.there._handlers[Op.FETCH], two.here.replica
 
@@ -290,7 +290,7 @@ async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
 
 @pytest.mark.parametrize("lost", [Op.MERGE, Op.FETCH])
 async def test_partition_is_not_marked_repaired_if_a_message_was_lost(lost, monkeypatch):
-    """Otherwise a node that is rebuilt would believe that it has all."""
+    """Otherwise a rebuilding node would wrongly conclude that it has all records."""
     monkeypatch.setattr(exchange, "_RECORDS_PER_BATCH", 1)
     mine = {DocumentId(bytes(16)): (ALONE, None)}
     others = {DocumentId(b"\xff" * 16): (None, ALONE)}
@@ -319,7 +319,7 @@ def with_another(random, answer):
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("op", [Op.COMPARE, Op.BUCKETS, Op.TREE, Op.PAGE, Op.FETCH])
 async def test_malformed_response_is_treated_as_a_lost_peer(op, seed):
-    """Any other error would end the node; a question that can't be would end the connection."""
+    """Any other error would stop the node, and an invalid request would close the connection."""
     random, refused = Random(seed), []
     two = Two(drawn(random, 6))
     serve = two.there.serve
@@ -342,7 +342,7 @@ async def test_malformed_response_is_treated_as_a_lost_peer(op, seed):
 
 @pytest.mark.parametrize("fenced", [HERE, THERE])
 async def test_fenced_replica_receives_records_but_sends_none(fenced):
-    """Its records may be deleted everywhere else, so nobody believes them."""
+    """Its records may have been deleted everywhere else, so no peer trusts them."""
     documents = drawn(Random(2), 100)
     two = Two(documents)
     doubted = two.here if fenced is HERE else two.there

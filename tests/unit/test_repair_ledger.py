@@ -1,4 +1,4 @@
-"""What a comparison counts for, which ones an untrusted partition needs, and when it is trusted."""
+"""The repair ledger: which repairs count, and which ones a fenced partition needs to recover."""
 
 from random import Random
 from types import SimpleNamespace
@@ -28,7 +28,7 @@ def replica():
 
 
 def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(replica):
-    """What began before it asked may have missed what it asks for."""
+    """A repair that started before the request may have missed writes, so it does not count."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(B1)
     now, done = ledger.repair_status("b", [[P, None]])
@@ -46,7 +46,7 @@ def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(rep
 
 
 def test_fenced_partition_is_neither_queued_for_repair_nor_counted_as_repaired(replica):
-    """It has nothing that the peer may lack."""
+    """A fenced replica has no trusted records to give to its peer."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     ledger.request(P, A2)
     replica.set_fenced(P, True)
@@ -77,7 +77,7 @@ def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replic
 
 
 def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
-    """It would refuse what it lacks, again and again."""
+    """The former replica would reject the missing records on every attempt."""
     ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.store_hint(former, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert [debt.target for debt in replica.hints.pending_repairs()] == [former]

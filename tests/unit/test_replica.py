@@ -1,4 +1,4 @@
-"""The one door to the engine: merged, durable before it is said, and never guessed."""
+"""The replica, the only path to the engine: it merges, acknowledges durably, and never guesses."""
 
 import asyncio
 from functools import partial, reduce
@@ -57,7 +57,7 @@ BODIES = [b"a" * 16, b"b" * 16]
 
 
 def merge_one(replica, document_id, record, done):
-    """Merge as requests do, and raise what they are told of a refusal."""
+    """Merge one record as a request does, and raise the error if it is rejected."""
 
     def merged(discrepancies):
         if not isinstance(discrepancies.get(0), StoreError):
@@ -89,11 +89,11 @@ class Life:
         assert self.replica.restore(), "the hash trees belong to the records"
 
     def put(self, key, value):
-        """Write to the disk behind the replica's back."""
+        """Write directly to the disk, bypassing the replica."""
         self.disk.apply({key: value})
 
     def merge(self, document_id, record):
-        """What ``done`` has been called with so far; it fills while the loop runs."""
+        """Start a merge, and return a list that collects the results as the loop runs."""
         calls = []
         merge_one(self.replica, document_id, record, calls.append)
         return calls
@@ -118,7 +118,7 @@ class Life:
         return [(debt.target, debt.partition) for debt in self.replica.hints.pending_repairs()]
 
     def hint(self, target, document_id):
-        """(held_at_ms, record) on the disk."""
+        """Return the hint on disk as (held_at_ms, record)."""
         held_at_ms, encoded = decode_hint(self.disk.values[hint_key(target, document_id)])
         return held_at_ms, decode(document_id, encoded)
 
@@ -129,27 +129,27 @@ def life():
 
 
 def contains(whole, part):
-    """Whether joining ``part`` would change nothing."""
+    """Return whether merging ``part`` would change nothing."""
     return whole is not None and merge(whole, part) == whole
 
 
 class ReplicaLife(RuleBasedStateMachine):
-    """Merges, hints, votes, commits and crashes in any order, beside plain dictionaries."""
+    """Merges, hints, votes, commits and crashes in any order, checked against dictionaries."""
 
     def __init__(self):
         super().__init__()
         self.life = Life(hint_bytes_max=500)
-        #: Joins of all that was sent, and of all that was acknowledged.
+        #: The merge of all sent records, and that of all acknowledged records.
         self.sent = {}
         self.acked = {}
         self.hints_acked = {}
-        #: What each target has, by now, got of its hints.
+        #: The hints that each target has received so far.
         self.delivered = {}
         self.voted = {}
 
     @rule(document_id=st.sampled_from(OWN_IDS), record=records)
     def merge(self, document_id, record):
-        """A write, a hint delivered, a repair: all are the same."""
+        """Merge a record. Writes, delivered hints and repairs all take this path."""
         before = self.sent.get(document_id)
         merged = record if before is None else merge(before, record)
         self.sent[document_id] = merged
@@ -192,7 +192,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
     @rule(document_id=st.sampled_from(OWN_IDS), body=st.sampled_from(BODIES))
     def vote(self, document_id, body):
-        """Ask for a vote; whatever was answered once is answered for ever."""
+        """Request a vote. Once given, a vote must never change."""
 
         def answered(voted, held):
             assert self.voted.setdefault(document_id, voted) == voted
@@ -209,7 +209,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
     @rule()
     def crash(self):
-        """What was not durable is gone; what was acknowledged is not."""
+        """Crash, which loses uncommitted writes but no acknowledged ones."""
         self.life.restart()
         self.sent = {i: r for i in IDS if (r := self.life.stored(i)) is not None}
 
@@ -225,7 +225,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
     @invariant()
     def the_book_agrees_with_the_engine(self):
-        """Counts and bytes of hints, pending ones included."""
+        """The hint counts and sizes match the engine, including uncommitted hints."""
         life, book = self.life, self.life.replica.hints
         held = {
             key: value
@@ -242,7 +242,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
     @invariant()
     def the_count_is_that_of_the_records(self):
-        """In the same batch as each first copy, so a crash can't part them."""
+        """The count is written in the same batch as each new record, so a crash can't skew it."""
         values = self.life.disk.values
         count = int.from_bytes(values.get(RECORD_TOTALS_KEY, b"")[:8], "big")
         deleted = int.from_bytes(values.get(RECORD_TOTALS_KEY, b"")[8:16], "big")
@@ -256,7 +256,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
     @invariant()
     def acknowledged_hints_are_held_until_they_are_delivered(self):
-        """Handoff rests on it."""
+        """Hinted handoff depends on this."""
         for (node, document_id), record in self.hints_acked.items():
             assert contains(self.known_for(node, document_id), record)
 
@@ -269,9 +269,9 @@ test_acknowledged_writes_hints_and_votes_survive_crashes = ReplicaLife.TestCase
 def test_merge_returns_the_stored_record_only_if_the_sender_lacks_part_of_it(
     first, second, vouched
 ):
-    """A coordinator learns the older create, or another tombstone, from the answer to its write.
+    """This is how a coordinator learns of an older create or another tombstone.
 
-    One that deletes need not know the document. A co-owner that repairs must.
+    The sender of a delete does not need the content, but a repairing replica does.
     """
     life = Life()
     life.merge(ID, first)
@@ -312,7 +312,7 @@ def test_deferrable_write_is_committed_after_a_longer_batching_delay(
 
 @pytest.mark.parametrize("earlier_first", [True, False])
 def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_first):
-    """The loser is never dropped in silence, nor counted with each hint and comparison."""
+    """The losing create is always recorded, but not again for every hint and repair."""
     other = Record(Create(b"y", 2, 0, b"d" * 32, b"g" * 16))
     first, second = (LIVE, other) if earlier_first else (other, LIVE)
     again = Record(Create(b"x", 5, 0, b"c" * 32, b"f" * 16))
@@ -323,7 +323,7 @@ def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_fi
     assert life.replica.conflicts.count == 0
     for record in (second, first, second):
         life.merge(ID, record)
-    life.merge(ID, again)  # a retry on another node: the same body
+    life.merge(ID, again)  # a retry on another node, with the same content
     life.loop.run_all()
 
     assert life.replica.conflicts.count == 1
@@ -339,9 +339,9 @@ def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_fi
 
 
 def test_overloaded_replica_rejects_writes_and_records_a_pending_repair_for_a_refused_hint(life):
-    """Bounded: the queue in front of the disk has an end, and callers hear of it.
+    """The queue of writes to the disk is bounded, and callers are told when it is full.
 
-    That a hint was refused takes a row, once for each target and partition.
+    A rejected hint writes one row per target and partition.
     """
     life.engine.put(b"much", bytes(PENDING_BYTES_MAX))
     with pytest.raises(Overloaded):
@@ -357,7 +357,7 @@ def test_overloaded_replica_rejects_writes_and_records_a_pending_repair_for_a_re
 def test_fetch_falls_back_to_hints_before_reporting_a_document_absent(
     stored, hint, other_hint, document_id
 ):
-    """Rule 4: its own record, else the merged record of its hints, else absent if it may say so."""
+    """Rule 4: return the local record, else the merged hints, else absent if that is certain."""
     life = Life()
     if stored is not None:
         if document_id == FOREIGN_ID:
@@ -386,7 +386,7 @@ def test_fetch_falls_back_to_hints_before_reporting_a_document_absent(
 @given(st.binary(max_size=120), records)
 @settings(deadline=None)
 def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged, record):
-    """Corruption stays home. An empty value is damaged too, and no sign of absence."""
+    """Corruption must not spread. An empty value is corrupt too, and does not mean absence."""
     life = Life()
     life.put(record_key(ID), damaged)
     assert life.replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
@@ -404,7 +404,7 @@ def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged
 
 
 def test_corrupt_hint_makes_fetch_return_unknown(life):
-    """Who knows what it held: a tombstone, perhaps."""
+    """The hint may have held a tombstone."""
     life.hold(A3, ID, LIVE)
     life.loop.run_all()
     life.put(hint_key(A2, ID), bytes(8) + b"damaged")
@@ -414,7 +414,7 @@ def test_corrupt_hint_makes_fetch_return_unknown(life):
 
 
 def test_hint_of_a_possibly_purged_document_is_not_served(life):
-    """Kept while this node was away: whoever asks about a stale copy must not find it here."""
+    """The hint outlived this node's downtime, and must not make a stale copy look valid."""
     life.hold(A2, ID, LIVE)
     life.loop.run_all()
     assert life.replica.fetch(ID, None)[0] is FetchResult.FOUND
@@ -426,7 +426,7 @@ def test_hint_of_a_possibly_purged_document_is_not_served(life):
 
 
 def test_hint_older_than_the_tombstone_retention_is_not_served(life):
-    """Its holder may have slept while the others purged, and not know of it yet."""
+    """Its holder may have been suspended during a purge, and not know of that purge yet."""
     life.hold(A2, ID, LIVE)
     life.loop.run_all()
     life.loop.now_s += LifecycleSettings().tombstone_retention_s - 1.0
@@ -437,7 +437,10 @@ def test_hint_older_than_the_tombstone_retention_is_not_served(life):
 
 @pytest.mark.parametrize("doubt", ["fenced", "without a lease", "no owner", "none"])
 def test_fenced_or_unleased_replica_does_not_serve_reads_or_vote(life, doubt):
-    """It takes writes, unless it is to be rebuilt: then only those that a co-owner vouches for."""
+    """An unleased replica still accepts writes.
+
+    A fenced one accepts only repairs from its peers.
+    """
     life.merge(ID, LIVE)
     life.loop.run_all()
     if doubt == "fenced":
@@ -477,7 +480,7 @@ def test_fenced_or_unleased_replica_does_not_serve_reads_or_vote(life, doubt):
 def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
     written, expiring, deleted, listed
 ):
-    """By what was stored last, perhaps just now: the entry may be an old one, and goes anyhow."""
+    """The latest record decides, even if uncommitted. The index entry is removed either way."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     replica = new_replica(engine, loop, lifecycle=LifecycleSettings(purge_bucket_s=0.001))
@@ -501,7 +504,7 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
 
 
 def test_second_hint_for_a_document_merges_into_the_first_and_keeps_its_age(life):
-    """One hint a document, and no write can put off the end of the window."""
+    """There is one hint per document, and no write can extend its hint window."""
     life.loop.now_s = 1.0
     life.hold(A2, ID, LIVE)
     life.loop.now_s = 5.0
@@ -513,7 +516,7 @@ def test_second_hint_for_a_document_merges_into_the_first_and_keeps_its_age(life
 
 
 def test_redundant_hint_is_acknowledged_without_a_write(life):
-    """A retry costs the cap nothing; but it waits until the first one is durable."""
+    """A retry uses no hint space, but still waits until the first hint is durable."""
     life.hold(A2, ID, DELETED)
     calls = life.hold(A2, ID, DELETED)
     assert calls == []
@@ -523,7 +526,7 @@ def test_redundant_hint_is_acknowledged_without_a_write(life):
 
 
 def test_all_hints_are_recovered_after_a_restart():
-    """More than one scan's worth: what is not counted is never delivered."""
+    """There are more hints than one scan returns. A hint that is not counted is never delivered."""
     life = Life(hint_bytes_max=1 << 30)
     for number in range(2100):
         life.hold(A2 if number % 3 else A3, number.to_bytes(16, "big"), DELETED)
@@ -536,7 +539,7 @@ def test_all_hints_are_recovered_after_a_restart():
 
 
 def test_vote_returns_the_stored_record_once_it_is_durable(life):
-    """The key's document exists: its body was elected before."""
+    """The key's document already exists, so it won an earlier election."""
     life.merge(ID, LIVE)
     calls = life.vote(ID, BODIES[1])
     life.loop.run_until(COMMIT_S / 2)
@@ -546,7 +549,7 @@ def test_vote_returns_the_stored_record_once_it_is_durable(life):
 
 
 def test_rpc_handlers_report_the_size_of_each_response(life):
-    """So much of it waits in memory until the peer has read it."""
+    """The response uses that much memory until the peer has read it."""
     sizes, encoded = [], encode(ID, LIVE)
     answers = SimpleNamespace(reply=lambda _, __, size_bytes: sizes.append(size_bytes))
     questions = [(Op.FETCH, [ID, None]), (Op.VOTE, [ID, BODIES[0]])]
@@ -562,7 +565,7 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
 
 
 async def test_cancelled_durability_wait_does_not_affect_other_waiters():
-    """Regression: a cancelled wait raised among the acknowledgements of the whole batch."""
+    """Regression: a cancelled wait raised an exception while its batch was being acknowledged."""
     loop = asyncio.get_running_loop()
     engine = memory_engine(loop)
     replica = new_replica(engine, HandCrankedLoop(), partitions=PARTITIONS)
@@ -582,7 +585,7 @@ async def test_cancelled_durability_wait_does_not_affect_other_waiters():
 
 
 async def test_write_succeeds_when_an_existing_hint_is_unreadable():
-    """Regression: the engine's error ended the connection that had brought the news."""
+    """Regression: the engine's error closed the connection that had delivered the write."""
     loop = asyncio.get_running_loop()
 
     class Unreadable(MemoryEngine):
@@ -621,7 +624,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
 
 
 def test_node_refuses_to_start_if_the_purge_bucket_length_was_changed():
-    """Purges end at numbers of buckets: with another length they would purge what is not proved."""
+    """Purge progress is stored as a bucket number. Another length would purge without agreement."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     new_replica(engine, loop).merge_verified(ID, encode(ID, LIVE))

@@ -1,7 +1,7 @@
-"""What a node counts and knows in memory is what its disk says, whatever has been done to it.
+"""A node's in-memory state matches its disk after any sequence of operations.
 
-A restart reads everything anew. So whoever forgets to count, to store or to take back something
-differs from the same node after a restart.
+A restart reloads everything. So code that fails to count, store or undo something makes the node
+differ from its restarted self.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ def known_to(replica):
         "debts": {(debt.target, debt.partition) for debt in book.pending_repairs()},
         "quarantine": replica.quarantine.counts,
         "conflicts": replica.conflicts.newest(1000),
-        # While no region takes part, nothing refers to the numbers.
+        # Sequence numbers do not matter while the outbox has no regions.
         "outbox": outbox.regions and (outbox.last_sequence, outbox.regions),
         "waiting": [
             (outbox.backlog_count(one), outbox.backlog_bytes(one)) for one in outbox.regions
@@ -184,7 +184,7 @@ async def test_restart_restores_the_same_in_memory_state(seed):
         try:
             deed()
         except StoreError:
-            # It was refused, so it must have changed nothing.
+            # The operation was rejected, so it must have changed nothing.
             assert deed == deeds.join
         await replica.durable()
         if step % 10:
@@ -228,7 +228,7 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
 
 
 async def test_unreadable_end_of_the_outbox_schedules_a_repair_of_all_partitions():
-    """Nobody knows which writes were in it."""
+    """There is no way to tell which writes it contained."""
     disk, clock = MemoryDisk(), LoopClock()
     replica = started(disk, clock)
     for number in range(3):

@@ -1,4 +1,4 @@
-"""An owner takes in a part of a backup, brings it to the other owners, and counts what it did."""
+"""A replica accepts a batch from a backup, replicates it, and counts the outcomes."""
 
 import asyncio
 from functools import partial
@@ -27,18 +27,18 @@ DOCUMENT = bytes(16)
 #: Before and after the time at which these tests run.
 EARLY_MS, LATER_MS = 1_000, 10**9
 ALIVE = Record(Create(b"text", EARLY_MS, 0, bytes(32)))
-#: Another create under the same key.
+#: A different create with the same key.
 TWIN = Record(Create(b"other", EARLY_MS - 1, 0, b"c" * 32))
 GONE = Record(None, Tombstone(EARLY_MS + 1, LATER_MS))
 GONE_LATER = Record(None, Tombstone(EARLY_MS + 2, LATER_MS + 1))
-#: A deletion that nobody needs to remember any more.
+#: A tombstone whose retention period is over.
 FORGOTTEN = Record(None, Tombstone(EARLY_MS + 1, EARLY_MS + 2))
 #: The longest duration of a request.
 REQUEST_MS = 2_000
 
 
 class Cluster:
-    """Three owners in region a and two in region b. The first one takes in batches."""
+    """Three replicas in region a and two in region b. The first one receives the batches."""
 
     def __init__(self):
         clock = LoopClock()
@@ -105,7 +105,7 @@ async def test_restore_reports_an_outcome_per_document_and_replicas_converge(
 )
 @virtually
 async def test_restore_needs_a_majority_in_each_region(down, region):
-    """Who missed it is owed a comparison, and the operator learns why to send it again."""
+    """A replica that missed it gets a pending repair, and the operator is told why to resend."""
     cluster = Cluster()
     cluster.wire.fates.update(dict.fromkeys(down, Fate.GONE))
     found = await cluster.take(ALIVE, GONE)
@@ -121,7 +121,7 @@ async def test_restore_needs_a_majority_in_each_region(down, region):
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
 @virtually
 async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
-    """Even if that happens while one of its owners is asked."""
+    """This holds even if that happens during a request to one of its replicas."""
     cluster = Cluster()
     cluster.wire.fates[B1] = Fate.HANGS
     give_up = partial(cluster.replica.region_states.merge, {"b": 1})
@@ -135,14 +135,14 @@ async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
 
 @virtually
 async def test_node_that_is_fenced_or_low_on_disk_space_accepts_no_restored_documents():
-    """It may have lost deletions, so the documents go to another owner."""
+    """It may have lost deletes, so the documents must go to another replica."""
     cluster = Cluster()
     cluster.replica.set_fenced(0, True)
     why = "a1 is not a replica of these documents, or is still joining or fenced"
     assert await cluster.take(ALIVE, GONE) == RestoreResult(failed=2, reason=why)
     cluster.replica.serves = [True, False].__getitem__
     assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
-    cluster.replica.disk_low = True  # others would send it the same documents
+    cluster.replica.disk_low = True  # other nodes would send it the same documents
     full = RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=True)
     assert await cluster.take(ALIVE) == full
     assert cluster.wire.sent == []
@@ -167,7 +167,7 @@ async def test_document_is_not_counted_as_restored_if_the_replica_becomes_fenced
 
 @virtually
 async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
-    """The operator's command sends the documents again, and can't wait for ever."""
+    """The restore command resends the documents, and cannot wait forever."""
     cluster = Cluster()
     for node in (A2, A3):
         cluster.owners[node].replica._engine.full = lambda: True
@@ -192,7 +192,7 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
 async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
     brought, here, spare_ms, outcome
 ):
-    """The deletion may have been under way while the backup was taken, on a clock that is ahead."""
+    """The delete may have been in flight during the backup, and dated by a clock that is ahead."""
     cluster = Cluster()
     if here is not None:
         cluster.owners[A1].join(DOCUMENT, here)
@@ -208,7 +208,7 @@ async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
 
 @virtually
 async def test_replicas_quarantine_a_restored_document_that_predates_their_last_purge():
-    """It is in their quarantine, so to send it again would change nothing."""
+    """The document is in their quarantine, so resending it would change nothing."""
     cluster = Cluster()
     for node in (A2, A3):
         cluster.owners[node].replica.set_purge_state(
@@ -221,7 +221,7 @@ async def test_replicas_quarantine_a_restored_document_that_predates_their_last_
 
 @virtually
 async def test_restore_applies_backpressure_for_slow_disks(monkeypatch):
-    """However long a batch is, few records wait in memory, and a busy owner gets them later."""
+    """Few records wait in memory for any batch size, and a busy replica gets them later."""
     monkeypatch.setattr(commit, "PENDING_BYTES_MAX", 0)
     cluster, written = Cluster(), []
     for owner in cluster.owners.values():
@@ -275,7 +275,7 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
         with pytest.raises(Malformed, match=why):
             await cluster.restoring.handle(Batch(lines))
     assert cluster.replica.records.count == 0
-    # Clients need not wait for all of it.
+    # The batch is merged in pieces, so that client requests need not wait for all of it.
     merge_verified, loop, at_once = cluster.replica.merge_verified, asyncio.get_running_loop(), [0]
 
     def counted(*record, **how):

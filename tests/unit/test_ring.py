@@ -1,4 +1,4 @@
-"""Who owns what as values, who stands in for owners that are down, and whom a read asks first."""
+"""The ring: partition ownership, fallback nodes, and the order in which reads query replicas."""
 
 import hashlib
 from collections import Counter
@@ -30,7 +30,7 @@ A, B, C, D = (NodeId(name) for name in "abcd")
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=9), st.data())
 def test_next_fallback_is_in_the_zone_with_the_fewest_copies(zone_of, data):
-    """So it adds a zone while there is one without a copy; and each member has its turn."""
+    """So a fallback adds a new zone whenever possible, and every member gets its turn."""
     zones = {NodeId(f"n{i}"): f"z{zone}" for i, zone in enumerate(zone_of)}
     primaries = tuple(data.draw(st.permutations(list(zones)))[: data.draw(st.integers(1, 4))])
     serving = Counter(zones[node] for node in primaries)
@@ -45,7 +45,7 @@ def test_next_fallback_is_in_the_zone_with_the_fewest_copies(zone_of, data):
 
 
 def test_fallback_nodes_in_a_large_region_are_limited_and_span_all_zones():
-    """From all zones, and whoever lists the members finds the same ones."""
+    """The choice does not depend on the order in which the members are listed."""
     names = [NodeId(f"z{zone}-{i}") for zone in range(3) for i in range(300)]
     zones = {node: node.partition("-")[0] for node in names}
     backwards = dict(reversed(zones.items()))
@@ -62,7 +62,7 @@ def test_fallback_nodes_in_a_large_region_are_limited_and_span_all_zones():
 
 @pytest.mark.parametrize("zone_count", [1, 3, 9])
 def test_load_of_a_failed_node_is_spread_over_all_others(zone_count):
-    """One fallback node for everything would get twice its load in the moment of a failure."""
+    """A single fallback node for all partitions would have its load doubled by a failure."""
     candidates = [candidate(NodeId(f"n{i}"), f"z{i % zone_count}", f"h{i}") for i in range(9)]
     zones = {each.node_id: each.zone for each in candidates}
     ring = Ring(1, 256, 3, claim(candidates, 256, 3))
@@ -98,7 +98,7 @@ def agrees_with_its_layouts(rings):
 
 
 def test_ring_lookups_follow_each_phase_of_a_layout_change():
-    """A copy does not: a tool may try something out."""
+    """A copy of the rings is unaffected, so that tools can try out changes."""
     rings = rings_of(SETTINGS)
     replication = SETTINGS.replication
     assert rings.partitions == replication.partitions
@@ -130,9 +130,9 @@ def test_initial_layout_matches_the_partition_assignment_algorithm():
 
 
 def test_partition_assignment_is_stable_across_processes_and_releases():
-    """Two nodes that compute different owners lose each other's documents: a golden value."""
+    """Nodes that compute different replicas lose each other's documents, hence a golden value."""
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}", 1.0 + (i == 4)) for i in range(9)]
-    # It must be computed here, whatever other tests have done.
+    # Compute it here, instead of using a result that another test has cached.
     _initial_assignment.cache_clear()
     owners = claim(nodes, 256, 3)
     assert digest_of(owners) == "d63b780be78acd89"
@@ -159,7 +159,7 @@ ZONES = {node: f"z{i % 3}" for i, node in enumerate(NODES)}
 
 @st.composite
 def situations(draw):
-    """Primaries, fallback nodes, and which of all nodes are up."""
+    """Generate primaries, fallback nodes, and the set of nodes that are up."""
     nodes = draw(st.permutations(NODES))[: draw(st.integers(1, len(NODES)))]
     copies = draw(st.integers(1, len(nodes)))
     return nodes[:copies], nodes[copies:], draw(st.frozensets(st.sampled_from(nodes)))
@@ -182,9 +182,10 @@ def test_preference_list_replaces_a_down_primary_with_the_next_fallback(situatio
 
 @given(situations(), st.sampled_from([None, *NODES]), st.data())
 def test_a_read_asks_nearer_replicas_first_and_fallback_nodes_last(situation, reader, data):
-    """Itself, then its zone, then by latency; between equals the ring's order stands.
+    """The order is the local node, its zone, then by latency.
 
-    A fallback node holds only recent hints: asked first it would say absent, and cost a hop.
+    Ties keep the ring's order. A fallback node holds only recent hints, so querying it first would
+    usually waste a hop.
     """
     targets = preference_list(*situation)
     latency_s = data.draw(st.dictionaries(st.sampled_from(NODES), st.sampled_from([0.001, 0.002])))

@@ -1,4 +1,4 @@
-"""One pass over a damaged disk, beside an owner that is whole."""
+"""One scrub pass over a corrupt disk, with an intact replica to repair from."""
 
 from types import SimpleNamespace
 
@@ -18,13 +18,13 @@ from tests.support.rings import rings_with
 HERE, THERE = NodeId("a1"), NodeId("a2")
 PARTITIONS = 2
 LATER_MS = 10**10
-#: Records of each kind in one leaf or bucket: few, more than are read at once, and an even part.
+#: Records of each kind per leaf or bucket: few, more than are read at once, and a round 128.
 COUNTS = [1, 300, 1, 128]
 TAILS = [b"\x00\x07", b"\x00\x08", b"\x00\x09", b"\xff\xff"]
 
 
 class Disks:
-    """Two owners with the same documents, of which one is to be scrubbed."""
+    """Two replicas with the same documents, one of which is scrubbed."""
 
     def __init__(self):
         clock = LoopClock()
@@ -86,7 +86,7 @@ async def disks():
 
 
 async def test_stale_index_entry_does_not_affect_merkle_digests(disks):
-    """Such a row stays when a damaged record was replaced. What it names is in another bucket."""
+    """Such a row remains after a corrupt record is replaced by one in a different bucket."""
     buckets = disks.here.replica.records.forest.all_buckets()
     deleted = next(one for one in buckets if one.family is Family.DELETED and one.partition == 0)
     for one in (disks.ids[Family.LASTING][0], disks.ids[Family.EXPIRING][0], DocumentId(bytes(16))):
@@ -97,7 +97,7 @@ async def test_stale_index_entry_does_not_affect_merkle_digests(disks):
 
 
 async def test_scrub_leaves_an_intact_disk_unchanged(disks):
-    """Nobody is asked, nothing is written, and nothing is worth a line in the log."""
+    """The scrub sends no requests, writes nothing and logs nothing."""
     before = dict(disks.here.disk.values)
     for passes in (1, 2):
         await disks.one_pass()
@@ -124,7 +124,7 @@ async def test_each_corrupt_record_is_replaced(disks, family):
 
 
 async def test_scrub_repairs_the_first_record_each_time_it_is_corrupted(disks):
-    """Damage may come at any time, and anywhere."""
+    """Corruption can occur at any time and in any position."""
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):
         owner.join(first, Record(Create(b"", 1, 0, b"c" * 32, b"f" * 16)))
@@ -137,7 +137,7 @@ async def test_scrub_repairs_the_first_record_each_time_it_is_corrupted(disks):
 
 @pytest.mark.parametrize("family", Family)
 async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, family):
-    """It may be mended by hand, or by an owner that comes back."""
+    """It may still be repaired by hand, or by a replica that comes back."""
     lone = disks.ids[family][5]
     disks.damage(lone)
     damaged = disks.here.disk.values[record_key(lone)]
@@ -170,7 +170,7 @@ async def test_scrub_corrects_wrong_merkle_digests(disks):
 
 
 async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_copy():
-    """Others may be down, lack it, or have a damaged one as well."""
+    """Other replicas may be down, lack the record, or have a corrupt copy too."""
     clock, ids = LoopClock(), [DocumentId(bytes([number]) * 16) for number in range(2)]
     nodes = {NodeId(f"a{number}"): Owner(clock, 1) for number in range(1, 7)}
     here = nodes[HERE]
@@ -216,7 +216,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
 
 
 async def test_scrub_ignores_a_fetched_copy_if_a_region_was_declared_gone_meanwhile(disks):
-    """It may come from a region that is gone by now."""
+    """The copy may come from the region that is now gone."""
     lone = disks.ids[Family.LASTING][5]
     disks.damage(lone)
     states, serve = disks.here.replica.region_states, disks.there.serve
@@ -248,17 +248,17 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
         read[:] = 0, 0
         work = await disks.scrub.run_once()
         units.append(tuple(read))
-    # A leaf with 300 of each family, without the few before it; and one bucket.
+    # The largest step reads one leaf with 300 records of each family, or else one bucket.
     assert max(units) == (3 * 300, 0)
     assert max(count for _, count in units) <= 300 + 128 + 2
     assert sum(map(sum, units)) < 2 * 3 * sum(COUNTS)
-    # Records that end are read once more, with their buckets.
+    # Expiring and deleted records are read a second time, with their buckets.
     sizes = {
         family: sum(len(disks.here.disk.values[record_key(one)]) for one in ids)
         for family, ids in disks.ids.items()
     }
     assert sum(spent) == LEAVES + 2 * sum(sizes.values()) - sizes[Family.LASTING]
-    # To look into an empty bucket costs something as well.
+    # Reading an empty bucket has a cost too.
     monkeypatch.setattr("kvnode.services.repair.scrub._RECORDS_PER_RUN", 5)
     disks.scrub._buckets_to_check = [Bucket(Family.DELETED, 0, number) for number in range(20)]
     assert await disks.scrub.run_once() is Work.BUSY

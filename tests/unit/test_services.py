@@ -1,4 +1,4 @@
-"""Background work keeps within its budget, yields to clients, and stops between two units."""
+"""Background work stays within its budget, yields to clients, and stops between steps."""
 
 import asyncio
 from collections import Counter
@@ -59,7 +59,7 @@ def test_exhausted_bandwidth_budget_allows_no_bytes_until_it_refills():
 
 
 def test_background_work_rate_adapts_to_event_loop_lag():
-    """Numbers of the rules: a tenth at once and none at the target; half of it for a stall."""
+    """The speed rises by 0.1 without lag, is steady at the target lag, and halves on a stall."""
     budget = Budget({})
     paces = []
     for late in (0.0, 1.5, 1.0, 99.0, 0.0, 0.5, 2.0, 99.0, 99.0, 99.0, 99.0):
@@ -87,7 +87,7 @@ def test_background_work_rate_adapts_to_event_loop_lag():
 
 @given(st.lists(st.tuples(pauses_s, st.integers(1, ITEM_BYTES_MAX), lateness_s), min_size=1))
 def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(turns):
-    """Rule 1, for any stretch: from each turn to each later one, also after a long rest."""
+    """Rule 1, checked between every pair of steps, including after a long idle period."""
     budget = Budget({KIND: RATE})
     now_s = 50.0
     sent = []
@@ -106,7 +106,7 @@ def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(tur
 @settings(max_examples=20)
 @given(st.integers(1, ITEM_BYTES_MAX), st.lists(lateness_s, min_size=1))
 def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
-    """Rule 4: at the worst pace, the floor's share of the rate is there for the taking."""
+    """Rule 4: even at the lowest speed, a minimum share of the rate is available."""
     budget = Budget({KIND: RATE})
     for_s = 100.0
     sent_bytes = 0
@@ -117,7 +117,7 @@ def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
 
 
 def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
-    """A backlog of hints must not stop repair, nor the other way round."""
+    """A backlog of hints must not starve repair, or vice versa."""
     budget = Budget({KIND: RATE, "antientropy": 3 * RATE})
     sent = {KIND: 0, "antientropy": 0}
     for tick in range(1000):
@@ -128,15 +128,15 @@ def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
 
 
 def test_unknown_kind_of_background_work_raises_key_error():
-    """A kind that nobody gave a rate is a mistake in putting the node together."""
+    """A kind without a configured rate is a bug in the node's wiring."""
     with pytest.raises(KeyError):
         Budget({KIND: RATE}).allowed_bytes("scrub", 0.0)
 
 
 def run_busily(budget, held_s, until_s):
-    """Services that always have more to do: (seconds held, units) by kind.
+    """Run always-busy services, and return (seconds of loop time, steps) by kind.
 
-    One event loop: a unit runs when its rest is over and no other unit runs.
+    They share one event loop: a step runs when its pause is over and no other step is running.
     """
     ready_s = dict.fromkeys(held_s, 0.0)
     used = dict.fromkeys(held_s, (0.0, 0))
@@ -157,14 +157,14 @@ services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 @settings(max_examples=20)
 @given(services, lateness_s)
 def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
-    """Rule 2: however many there are, clients have the rest."""
+    """Rule 2: however many services there are, the remaining time is left for clients."""
     budget = Budget({})
     for _ in range(20):
         budget.record_wakeup_delay(late_s)
     for_s = 60.0
     used = run_busily(budget, held_s, for_s)
     together_s = sum(seconds for seconds, _ in used.values())
-    # A unit each on top, and the first ran before it was known how many there are.
+    # Allow one extra step each, and a first step that ran before all services were known.
     beginning_s = (1 + len(held_s)) * sum(held_s.values())
     assert together_s <= EVENT_LOOP_TIME_SHARE * budget.speed_factor * for_s + beginning_s + 1e-6
 
@@ -172,18 +172,18 @@ def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
 @settings(max_examples=20)
 @given(services)
 def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
-    """Fair among kinds: those with long units run less often, and get no more for it."""
+    """Services with long steps run less often, so they get no more time."""
     for_s = 100.0
     used = run_busily(Budget({}), held_s, for_s)
     fair_s = EVENT_LOOP_TIME_SHARE * for_s / len(held_s)
     for kind, (seconds, units) in used.items():
         assert units > 10, "starved"
-        # Units queue behind each other, a little more the more there are.
+        # Steps queue behind each other, so the error grows slightly with the number of services.
         assert 0.7 * fair_s <= seconds <= 1.1 * fair_s + 2 * held_s[kind]
 
 
 def test_idle_service_leaves_its_time_share_to_the_others():
-    """Work-conserving: an idle scrub must not slow down a rebuild."""
+    """Scheduling is work-conserving: an idle scrub must not slow down a rebuild."""
     budget = Budget({})
     alone_s = budget.required_pause_s("a", 0.01, more=True)
     both_s = budget.required_pause_s("b", 0.01, more=True)
@@ -194,7 +194,7 @@ def test_idle_service_leaves_its_time_share_to_the_others():
 
 @given(st.floats(0, 1e6))
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
-    """A suspended machine finds an hour in its unit of work; that was no work."""
+    """After a suspension a step may seem to have taken an hour, which must not count as work."""
     budget = Budget({})
     longest_s = budget.required_pause_s("a", _COUNTED_RUN_DURATION_MAX_S, more=True)
     assert budget.required_pause_s("a", held_s, more=True) <= longest_s
@@ -204,7 +204,7 @@ INTERVAL_S = 1.0
 
 
 class VirtualTime:
-    """The loop's clock, which work can also push on: what holds the loop takes time."""
+    """The loop's clock, plus the time that simulated work has blocked the loop."""
 
     def __init__(self, loop):
         self._loop = loop
@@ -218,7 +218,7 @@ class VirtualTime:
 
 
 class Even:
-    """No jitter: the middle of what was asked for."""
+    """Randomness without jitter: it returns the middle of the requested range."""
 
     def random_bytes(self, count):
         return bytes(count)
@@ -229,7 +229,7 @@ class Even:
 
 
 class Scripted:
-    """A service that finds what it is told, and notes when it was called."""
+    """A service that returns scripted results and records when it was called."""
 
     name = "scripted"
     interval_s = INTERVAL_S
@@ -242,7 +242,7 @@ class Scripted:
         self.ended_s = []
 
     async def run_once(self):
-        """Hold the loop for a while, wait for something for a second, hold it again."""
+        """Block the loop for a while, await something for a second, then block it again."""
         self.began_s.append(asyncio.get_running_loop().time())
         self._clock.worked_s += self._held_s / 2
         await asyncio.sleep(1.0)
@@ -268,7 +268,7 @@ def run_for(seconds, services, budget=None, coalescing=None):
 
 
 def test_busy_service_reruns_at_once_and_idle_service_waits_for_its_interval():
-    """A backlog is worked off without waiting for the clock, one unit at a time."""
+    """A backlog is processed step by step, without waiting for the interval."""
     finds = [Work.BUSY, Work.BUSY, Work.IDLE, Work.IDLE]
     (service,) = run_for(8.5, lambda clock: [Scripted(clock, finds)])
     assert service.pauses_s() == pytest.approx([0.0, 0.0, INTERVAL_S, INTERVAL_S])
@@ -293,7 +293,7 @@ def test_idle_services_wake_up_together_on_shared_timer_ticks():
 
 
 def test_throttled_service_retries_sooner_than_its_interval():
-    """Else a short interval would be the rate's only measure."""
+    """Otherwise the interval, and not the rate limit, would determine the throughput."""
     (service,) = run_for(4.0, lambda clock: [Scripted(clock, [Work.THROTTLED] * 9)])
     assert max(service.pauses_s()) < INTERVAL_S
     assert min(service.pauses_s()) > 0
@@ -322,7 +322,7 @@ def test_event_loop_lag_slows_background_work():
 
 
 def test_stop_waits_for_the_running_step_and_starts_no_new_one():
-    """What a unit uses may be closed as soon as the services have returned."""
+    """The resources that a step uses may be closed as soon as the services have returned."""
     idle, busy = run_for(
         2.5, lambda clock: [Scripted(clock, []), Scripted(clock, [Work.BUSY] * 99)]
     )
@@ -333,7 +333,7 @@ def test_stop_waits_for_the_running_step_and_starts_no_new_one():
 
 
 def test_throttled_service_keeps_its_time_share():
-    """Otherwise the others would take it, and leave none when it goes on."""
+    """Otherwise the other services would take its share, and leave none when it resumes."""
     told = []
     budget = SimpleNamespace(
         record_wakeup_delay=lambda _: None,
@@ -374,7 +374,7 @@ async def test_periodic_service_calls_its_function_on_every_run():
 
 
 def test_sleeping_service_runs_soon_after_it_is_woken():
-    """Once for all that happens soon after that. A stop does not wait for it."""
+    """Wake-ups in quick succession cause one run. Stopping does not wait for the sleep to end."""
 
     class Sleeper(Scripted):
         async def run_once(self):
@@ -389,7 +389,7 @@ def test_sleeping_service_runs_soon_after_it_is_woken():
 
 
 def test_exception_in_one_service_stops_all_services():
-    """A bug must not leave half a node running, and must be heard of."""
+    """A bug must be reported, and must not leave half a node running."""
 
     class Broken(Scripted):
         async def run_once(self):
@@ -401,7 +401,7 @@ def test_exception_in_one_service_stops_all_services():
 
 
 def test_exception_of_an_awaited_future_reaches_the_service():
-    """Measuring stands between a unit and what it awaits; it must not be felt there."""
+    """The wrapper that times a step must be transparent to whatever the step awaits."""
     heard = []
 
     class Disappointed(Scripted):
@@ -433,7 +433,7 @@ def shipping(node, here, there):
 @pytest.mark.parametrize("here", [1, 2, 3, 5])
 @pytest.mark.parametrize("there", [1, 2, 3])
 def test_cross_region_senders_spread_evenly_over_the_remote_nodes(here, there):
-    """Each has its own first one, and goes on to all others after failures."""
+    """Each sender has its own first target, and tries all others after failures."""
     firsts = Counter()
     for node in [*region("a", here), NodeId("a9")]:
         service, targets = shipping(node, here, there), []
@@ -446,7 +446,7 @@ def test_cross_region_senders_spread_evenly_over_the_remote_nodes(here, there):
 
 
 def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
-    """A node reads them again and again, and at the full rate clients would feel that."""
+    """The scrub rereads all records continuously, and at the full rate would slow clients down."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
     budget = create_budget(settings)
@@ -477,7 +477,7 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
 )
 @virtually
 async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, linked_s, handed):
-    """To those who refuse it under its own name too, once it is linked with all, or soon."""
+    """Peers that reject its node id get them too, once all are connected or after a short wait."""
     loop, done, linked = asyncio.get_running_loop(), [], set()
 
     def handing(name):

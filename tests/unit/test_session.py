@@ -1,4 +1,4 @@
-"""What a token knows, and that nobody but the cluster can make one."""
+"""Session tokens: what they record, and that only the cluster can create one."""
 
 import hashlib
 import hmac
@@ -32,7 +32,7 @@ REGION = region_tag("north")
 RETENTION_MS = 100
 SKEW_MS = 30
 
-# Few ids that share bytes, so that rows are mistaken for each other where they can be.
+# A few ids with shared bytes, to provoke any possible mix-up of rows.
 ids = st.sampled_from([bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([1] + [0] * 15)])
 times = st.integers(0, 50)
 creates = st.builds(
@@ -75,7 +75,7 @@ def session_of(notes):
     return session
 
 
-#: What a client knows that was shown a document, or its deletion.
+#: The session entry of a client that has seen a document, or its deletion.
 shown = partial(
     live_entry, region=REGION, now_ms=90, retention_ms=RETENTION_MS, clock_skew_ms=SKEW_MS
 )
@@ -94,7 +94,7 @@ def created(content, created_ms):
 
 @given(st.lists(records, min_size=1, max_size=4))
 def test_session_that_saw_several_versions_accepts_the_merge_of_those_versions(seen):
-    """Joined in any order, records and what is known of them say the same."""
+    """Records and their session entries agree, in whatever order they are merged."""
     merged = seen[0]
     for record in seen:
         merged = merge(merged, record)
@@ -108,7 +108,7 @@ def test_session_that_saw_several_versions_accepts_the_merge_of_those_versions(s
 
 @given(records, records)
 def test_record_is_stale_exactly_if_the_session_has_seen_a_newer_version(seen, held):
-    """Exactly then must a read go on: with an equal or a later state it ends."""
+    """A read must continue only in that case. An equal or newer version ends it."""
     known = knowledge(seen)
     if known.deleted:
         assert held.create is None or known.must_hide(held.create)
@@ -133,7 +133,7 @@ def test_merged_session_entry_treats_a_record_as_stale_if_either_entry_did(bodie
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
 def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(deleted, created_ms):
-    """They may have been seen in any order; the later one counts."""
+    """The deletes may have been seen in any order, and the later one counts."""
     known = [
         gone(Record(None, Tombstone(at_ms, at_ms + RETENTION_MS)), now_ms=1000 * seen_s)
         for at_ms, seen_s in deleted
@@ -144,14 +144,14 @@ def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(delet
 
 @given(knowns, knowns)
 def test_session_merge_is_commutative_and_idempotent(a, b):
-    """Two devices of one client may hand over their tokens in any order."""
+    """Two devices of one client may send their tokens in any order."""
     assert merge_entries(a, a) == a
     assert merge_entries(a, b) == merge_entries(b, a)
 
 
 @given(times, st.permutations([0, 1000, 2000]))
 def test_session_and_replicas_pick_the_same_winner_of_two_simultaneous_creates(created_ms, seen_ms):
-    """Whichever was seen first, and last. Otherwise a client would see one, the other, and back."""
+    """The order in which they were seen must not matter, or a client would flip between them."""
     one, other = Record(created(b"one", created_ms)), Record(created(b"two", created_ms))
     kept = merge(one, other)
     for shown_in_turn in permutations([one, other, one]):
@@ -164,7 +164,7 @@ def test_session_and_replicas_pick_the_same_winner_of_two_simultaneous_creates(c
 
 @pytest.mark.parametrize(("created_ms", "is_old"), [(10, True), (120, True), (121, False)])
 def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
-    """The session that knew of the deletion takes the later life, and only that one."""
+    """A session that saw the delete accepts the new document, but not the old one."""
     deletion = gone(Record(created(b"old", 10), Tombstone(20, 120)), now_ms=20)
     other = created(b"new", created_ms)
     seen = shown(other, now_ms=500)
@@ -178,9 +178,9 @@ def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
 
 @given(creates, st.integers(-SKEW_MS, SKEW_MS), st.integers(0, 10), st.booleans())
 def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms, told):
-    """Regression: a clock that was behind dated a deletion before the create.
+    """Regression: a clock that was behind dated a delete before its create.
 
-    Retention may be as short as it likes; simulated histories have it shorter than clocks differ.
+    The retention may be very short. In simulations it is even shorter than the clock skew.
     """
     create = created(create.content, create.created_at_ms + SKEW_MS)
     now_ms = create.created_at_ms + ahead_ms
@@ -203,7 +203,7 @@ def test_session_entry_round_trips_through_its_encoding(create, now_ms, retentio
 
 @given(creates)
 def test_session_entry_expires_with_the_documents_ttl(create):
-    """Later its absence proves nothing: it may have been removed."""
+    """After expiry the document may have been removed, so its absence proves nothing."""
     purge_ms = create.created_at_ms + RETENTION_MS
     assert shown(create).until_ms == min(purge_ms, create.expires_at_ms or purge_ms)
 
@@ -231,7 +231,7 @@ def test_session_keeps_the_most_recent_entries(numbers):
 
 @given(sessions, sessions)
 def test_reading_two_tokens_merges_their_sessions(one, other):
-    """A client that works on several connections brings all its tokens."""
+    """A client that uses several connections sends all its tokens."""
     both = TOKENS.read(f"{TOKENS.write(session_of(one))}, {TOKENS.write(session_of(other))}")
     apart = session_of(one), session_of(other)
     for document_id, _ in one + other:
@@ -252,7 +252,7 @@ def test_merging_sessions_keeps_the_newest_entries():
 
 
 def test_entries_from_the_request_token_are_not_evicted_during_the_request():
-    """Regression: a thousand creates before a read in one request made the session forget it."""
+    """Regression: a thousand creates before a read in one request evicted the read's entry."""
     brought = TOKENS.read(TOKENS.write(session_of([(bytes(16), KNOWN)])))
     for number in range(1, 100):
         brought.add_entry(bytes([number] * 16), KNOWN)
@@ -262,7 +262,7 @@ def test_entries_from_the_request_token_are_not_evicted_during_the_request():
 
 @given(sessions)
 def test_session_round_trips_through_its_token(notes):
-    """As plain base64 without padding: it fits into a header and needs no quotes."""
+    """The token is base64 without padding, so it fits into a header without quotes."""
     session = session_of(notes)
     token = TOKENS.write(session)
     assert TOKENS.read(token).rows == session.rows
@@ -272,7 +272,7 @@ def test_session_round_trips_through_its_token(notes):
 
 @given(sessions)
 def test_token_is_signed_with_a_derived_key(notes):
-    """HMAC-SHA256 as the standard library computes it, with a key for this purpose alone."""
+    """The signature matches the standard library's HMAC-SHA256, with a single-purpose key."""
     raw = a2b_base64(TOKENS.write(session_of(notes)))
     key = hmac.digest(SECRET, b"stele session token", "sha256")
     assert raw[-TAG_BYTES:] == hmac.digest(key, raw[:-TAG_BYTES], "sha256")[:TAG_BYTES]
@@ -280,7 +280,7 @@ def test_token_is_signed_with_a_derived_key(notes):
 
 @given(sessions, st.data())
 def test_rejects_a_tampered_token(notes, data):
-    """One bit, one byte more or less anywhere: what a client says it has seen is not made up."""
+    """Any flipped bit or added or removed byte is detected, so clients can't forge a session."""
     raw = a2b_base64(TOKENS.write(session_of(notes)))
     bit = data.draw(st.integers(0, 8 * len(raw) - 1))
     flipped = bytearray(raw)
@@ -311,7 +311,7 @@ def test_rejects_tokens_of_another_cluster_or_version():
 
 
 def test_number_of_session_tokens_per_request_is_limited():
-    """Each costs time before anything is known of who sent it."""
+    """Each token costs CPU time before the sender is authenticated."""
     token = TOKENS.write(Session())
     TOKENS.read(",".join([token] * TOKENS_MAX))
     with pytest.raises(InvalidToken):
@@ -335,6 +335,6 @@ def at(seen_s):
     ],
 )
 def test_session_remembers_a_delete_until_no_replica_can_serve_the_document(record, until_ms):
-    """As long as its tombstone is kept, and never less than clocks may differ."""
+    """It is remembered while the tombstone is kept, and at least for the allowed clock skew."""
     known = gone(record, now_ms=1000, clock_skew_ms=10)
     assert (known.deleted, known.until_ms) == (True, until_ms)

@@ -1,4 +1,4 @@
-"""Writes reach another region in order, in batches, and past everything that fails."""
+"""Writes reach another region in order and in batches, despite failures."""
 
 import asyncio
 import zlib
@@ -47,7 +47,7 @@ def test_batches_round_trip_through_packing(batches):
 
 
 def test_only_compressible_batches_are_compressed():
-    """Noise is tried once, and then passed over for a while; texts are tried again."""
+    """After an incompressible batch, compression is skipped for a while and then tried again."""
     packer, noise = BatchPacker(), Random(1).randbytes(5000)
     texts = [(bytes(16), b"a text like all others " * 100)]
 
@@ -76,13 +76,13 @@ def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
     ids=["a bomb", "truncated", "no list", "nothing"],
 )
 def test_rejects_oversized_or_truncated_compressed_batches(batch):
-    """Some bytes must not become gigabytes, nor half a batch a whole one."""
+    """A few bytes must not expand to gigabytes, and half a batch must not pass as complete."""
     with pytest.raises(ValueError, match="batch"):
         unpack(ZLIB, batch)
 
 
 def test_rejects_a_batch_with_too_many_records():
-    """Each costs an operation, of which a node has a bounded number."""
+    """Each record needs an operation, and a node has a limited number of those."""
     with pytest.raises(TypeError, match="but the limit is"):
         parse_record_pairs([bytes(16), b""] * 3, 2)
 
@@ -92,7 +92,7 @@ A1, B1, B2 = map(NodeId, ("a1", "b1", "b2"))
 
 
 class Regions:
-    """A node with writes for region b, whose nodes take them or don't."""
+    """A node with writes for region b, whose nodes accept or lose them."""
 
     def __init__(self, batch_bytes_max=1 << 20):
         self._loop = asyncio.get_running_loop()
@@ -106,15 +106,15 @@ class Regions:
         self.outbox.restore(is_new=True)
         self.up = {B1, B2}
         self.rings = rings_with({"a": [(A1,)] * PARTITIONS, "b": [(B1, B2)] * PARTITIONS})
-        #: The next so many batches are lost.
+        #: The number of upcoming batches to lose.
         self.losing = 0
-        #: To whom each batch was sent, when, and what arrived.
+        #: The target and time of each batch, and the records that arrived.
         self.asked = []
         self.traced = []
         self.sizes = []
         self.sent_bytes = 0
         self.arrived = []
-        #: By entry, the context of the span that made it; and how the spans of batches ended.
+        #: The context of the span that created each entry, and the outcomes of the batches' spans.
         self.contexts = {}
         self.ended = []
         self.noted = []
@@ -200,7 +200,7 @@ async def test_all_writes_arrive_in_order():
 
 @virtually
 async def test_record_stored_in_the_outbox_is_shipped_instead_of_the_local_copy():
-    """That may be doubtful, and know nothing of a deletion."""
+    """The local copy may be fenced, and may have missed a delete."""
     regions = Regions()
     ((document_id, _),) = await regions.write(1)
     deleted = encode(document_id, Record(tombstone=Tombstone(2, 9)))
@@ -222,7 +222,7 @@ async def test_a_batch_has_a_bounded_number_of_records():
 
 @virtually
 async def test_failed_batch_is_retried_on_the_next_node_without_gaps():
-    """Each time later, and after a success soon again."""
+    """The delay grows with each failure, and is reset by a success."""
     regions, written = Regions(), []
     for failures in (7, 2):
         written += await regions.write(30)
@@ -243,7 +243,7 @@ async def test_failed_batch_is_retried_on_the_next_node_without_gaps():
 
 @virtually
 async def test_shipping_service_sleeps_until_a_write_arrives():
-    """Also if the region is gone, for which nothing is kept."""
+    """It also sleeps if the region was declared gone, because no writes are queued for it."""
     regions = Regions()
     for gone in (False, True):
         if gone:
@@ -335,7 +335,7 @@ async def test_shipping_is_logged_at_most_once_per_second():
 
 @virtually
 async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch):
-    """Some are ahead of their answers, and the last may be of records that are gone."""
+    """Batches are pipelined, and the last one may refer to records that no longer exist."""
     monkeypatch.setattr(shipping, "_BATCHES_PER_ROUND", 5)
     regions = Regions(batch_bytes_max=HEADER_BYTES + 1)
     written = await regions.write(12)
@@ -343,7 +343,7 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     works = [await regions.shipping.run_once() for _ in range(3)]
     assert works == [Work.BUSY, Work.BUSY, Work.IDLE]
     assert regions.sizes == [1] * 12
-    # Four at once, which take 10 ms together, and then the others.
+    # Four batches are sent at once and take 10 ms together. The others follow.
     assert regions.clock.monotonic_s() - began_s == pytest.approx(0.05)
     (last, _), asked = (await regions.write(1))[0], len(regions.asked)
     regions.replica.records.remove_transferred_records([DocumentId(last)])
@@ -354,7 +354,7 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
 
 
 async def test_ending_the_trace_spans_of_a_cancelled_batch_does_not_raise():
-    """Nobody waits for the answer any more."""
+    """No caller is waiting for the response any more."""
     answer = asyncio.get_running_loop().create_future()
     answer.cancel()
     shipping._end_trace_spans([None], answer)

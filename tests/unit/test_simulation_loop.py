@@ -1,6 +1,6 @@
-"""The simulated event loop: virtual time, repeatable order, and nothing that goes wrong unseen.
+"""The simulated event loop: virtual time, reproducible order, and no unnoticed failures.
 
-Its processes are killed, paused and restarted as an operating system does it.
+It kills, pauses and restarts processes as an operating system does.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ async def _order_of(count):
 @given(seeds, delays_s)
 @settings(max_examples=40)
 def test_timers_fire_exactly_when_due_and_in_the_order_of_time(seed, delays):
-    """Virtual time jumps from timer to timer: none early, none late, a million seconds at once."""
+    """Virtual time jumps straight to the next timer, even if that is a million seconds away."""
     fired = []
 
     async def main():
@@ -60,7 +60,7 @@ def test_timers_fire_exactly_when_due_and_in_the_order_of_time(seed, delays):
 
 @in_loop
 async def test_a_cancelled_timer_neither_fires_nor_moves_the_clock(loop):
-    """Most timeouts are cancelled; were they to move the clock, hours would pass for nothing."""
+    """Most timeouts are cancelled, and would otherwise advance the clock by hours."""
     loop.call_later(1, pytest.fail).cancel()
     await asyncio.sleep(0.5)
     async with asyncio.timeout(3600):
@@ -69,12 +69,12 @@ async def test_a_cancelled_timer_neither_fires_nor_moves_the_clock(loop):
 
 
 def test_order_of_ready_callbacks_varies_with_the_seed():
-    """The seed must reach the interleavings."""
+    """Different seeds must explore different interleavings."""
     assert len({tuple(_run(_order_of(5), seed)) for seed in range(20)}) > 15
 
 
 def test_processes_interleave_randomly_but_keep_their_own_callback_order():
-    """What asyncio promises within one loop holds, and nothing between two of them."""
+    """The ordering guarantees of asyncio hold within a process, but not between processes."""
 
     def order(seed):
         ran = []
@@ -99,7 +99,7 @@ def test_processes_interleave_randomly_but_keep_their_own_callback_order():
 
 
 def test_lost_wakeup_raises_a_deadlock_error_that_names_the_waiting_task():
-    """A real cluster would hang until some timeout hides the bug."""
+    """A real cluster would hang until some timeout hid the bug."""
 
     async def waits_for_ever():
         await asyncio.get_running_loop().create_future()
@@ -110,7 +110,7 @@ def test_lost_wakeup_raises_a_deadlock_error_that_names_the_waiting_task():
 
 
 def test_endless_run_raises_a_livelock_error():
-    """Virtual time stands still while something is ready, so no timeout would end this."""
+    """Virtual time stands still while a callback is ready, so no timeout would end the run."""
 
     async def main():
         def spin():
@@ -124,7 +124,7 @@ def test_endless_run_raises_a_livelock_error():
 
 
 def test_an_exception_in_a_callback_fails_the_run():
-    """A real loop logs it and goes on, which in a test means that nobody sees it."""
+    """A real loop logs it and continues, so a test would not notice it."""
 
     async def main():
         asyncio.get_running_loop().call_soon(lambda: 1 // 0)
@@ -137,7 +137,7 @@ def test_an_exception_in_a_callback_fails_the_run():
 
 @pytest.mark.parametrize("in_a_cycle", [False, True])
 def test_unretrieved_task_exception_fails_the_run(in_a_cycle):
-    """Also when only the garbage collector could find it, which is off during a run."""
+    """This includes one that only the garbage collector, which is off during a run, would find."""
 
     async def main():
         async def fails():
@@ -154,7 +154,7 @@ def test_unretrieved_task_exception_fails_the_run(in_a_cycle):
 
 
 def test_pending_tasks_are_not_cancelled_or_finalized_until_the_loop_is_closed():
-    """No cancellation: a ``finally`` could undo, or flush, what the test is about to look at."""
+    """A ``finally`` block could undo or flush the state that the test is about to check."""
     heard = []
 
     async def pending():
@@ -194,7 +194,7 @@ class _Diary:
         self.entries.append((self._loop.time(), entry))
 
     async def keep(self):
-        """Write once a second, and at the end if there is one."""
+        """Write once a second, and once more if the ``finally`` block runs."""
         try:
             while True:
                 await asyncio.sleep(1)
@@ -206,7 +206,7 @@ class _Diary:
 @pytest.mark.parametrize("end", [SimLoop.kill, SimLoop.power_off])
 @in_loop
 async def test_dead_process_runs_no_timers_or_finally_blocks(loop, end):
-    """No timer, no ``finally``; not even when the garbage collector looks for work to finish."""
+    """This holds even when the garbage collector finalizes its coroutines."""
     diary = _Diary(loop)
     process = loop.start_process("n1")
     loop.spawn(process, diary.keep())
@@ -221,7 +221,7 @@ async def test_dead_process_runs_no_timers_or_finally_blocks(loop, end):
 
 
 def test_clock_does_not_advance_to_timers_of_dead_processes(loop):
-    """Else a deadlock would look like a wait."""
+    """Otherwise a deadlock would look like a wait."""
 
     async def main():
         loop.spawn(loop.start_process("n1"), asyncio.sleep(3600))
@@ -237,7 +237,7 @@ def test_clock_does_not_advance_to_timers_of_dead_processes(loop):
 
 @in_loop
 async def test_paused_process_runs_nothing_until_resumed(loop):
-    """SIGSTOP: its timers fire late, none is lost."""
+    """As with SIGSTOP, its timers fire late, but none is lost."""
     diary = _Diary(loop)
     loop.spawn(loop.start_process("n1"), diary.keep())
     await asyncio.sleep(1.5)

@@ -1,7 +1,8 @@
-"""The simulated network: what arrives, and what each end hears when something fails.
+"""The simulated network: what is delivered, and what each end observes after a failure.
 
-What matters most is what the other end does not hear. Scenarios on both loops compare it with real
-sockets: the same protocols must hear the same. Byte boundaries don't count, for TCP keeps none.
+The failures that the other end does not observe matter most. Some scenarios also run on real
+sockets, and must give the same events. Chunk boundaries are ignored, because TCP does not preserve
+them.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ _faults = st.sampled_from(
 @given(st.integers(0, 2**32), st.sampled_from(Order), st.lists(_faults, max_size=40))
 @settings(max_examples=100)
 def test_a_connection_delivers_every_byte_once_and_in_order(seed, order, faults):
-    """Whatever happens on the way, what arrives is a prefix; in the end it is everything."""
+    """Under any fault, the received data is a prefix of the sent data, and finally all of it."""
 
     async def main(loop):
         client, server = await connected(loop)
@@ -76,7 +77,7 @@ def test_a_connection_delivers_every_byte_once_and_in_order(seed, order, faults)
 
 @two_machines
 async def test_cut_link_silently_blocks_one_direction(loop, client, server):
-    """Neither end learns of it; the other direction works on."""
+    """Neither end is notified, and the other direction keeps working."""
     loop.network.cut("a", "b")
     client.transport.write(b"lost?")
     server.transport.write(b"heard")
@@ -91,7 +92,7 @@ async def test_cut_link_silently_blocks_one_direction(loop, client, server):
 
 @in_loop
 async def test_connecting_over_a_cut_link_hangs_until_timeout_or_until_the_link_heals(loop):
-    """Silence, whichever way is cut: the question is lost, or the answer."""
+    """A cut in either direction has this effect: it drops the request or the response."""
 
     async def connect_within(seconds):
         async with asyncio.timeout(seconds):
@@ -113,7 +114,7 @@ async def test_connecting_over_a_cut_link_hangs_until_timeout_or_until_the_link_
 
 @in_loop
 async def test_connection_to_a_closed_port_is_refused_at_once(loop):
-    """A port without a listener, a killed process; then it works again."""
+    """This covers a port without a listener and a killed process. Later it works again."""
     here = loop.start_process("a")
     loop.start_process("b")
     with pytest.raises(ConnectionRefusedError):
@@ -145,7 +146,7 @@ async def test_reset_between_two_machines_breaks_their_connections_at_both_ends(
 async def test_peer_of_a_killed_process_receives_its_last_data_and_then_a_reset(
     loop, client, server
 ):
-    """Its kernel lives on and closes its sockets."""
+    """Its kernel keeps running and closes its sockets."""
     server.transport.write(b"last words")
     loop.kill("b")
     await asyncio.sleep(SETTLED_S)
@@ -156,7 +157,7 @@ async def test_peer_of_a_killed_process_receives_its_last_data_and_then_a_reset(
 
 @two_machines
 async def test_peers_notice_a_power_loss_only_when_the_machine_restarts(loop, client, server):
-    """The connection is half open; only the machine's next kernel can say that it is gone."""
+    """The connection stays half open until the restarted kernel resets it."""
     loop.power_off("b")
     client.transport.write(b"anyone there?")
     attempt = loop.spawn(loop.processes["a"], connect())
@@ -175,7 +176,7 @@ async def test_peers_notice_a_power_loss_only_when_the_machine_restarts(loop, cl
 async def test_reset_lost_on_a_cut_link_is_noticed_on_the_next_write(
     loop, client, server, cut_first
 ):
-    """Resets are not repeated: a silent survivor keeps its half-open connection for ever."""
+    """Resets are not retransmitted, so a peer that never writes stays half open forever."""
     if cut_first:
         loop.network.partition(["a"], ["b"])
     loop.kill("b")
@@ -196,7 +197,7 @@ async def test_reset_lost_on_a_cut_link_is_noticed_on_the_next_write(
 async def test_undelivered_data_is_lost_on_power_loss(
     loop, client, server, held_before, closed_before
 ):
-    """The kernel that would have sent it again is gone: its peer hears nothing, even later."""
+    """The kernel that would retransmit it is gone, so the peer never receives it."""
     client.transport.write(b"held")
     if closed_before:
         client.transport.close()
@@ -215,7 +216,7 @@ async def test_undelivered_data_is_lost_on_power_loss(
 
 @two_machines
 async def test_data_written_before_close_is_delivered_after_a_kill(loop, client, server):
-    """After ``close`` the kernel is in charge: a kill comes too late to take anything back."""
+    """After ``close`` the kernel delivers the data, so killing the process cannot stop it."""
     loop.network.cut("a", "b")
     client.transport.write(b"last words")
     client.transport.close()
@@ -232,7 +233,7 @@ async def test_data_written_before_close_is_delivered_after_a_kill(loop, client,
 async def test_paused_process_accepts_connections_and_buffers_data_up_to_the_tcp_window(
     loop, client, server
 ):
-    """SIGSTOP stops the process, not its kernel: peers can't tell, until nothing more fits."""
+    """SIGSTOP does not stop the kernel, so peers notice only when the window is full."""
     loop.pause("b")
     second = await loop.spawn(loop.processes["a"], connect())
     client.transport.write(bytes(2 * WINDOW_BYTES))
@@ -249,7 +250,7 @@ async def test_paused_process_accepts_connections_and_buffers_data_up_to_the_tcp
 @pytest.mark.parametrize("killed", [True, False])
 @in_loop
 async def test_server_exit_during_the_handshake_resets_the_client(loop, killed):
-    """The client was told that it is connected; the server never saw it."""
+    """The client's connect succeeded, but the server never saw the connection."""
     accepted = []
     server = await loop.spawn(loop.start_process("b"), listen(accepted))
     client = await loop.spawn(loop.start_process("a"), connect())
@@ -262,12 +263,12 @@ async def test_server_exit_during_the_handshake_resets_the_client(loop, killed):
     assert client.was_reset()
 
 
-#: More than all buffers of a real connection hold.
+#: More than all buffers of a real connection can hold.
 FLOOD_BYTES = 32 * 1024 * 1024
 
 
 def on_both_loops(scenario):
-    """Makes a test of a coroutine that is told the host to listen on."""
+    """Turn a coroutine that takes a host to listen on into a test for both loops."""
 
     @pytest.mark.parametrize("loop", ["real", "simulated"])
     def test(loop):
@@ -281,7 +282,7 @@ def on_both_loops(scenario):
 
 
 async def _connect(host, **of_server):
-    """A client, and the server's end of its connection. They close it when the other one does."""
+    """Return both ends of a new connection. Each end closes when the other does."""
     loop = asyncio.get_running_loop()
     end = End(**{"keeps_open": False} | of_server)
     server = await loop.create_server(lambda: end, host, 0)
@@ -347,7 +348,7 @@ async def test_paused_reader_applies_backpressure_to_the_writer(host):
 
 @on_both_loops
 async def test_abort_drops_unsent_data(host):
-    """It does not wait for a peer that does not read."""
+    """An abort does not wait for a peer that is not reading."""
     client, server = await _connect(host)
     server.transport.pause_reading()
     client.transport.write(bytes(FLOOD_BYTES))
@@ -362,7 +363,7 @@ async def test_abort_drops_unsent_data(host):
 
 @on_both_loops
 async def test_close_by_the_peer_delivers_eof_before_the_connection_is_lost(host):
-    """A protocol that does not keep the connection open at its end is closed."""
+    """The connection is closed unless the protocol asks to keep it open at EOF."""
     client, server = await _connect(host)
     server.transport.write(b"goodbye")
     server.transport.close()
@@ -375,7 +376,7 @@ async def test_close_by_the_peer_delivers_eof_before_the_connection_is_lost(host
 
 @on_both_loops
 async def test_connecting_to_a_port_without_a_listener_is_refused(host):
-    """At once, unlike a machine that is gone."""
+    """The refusal is immediate, whereas connecting to a dead machine hangs."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(End, host, 0)
     port = server.sockets[0].getsockname()[1]

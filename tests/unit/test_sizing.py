@@ -1,4 +1,4 @@
-"""A cluster is large enough, no larger than it must be, and sized by what was measured.
+"""Capacity planning gives the smallest sufficient cluster, based on measured costs.
 
 ``tests/scripts/test_growth.py`` compares the model with clusters of several sizes.
 """
@@ -15,8 +15,8 @@ from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 
 DOCS = Path(__file__).parents[2] / "docs"
 PERFORMANCE = DOCS / "internals" / "performance.md"
-#: How far a machine's figures may be from those of another day before the model needs new ones. On
-#: a shared one the same create may take half as long again.
+#: How far measurements may drift before the model needs new coefficients. On a shared machine the
+#: same create may take 50 % longer.
 LENIENCE = 0.5
 
 demands = st.builds(
@@ -32,7 +32,7 @@ demands = st.builds(
 
 @given(demands)
 def test_planned_cluster_size_is_sufficient_and_minimal(demand):
-    """So is one cluster less, however many nodes the others have."""
+    """One node fewer is not enough, and neither is one cluster fewer at the maximum size."""
     found = plan(demand)
     part = demand.per_cluster(found.clusters)
     assert found.usage == node_usage(part, found.nodes)
@@ -53,7 +53,7 @@ def test_higher_demand_never_needs_fewer_resources(demand, what):
 
 
 def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
-    """No read needs another node there, so the row of the measurement is the whole cost."""
+    """With three nodes every read is local, so the measured row is the entire cost."""
     reads_per_s = 30_000
     busy = (
         node_usage(Workload(reads_per_s, 0, 0, 1), 3).cores
@@ -64,7 +64,7 @@ def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
 
 @pytest.mark.parametrize(("name", "row"), [("read", "read, R=1"), ("create", "create, W=1")])
 def test_cpu_coefficients_match_the_benchmark_table(name, row):
-    """Whoever renews the table sees here when the model must follow."""
+    """This fails when the table is updated and the model needs to follow."""
     assert COEFFICIENTS[name] == pytest.approx(_cpu_us(row), rel=LENIENCE)
 
 

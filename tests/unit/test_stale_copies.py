@@ -1,4 +1,4 @@
-"""What owners say of a record: that it has arrived, is a stale copy, or is not there."""
+"""Quarantined copies are resolved by asking the replicas whether the document still exists."""
 
 import asyncio
 from itertools import product
@@ -44,7 +44,7 @@ SAID = ["absent", "unknown", "lost", "live", "deleted", "damaged"]
 
 
 class Owners:
-    """Others, who each say something about a document, and what happens before that is heard."""
+    """Fake replicas with scripted responses, and an action that runs before those arrive."""
 
     def __init__(self, said, meanwhile=lambda: None):
         self.said, self.meanwhile = said, meanwhile
@@ -102,7 +102,7 @@ async def test_scrub_ignores_a_fetched_copy_if_the_document_was_purged_meanwhile
 
 
 async def test_stale_copy_of_a_document_about_to_be_purged_is_not_stored():
-    """That owner's tombstone is over here already; without it the copy would be a live document."""
+    """The peer's tombstone is already purged here, so the copy would become a live document."""
     replica = _with_a_stale_copy(PURGED)
     await replica.durable()
     await Owners({ID: ["over"]}).asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
@@ -149,7 +149,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
 
 
 async def test_copy_stays_quarantined_if_a_region_is_declared_gone_while_replicas_are_queried():
-    """Other nodes may have a say by now. Without an owner there is nobody who could decide."""
+    """The set of replicas to query may have changed. With no replicas, the copy stays too."""
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
 
@@ -191,10 +191,10 @@ _BUCKET_MS = 1000
 def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
     skew_ms, longer_ms, behind, later_ms
 ):
-    """Deletions are remembered for at least as long as clocks differ: so the cluster file demands.
+    """The cluster file requires a tombstone retention of at least the allowed clock skew.
 
-    Else an acknowledged create, of a node whose clock is behind, would be set aside as a stale copy
-    of something that its owners have purged; and be dropped, for none of them knows it.
+    Otherwise an acknowledged create from a node whose clock is behind would be quarantined as a
+    stale copy of a purged document, and then dropped because no replica has it.
     """
     retention_ms = skew_ms + longer_ms
     settings = LifecycleSettings(
@@ -206,7 +206,7 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
     delete_at_ms = _DELETED_MS + max(retention_ms, 1)
     bucket = delete_at_ms // _BUCKET_MS + 1
     lifecycle.set_purge_state(0, PurgeState(purged_up_to=bucket, newest_deleted_ms=_DELETED_MS))
-    # The earliest time at which a clock says that the bucket is over, and what another one says.
+    # The earliest time at which any clock sees the bucket as over, and another clock's time then.
     purged_ms = bucket * _BUCKET_MS + skew_ms
     created_ms = purged_ms + later_ms - int(behind * skew_ms)
     new = Lifetime(Family.LASTING, 0, created_ms, 0)
@@ -219,7 +219,7 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
 def test_purged_tombstone_is_kept_longer_only_if_a_replica_still_has_the_live_document(
     vouched, knows
 ):
-    """It has to hear of it. Any other copy is late, and must not keep the deletion on the disk."""
+    """That replica must learn of the delete. Other late copies must not extend the retention."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
     create = Create(b"x", 1, 0, b"c" * 32, b"f" * 16)
@@ -228,7 +228,7 @@ def test_purged_tombstone_is_kept_longer_only_if_a_replica_still_has_the_live_do
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
     replica.set_purge_state(0, PurgeState(bucket, bucket, newest_deleted_ms=_DELETED_MS))
     theirs = encode(_ID, Record(create, deletion if knows else None))
-    # Some know only that it was deleted.
+    # Some senders have only the tombstone.
     for one in (theirs, encode(_ID, Record(None, deletion))):
         replica.merge_verified(_ID, one, vouched=vouched)
     held = replica.records.latest(_ID)
@@ -239,7 +239,7 @@ def test_purged_tombstone_is_kept_longer_only_if_a_replica_still_has_the_live_do
 
 @given(told_first=st.booleans())
 def test_record_is_not_quarantined_if_it_was_deleted_since_the_scan_found_it(told_first):
-    """A co-owner may have told its end since it was listed: it is not stale, and must stay."""
+    """Another replica may have sent its tombstone since. The record is then not stale."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
     assert not replica.quarantine_if_maybe_purged(_ID), "it was removed since it was listed"
@@ -261,7 +261,7 @@ def test_record_is_not_quarantined_if_it_was_deleted_since_the_scan_found_it(tol
 def test_live_copy_postpones_removing_a_tombstone_only_if_the_purge_was_already_committed(
     bucket, is_purged
 ):
-    """What was merely promised may yet be refused by somebody."""
+    """A purge that was only promised may still be vetoed."""
     clock, life = HandCrankedLoop(), LifecycleSettings(purge_bucket_s=0.001, clock_skew_max_s=1)
     replica = new_replica(memory_engine(clock), clock, lifecycle=life)
     replica.merge_verified(_ID, encode(_ID, Record(tombstone=Tombstone(2, bucket))))
@@ -273,7 +273,7 @@ def test_live_copy_postpones_removing_a_tombstone_only_if_the_purge_was_already_
 
 
 def test_quarantine_check_raises_on_a_corrupt_record():
-    """Nobody knows when its document was created."""
+    """The document's creation time is unknown."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
     replica._engine.put(record_key(_ID), encode(_ID, Record(tombstone=Tombstone(1, 2)))[:-1] + b"x")
@@ -286,7 +286,7 @@ UNTRUSTED = Lost(Fenced.code, "it is being rebuilt", sent=False)
 
 
 class Recipients:
-    """Answers each record with what is written in it, the last one first."""
+    """Responds to each record with the outcome written in it, in reverse order."""
 
     def __init__(self, answers):
         self.answers = answers
@@ -306,7 +306,7 @@ class Recipients:
 async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it_must_be_merged(
     sender_purged, late
 ):
-    """It is on the owner's disk, in quarantine, and no other node need keep it."""
+    """The record is on the replica's disk, in quarantine, so no other node needs to keep it."""
     answers = {b"new": None, b"late": LATE, b"refused": UNTRUSTED, b"joined": b"more"}
     owners = Recipients(answers)
     records = [
@@ -327,12 +327,12 @@ async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it
     ],
 )
 def test_only_an_unfenced_replica_can_confirm_that_a_document_is_absent(answer, absent, record):
-    """One that can't answer, or is being rebuilt, may yet have the document."""
+    """A replica that is unreachable or rebuilding may still have the document."""
     assert (is_absent(answer), record_from_response(answer)) == (absent, record)
 
 
 def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():
-    """Whatever is there may be older than what the others have purged."""
+    """Data in such a region may be older than what the others have purged."""
     a1, a2, b1, c1 = map(NodeId, ("a1", "a2", "b1", "c1"))
     rings = rings_with({"a": [(a1, a2), (a2,)], "b": [(b1,), (b1,)], "c": [(c1,), (c1,)]})
     asked = []

@@ -1,4 +1,4 @@
-"""What has ended leaves the disk, all of it and nothing else, and its space is given back."""
+"""The sweep removes exactly the expired and purged records, and reclaims their space."""
 
 import asyncio
 from random import Random
@@ -26,7 +26,7 @@ PARTITIONS = 2
 BUCKET_MS = 3_600_000
 NOW_MS = 100 * BUCKET_MS
 A1 = NodeId("a1")
-#: Deletions in buckets before this one are purged.
+#: Tombstones in buckets before this one are purged.
 PURGED = 50
 
 
@@ -47,7 +47,7 @@ class Disk:
             log=self.log,
         )
         self.sweep = Sweep(self.context)
-        #: By family, those that have ended; and all others.
+        #: The expired and purged records by family, and all other records.
         self.over = {Family.EXPIRING: [], Family.DELETED: []}
         self.kept = []
         for _ in range(count):
@@ -58,7 +58,7 @@ class Disk:
                 Create(b"x", 1, ends_ms if family is Family.EXPIRING else 0, b"c" * 32, b"f" * 16),
                 Tombstone(2, ends_ms) if family is Family.DELETED else None,
             )
-            # What has expired would not be stored again, so it was stored while it lived.
+            # An expired record would be rejected, so set the clock back to store it.
             self.clock.began_ms = 0
             self.owner.join(document_id, record)
             self.clock.began_ms = NOW_MS
@@ -76,7 +76,7 @@ class Disk:
         await self.replica.durable()
 
     async def all_units(self):
-        """Sweep until there is nothing to do. Returns after how many units of work."""
+        """Sweep until there is nothing to do, and return the number of steps."""
         units = 1
         while await self.sweep.run_once() is not Work.IDLE:
             units += 1
@@ -109,7 +109,7 @@ async def test_removes_exactly_the_expired_and_purged_records(seed):
 
 
 async def test_record_that_expires_before_its_commit_is_still_removed():
-    """The trees know it at once, the index on disk not yet: so finding nothing is no finding."""
+    """The trees show it before the index on disk does, so an empty index proves nothing."""
     disk = Disk(0, count=0)
     one = DocumentId(bytes(16))
     disk.clock.began_ms = 0
@@ -121,7 +121,7 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     await disk.all_units()
     assert disk.held([one]) == 0
     assert (disk.replica.records.count, disk.replica.records.forest.total) == (0, 0)
-    # Its owners are asked later whether it is gone everywhere.
+    # Its replicas are later queried to verify that it is gone everywhere.
     assert disk.sweep.sampled_ids.keys() == {Family.DELETED, Family.EXPIRING}
     assert not disk.sweep.sampled_ids[Family.DELETED]
     ((sampled, past_ms),) = disk.sweep.sampled_ids[Family.EXPIRING].items()
@@ -131,7 +131,7 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
 
 
 async def test_fenced_replica_keeps_its_tombstones():
-    """It may be the only one to know of them."""
+    """It may be the only replica that has them."""
     disk = Disk(0)
     await disk.purge(fenced=True)
     await disk.all_units()
@@ -140,7 +140,7 @@ async def test_fenced_replica_keeps_its_tombstones():
 
 
 async def test_corrupt_record_is_removed_when_its_expiry_bucket_is_swept():
-    """And what its digest leaves behind is corrected, so that the bucket is not due for ever."""
+    """The leftover digest is corrected too, or the bucket would stay due forever."""
     disk = Disk(0)
     await disk.purge()
     damaged = disk.over[Family.DELETED][3]
@@ -170,7 +170,7 @@ async def test_partitions_are_compacted_after_enough_removals():
 
 
 class Compacted:
-    """A compaction over as many records as are said, which notes what is compacted."""
+    """A compaction over a given number of records, which logs what it compacts."""
 
     def __init__(self, count, owned, removed):
         self.ranges = []
@@ -221,7 +221,7 @@ async def test_compaction_starts_once_a_quarter_of_the_records_were_removed(
     [(1, [(1, 1), (9, 9)]), (200, [(1, 4), (9, 9)]), (201, [(1, 9)]), (10_000, [(1, 9)])],
 )
 async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch, together, ranges):
-    """LevelDB rewrites the tables that they share once, not once for each."""
+    """LevelDB then rewrites their shared tables once, instead of once per partition."""
     monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", together)
     disk = Compacted(300, [1, 4, 9], {1: 90, 9: 40})
     while await disk.service.run_once() is Work.BUSY:
@@ -263,7 +263,7 @@ async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
     assert min(limits) > 0, "clients wait while it looks at what it has no time for"
 
 
-#: When the documents of these tests were removed, by a clock that may be as wrong as it may be.
+#: When these tests' documents were removed, allowing for the maximum clock skew.
 BEFORE_MS = NOW_MS - 5_000
 CREATED_MS = NOW_MS - BUCKET_MS
 
@@ -279,7 +279,7 @@ def absent(_):
 
 
 class Removed:
-    """A node that verifies what it has removed, and another owner that answers as it is told."""
+    """A node that verifies its removals, and another replica with scripted responses."""
 
     def __init__(self, answer=absent, *, busy=False):
         self.replica = Owner(LoopClock(NOW_MS), 1).replica
@@ -316,12 +316,12 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
         (Family.EXPIRING, held(CREATED_MS), True),
         (Family.EXPIRING, held(CREATED_MS, NOW_MS + 99), True),
         (Family.EXPIRING, held(BEFORE_MS), True),
-        # What the owner has yet to remove, and what is new, under the same key.
+        # Records that the replica has yet to remove, and new documents under the same key.
         (Family.DELETED, held(CREATED_MS, deleted=True), False),
         (Family.EXPIRING, held(CREATED_MS, BEFORE_MS), False),
         (Family.DELETED, held(BEFORE_MS + 1), False),
         (Family.EXPIRING, held(BEFORE_MS + 1, NOW_MS + 99), False),
-        # An owner that is not sure is asked again.
+        # A replica that is not sure is queried again.
         (Family.DELETED, lambda _: [FetchResult.UNKNOWN, None], False),
         (Family.DELETED, lambda _: [FetchResult.FOUND, b"damaged"], False),
     ],
@@ -330,7 +330,7 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
 async def test_verification_reports_a_removed_document_that_a_replica_still_serves(
     family, answer, contradicts
 ):
-    """Of a deleted document as of one whose time to live had passed. What waits stays bounded."""
+    """This covers both deleted and expired documents. The queue of checks stays bounded."""
     node = Removed(answer, busy=True)
     node.remove(family, IDS)
     await node.verify.run_once()
@@ -341,7 +341,7 @@ async def test_verification_reports_a_removed_document_that_a_replica_still_serv
 
 
 async def test_each_removal_is_verified_once_on_peers_and_locally():
-    """A copy that this node would serve itself is found like any other."""
+    """A copy that this node would serve itself is detected like any other."""
     node, ids = Removed(), IDS[:40]
     record = Record(Create(b"x", CREATED_MS, NEVER_MS, bytes(32)))
     node.replica.merge_verified(ids[7], encode(ids[7], record))
@@ -357,7 +357,7 @@ async def test_each_removal_is_verified_once_on_peers_and_locally():
 
 
 async def test_removal_is_verified_even_if_it_is_evicted_from_the_sample_during_the_check():
-    """They were found before; nothing is left to take out."""
+    """The check had already picked them, and must cope with their absence from the sample."""
     node = Removed(busy=True)
     node.remove(Family.DELETED, IDS)
     await node.verify.run_once()
@@ -366,7 +366,7 @@ async def test_removal_is_verified_even_if_it_is_evicted_from_the_sample_during_
 
 
 async def test_node_that_no_longer_owns_a_partition_verifies_removals_on_its_current_replicas():
-    """It can't vouch itself, and would ask them for ever."""
+    """It cannot confirm the removal itself, and would otherwise query them forever."""
     node = Removed()
     node.remove(Family.DELETED, IDS[:9])
     node.replica._owns_partition = lambda _: False

@@ -1,4 +1,4 @@
-"""What people read on terminals of any width, of three nodes or a thousand."""
+"""Command output on terminals of any width, for three nodes or a thousand."""
 
 import io
 from itertools import pairwise
@@ -53,7 +53,7 @@ def table(rows):
 
 @given(st.lists(st.tuples(WORDS, WORDS, WORDS, WORDS), min_size=1, max_size=5), st.integers(45, 90))
 def test_narrow_table_drops_optional_columns_instead_of_truncating_cells(rows, width):
-    """Ports were cut to three letters at 80 columns, beside numbers that nobody needs."""
+    """Regression: at 80 columns, ports were cut to three characters beside unimportant columns."""
     text = printed(table(rows), width=width)
     assert "…" not in text
     assert max(map(len, text.splitlines())) <= width
@@ -67,7 +67,7 @@ def test_narrow_table_drops_optional_columns_instead_of_truncating_cells(rows, w
 
 
 def test_cells_are_escaped_and_empty_columns_are_hidden():
-    """They may hold what a client sent: markup was obeyed, and so was the terminal's own."""
+    """Cells may hold client input. Regression: markup and terminal escapes were interpreted."""
     assert "pid" not in printed(table([("a1", "x", "", "y")]))
     assert "pid" in printed(table([("a1", "x", "", "y"), ("a2", "x", "7", "y")]))
     text = printed(table([("[red]a1[/]", "\x1b[31mred", "[/]", "one\ntwo")]))
@@ -78,9 +78,9 @@ def test_cells_are_escaped_and_empty_columns_are_hidden():
 
 @pytest.mark.parametrize("width", [60, 80, 200])
 def test_findings_wrap_between_words_but_commands_stay_on_one_line(width):
-    """A terminal breaks lines anywhere; a command with a line end in it can't be pasted.
+    """A terminal wraps mid-word, and a command that contains a newline can't be pasted.
 
-    In a pipe, a finding is two lines, for whatever looks for them.
+    In a pipe, each finding is exactly two lines, so that scripts can match it.
     """
     down = make_finding("down", "a2")
     said, screen, pipe = describe(down, VAR), io.StringIO(), io.StringIO()
@@ -107,7 +107,7 @@ def known_of(settings, node):
 
 
 def status_lines(settings, down, count=None, **options):
-    """What ``stele status`` shows on a terminal, while these nodes are down."""
+    """Return the lines that ``stele status`` shows on a terminal while these nodes are down."""
     views = [
         NodeView(node, NodeState.DOWN, None, make_finding("down", node.id))
         if node.id in down
@@ -123,9 +123,9 @@ def status_lines(settings, down, count=None, **options):
 
 
 def test_the_status_of_a_thousand_nodes_fits_a_screen():
-    """With a line for each zone, and the first of those that are down by name.
+    """It shows one line per zone, and names the first few nodes that are down.
 
-    Where there are few, or if that is wanted, each node has one.
+    In a small cluster, or on request, each node gets its own line.
     """
     lines = status_lines(LARGE, [node.id for node in LARGE.node[::100]])
     assert len(lines) < 35
@@ -153,7 +153,7 @@ def test_nodes_can_be_selected_by_region_zone_and_name(tmp_path):
 
 
 def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monkeypatch, tmp_path):
-    """It says who has left, which no other node is asked."""
+    """That report shows which nodes have left, so the other nodes send only a brief one."""
     known = to_region_layout(rings_of(SMALL).layouts["a"])
     known = replace(known, members=[one for one in known.members if one.id != "a9"])
     whole = []
@@ -179,7 +179,7 @@ def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monke
 
 
 def test_hints_table_keeps_the_largest_backlogs(capsys):
-    """Each of a thousand may keep some for each other one."""
+    """Each of a thousand nodes may hold hints for every other node."""
 
     def ask(node, _):
         if node.region == "h":

@@ -1,4 +1,4 @@
-"""What a node's old database and the one that replaced it knew, the node knows afterwards."""
+"""Recovering a node's old database merges it with its replacement, and loses data of neither."""
 
 from collections.abc import Callable
 from functools import partial
@@ -48,7 +48,7 @@ Change = Callable[[Replica], object]
 
 @virtually
 async def taken_back(before, since, check):
-    """Change the databases, merge them twice, as after an interruption, and look at the result."""
+    """Modify the databases, merge them twice as if interrupted, and check the result."""
     # The times in ``records`` are near zero.
     clock = LoopClock(1)
     databases = [Owner(clock, 1, regions=["b"]) for _ in range(2)]
@@ -59,7 +59,7 @@ async def taken_back(before, since, check):
         one.replica.outbox.restore(is_new=True)
         engine.put(leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
         if not number:
-            engine.put(record_key(b"\xff" * 16), b"damaged")  # which says nothing
+            engine.put(record_key(b"\xff" * 16), b"damaged")  # which must be ignored
         change(one.replica)
         await one.replica.durable()
     old, new = (one.replica._engine for one in databases)
@@ -138,7 +138,7 @@ def test_possibly_purged_record_from_the_old_database_is_quarantined(before, sin
 def test_tombstone_from_the_old_database_deletes_the_document_unless_its_key_was_reused(
     deleted_at_ms, *, is_deleted, fenced
 ):
-    """Their copies would come back; but a later document under the same key stays."""
+    """Otherwise copies of the document would come back. A newer document with that key stays."""
     deletion = {DOCUMENT: Record(None, Tombstone(deleted_at_ms, 90_000))}
 
     def new(replica):

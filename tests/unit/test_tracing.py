@@ -1,4 +1,4 @@
-"""Traces: which requests leave some, what is remembered of them, and how a collector gets them."""
+"""Tracing: which requests are sampled, how traces are stored, and how they are exported."""
 
 import asyncio
 import threading
@@ -33,7 +33,7 @@ from kvnode.tracing import (
 )
 from kvnode.views.traces import SpanView, TracesView, merge_traces, walk_spans
 
-#: A document, as bytes and as text.
+#: A document id, as bytes and as text.
 DOCUMENT = bytes(range(16))
 DOCUMENT_ID = format_document_id(DOCUMENT)
 
@@ -55,7 +55,7 @@ class Clocks:
 
 
 class Draws:
-    """An ``Entropy`` that counts, and gives the middle of every range."""
+    """An ``Entropy`` that counts its calls, and returns the middle of every range."""
 
     def __init__(self):
         self.count = 0
@@ -90,7 +90,7 @@ def span(trace, number=0, *, parent=0, document="", **rest):
 
 @given(ratio=st.floats(0.001, 1.0), requests=st.integers(1, 5000))
 def test_sampling_matches_the_configured_ratio(ratio, requests):
-    """Over many requests; and nothing is drawn for one that is not traced."""
+    """The ratio holds over many requests, and an untraced request draws no random bytes."""
     tracer, _, draws = new_tracer(sample_ratio=ratio)
     taken = sum(tracer.should_sample() for _ in range(requests))
     assert draws.count == taken
@@ -114,7 +114,7 @@ def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
 
 
 def test_span_times_are_unaffected_by_wall_clock_steps():
-    """Durations are those of the monotonic clock, and parts begin behind the whole."""
+    """Durations use the monotonic clock, and a child span starts after its parent."""
     tracer, clocks, _ = new_tracer()
     whole = tracer.begin("whole", "server")
     clocks.advance(0.0004)
@@ -137,7 +137,7 @@ _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)
 
 @given(_spans)
 def test_trace_store_is_bounded_and_evicts_the_oldest_first(added):
-    """Whatever is added: both shelves and each trace are bounded, and nothing is there twice."""
+    """Both tiers of the store and each trace are bounded, and no span is stored twice."""
     with patch.multiple(tracing, BUFFER_SPANS_MAX=7, TRACE_SPANS_MAX=3):
         store = TraceStore()
         for number, (trace, keep) in enumerate(added):
@@ -150,7 +150,7 @@ def test_trace_store_is_bounded_and_evicts_the_oldest_first(added):
 
 
 def test_failed_and_slow_traces_are_retained_longer(monkeypatch):
-    """They are what somebody will ask for; the others push out each other only."""
+    """Operators need these most, so ordinary traces evict only each other."""
     monkeypatch.setattr(tracing, "BUFFER_SPANS_MAX", 5)
     tracer, clocks, _ = new_tracer(slow_ms=100)
     slow, failed = tracer.begin("slow", "server"), tracer.begin("failed", "server")
@@ -167,7 +167,7 @@ def test_failed_and_slow_traces_are_retained_longer(monkeypatch):
 
 
 class OtherNodes:
-    """An ``Requester`` that asks tracers; a node without one does not answer."""
+    """A ``Requester`` that queries tracers. A node without a tracer does not respond."""
 
     def __init__(self, **tracers):
         self.tracers = tracers
@@ -193,7 +193,7 @@ def shown(view):
 
 
 def test_spans_of_a_document_are_collected_from_all_responding_nodes():
-    """Also those of nodes that don't know which document they had to do with."""
+    """This includes spans from nodes that do not know which document the trace is about."""
     tracers = [new_tracer(name)[0] for name in ("a1", "a2", "b1")]
     tracers[1].store.add(span(7, 1, document=DOCUMENT_ID, node="a2"), keep=False)
     tracers[2].store.add(span(7, 2, parent=2, node="b1"), keep=False)
@@ -212,7 +212,7 @@ def test_spans_of_a_document_are_collected_from_all_responding_nodes():
 
 
 def test_lists_the_newest_or_the_slowest_traces():
-    """Of this process alone: a list must not ask everybody each second."""
+    """The list is local to the process, because it must not query all nodes every second."""
     tracer = new_tracer()[0]
     for number, duration_us in enumerate([30, 10, 20]):
         tracer.store.add(span(number + 1, number, duration_us=duration_us), keep=False)
@@ -226,7 +226,7 @@ def test_lists_the_newest_or_the_slowest_traces():
 
 @given(st.recursive(st.none() | st.binary() | st.integers() | st.text(), st.lists))
 def test_malformed_spans_from_another_node_are_skipped(answer):
-    """A view must not fail because one node is of another version."""
+    """A view must not fail because one node runs another release."""
     assert spans_from_wire([answer]) == [] or isinstance(answer, list)
     with pytest.raises((TypeError, ValueError)):
         spans_for_request(new_tracer()[0], [answer, None])
@@ -244,7 +244,7 @@ def test_rejects_invalid_query_parameters_and_trace_ids():
 
 @given(st.lists(st.integers(-1, 20), max_size=20))
 def test_every_span_is_shown_once_after_its_parent(parents):
-    """Whatever is missing; a ring of causes can't come from honest nodes, and shows nothing."""
+    """Parents may be missing. Cycles are not tested, because honest nodes cannot produce them."""
     spans = [
         SpanView(
             str(number), str(parent) if parent >= 0 else None, "", "internal", "a1", number, 1,
@@ -263,7 +263,7 @@ def test_every_span_is_shown_once_after_its_parent(parents):
 
 @given(st.lists(st.lists(st.integers(1, 12), max_size=12), min_size=1, max_size=3))
 def test_trace_is_reassembled_from_spans_on_several_nodes(known):
-    """Each span once, in its order, named after what the client waited for."""
+    """Each span appears once and in order, and the trace is named after the client's request."""
     answers = []
     for number, ids in enumerate(known):
         tracer = new_tracer(f"p{number}")[0]
@@ -281,7 +281,7 @@ def test_trace_is_reassembled_from_spans_on_several_nodes(known):
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    """A batch leaves as soon as there is one."""
+    """Export each batch as soon as it exists."""
     monkeypatch.setattr(otlp, "EXPORT_INTERVAL_S", 0.001)
     monkeypatch.setattr(otlp, "SPANS_PER_BATCH", 4)
 
@@ -326,7 +326,7 @@ async def until_sent(exporter):
 
 
 async def test_spans_are_exported_in_ordered_batches():
-    """And what is left when the process stops leaves then."""
+    """The remaining spans are exported when the process stops."""
     receiver = Receiver()
     exporter = receiver.exporter()
     sent = [span(1, number) for number in range(10)]
@@ -341,7 +341,7 @@ async def test_spans_are_exported_in_ordered_batches():
 
 
 async def test_spans_are_dropped_to_bound_memory_while_the_collector_hangs():
-    """The queue is full at some time; from then on spans are counted and forgotten."""
+    """Once the queue is full, further spans are counted and dropped."""
     receiver = Receiver()
     receiver.may_answer.clear()
     exporter = receiver.exporter(queue_max=6)
@@ -355,9 +355,9 @@ async def test_spans_are_dropped_to_bound_memory_while_the_collector_hangs():
 
 
 async def test_flapping_collector_does_not_flood_the_log():
-    """A line about a loss, a line about the return, and then none for a minute.
+    """One line reports the outage and one the recovery, and then none for a minute.
 
-    Version 1.27 of the library raises when nothing listens, which once ended the sending.
+    Regression: version 1.27 of the library raises when nothing listens, which stopped the export.
     """
     receiver = Receiver()
     exporter = receiver.exporter()
@@ -372,7 +372,7 @@ async def test_flapping_collector_does_not_flood_the_log():
 
 
 async def test_invalid_otlp_settings_are_reported_at_startup(monkeypatch):
-    """They are its own, and come from the environment; which ones it looks at depends on it."""
+    """The library reads them from the environment, and which ones it checks is up to it."""
 
     def refuse(*_, **__):
         raise RuntimeError("no such credential provider")
@@ -392,7 +392,7 @@ async def test_without_an_endpoint_nothing_is_exported():
 
 
 async def test_missing_otel_library_error_names_the_install_command(monkeypatch):
-    """At the start, and not with the first trace."""
+    """The error is raised at startup, not at the first trace."""
     monkeypatch.setitem(__import__("sys").modules, "opentelemetry.sdk.resources", None)
     settings = TraceSettings(otlp_endpoint="http://127.0.0.1:1")
     with pytest.raises(CannotStart, match=r"pip install '\.\[otel\]'"):

@@ -1,4 +1,4 @@
-"""What a replica tells another one that compares: exactly what it has, however small the pages."""
+"""During repair, a replica reports exactly the records that it has, for any page size."""
 
 from itertools import product
 from random import Random
@@ -24,7 +24,7 @@ TAILS = [b"\x00\x00", b"\x00\x01", b"\xff\xff"]
 
 
 async def _filled(seed):
-    """An owner with records of all families, some of them damaged, and the sound ones."""
+    """Return a replica with records of all families, some corrupt, and its intact records."""
     random, owner = Random(seed), Owner(LoopClock(), PARTITIONS)
     sound = {}
     for number in range(60):
@@ -111,7 +111,7 @@ async def test_compare_request_reports_differing_and_fenced_partitions():
     asked = rows()
     doubted = [[*rows()[0], True], [*rows()[3], True]]
     assert await _ask(owner, Op.COMPARE, 0, asked) == [doubted]
-    # The peer is purged less far, or further.
+    # The peer's purge progress is behind or ahead.
     replica.leased_until_s[0] = 1e9
     asked = rows()
     asked[2][1] = 4

@@ -1,4 +1,4 @@
-"""An intact record of a later release is never replaced or dropped, and holds nothing up."""
+"""An intact record of a later release is never replaced or dropped, and blocks nothing."""
 
 import crc32c
 import pytest

@@ -1,4 +1,4 @@
-"""How far other regions are: their slowest node counts, and in large ones they agree on it."""
+"""Region watermarks: the slowest node counts, and large regions aggregate them in a tree."""
 
 from collections import Counter
 from random import Random
@@ -36,7 +36,7 @@ def named(count, region="a"):
 
 @given(st.integers(1, 400))
 def test_watermark_reporting_tree_has_bounded_fanout_and_depth(count):
-    """With three steps for hundreds of nodes."""
+    """Three levels are enough for hundreds of nodes."""
     nodes = named(count)
     upwards = {node: parent_of(node, [one for one in nodes if one != node]) for node in nodes}
     assert [node for node, one in upwards.items() if one is None] == [nodes[0]]
@@ -49,7 +49,7 @@ def test_watermark_reporting_tree_has_bounded_fanout_and_depth(count):
 
 
 class Cluster:
-    """Regions whose nodes have each a watermark for the other ones."""
+    """Regions in which each node has a watermark for the other regions."""
 
     def __init__(self, **sizes):
         self.nodes = [node for region, count in sizes.items() for node in named(count, region)]
@@ -66,7 +66,7 @@ class Cluster:
         self.cut = set()
         #: Nodes with a watermark that is not on their disk yet.
         self.undurable = set()
-        #: The times on peers' clocks, and when they were asked for.
+        #: The peers' clock readings, and when they were requested.
         self.clocks = []
         self.sent, self.heard = Counter(), Counter()
         self.rings = {node: rings.copy() for node in self.nodes}
@@ -197,7 +197,7 @@ async def test_nodes_of_a_small_cluster_send_watermarks_directly():
 
 
 async def test_watermark_report_from_another_region_is_not_counted_for_a_local_member():
-    """Its bits number the members of another layout."""
+    """Its bitmap refers to the members of another layout."""
     cluster = Cluster(a=SMALL_CLUSTER_NODES_MAX, b=3)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 500)
     cluster.down = {cluster.nodes[5]}
@@ -209,7 +209,7 @@ async def test_watermark_report_from_another_region_is_not_counted_for_a_local_m
 
 
 async def test_single_region_cluster_sends_no_watermark_reports():
-    """However large the only one is: nobody would use what is said."""
+    """No node would use the reports, however large the region is."""
     cluster = Cluster(a=2 * SMALL_CLUSTER_NODES_MAX)
     await cluster.run(2)
     assert not cluster.sent
@@ -217,13 +217,13 @@ async def test_single_region_cluster_sends_no_watermark_reports():
 
 @pytest.mark.parametrize("why", ["down", "unsure"])
 async def test_unresponsive_member_holds_back_the_region_watermark(why):
-    """It may have writes that have not arrived. The other region hears who it is."""
+    """It may have writes that have not arrived. The other region learns which member it is."""
     cluster = Cluster(a=30, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
     await cluster.run(8)
     silent = NodeId("a000")
     getattr(cluster, why).update({silent, NodeId("a011")})
-    # What it has said before still counts for a while.
+    # Its last report still counts for a while.
     await cluster.run(4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 200)
     await cluster.run(8)
@@ -242,7 +242,7 @@ async def test_watermark_report_from_a_non_member_is_not_counted():
 
 
 async def test_node_with_an_unverified_disk_reports_no_watermark():
-    """Though there is nobody from whom it awaits that. Its disk may have lost writes."""
+    """Its disk may have lost writes. This holds even if no peer is available to verify the disk."""
     cluster = Cluster(a=20, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
     node = NodeId("a007")
@@ -253,7 +253,7 @@ async def test_node_with_an_unverified_disk_reports_no_watermark():
 
 
 async def test_watermarks_from_an_older_layout_are_ignored():
-    """A member that has just joined may have written already."""
+    """A member that has just joined may already have accepted writes."""
     cluster = Cluster(a=20, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
     await cluster.run(8)
@@ -301,7 +301,7 @@ RINGS = rings_with({"a": [(NodeId("a1"),)], "b": [tuple(B)]})
 
 @given(st.lists(st.tuples(st.sampled_from(B), st.integers(0, 1 << 48))))
 def test_region_watermark_is_that_of_its_slowest_node(told):
-    """One that has told nothing yet may have anything; what was told stays true."""
+    """A node that has not reported yet may have any backlog, but earlier reports remain valid."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
     for node, watermark_ms in told:
         watermarks.update_node(node, watermark_ms)
@@ -311,7 +311,7 @@ def test_region_watermark_is_that_of_its_slowest_node(told):
 
 
 def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
-    """They would hold it up, or run it ahead."""
+    """They could hold the watermark back, or advance it too far."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
 
     for name in ("a1", "c1"):

@@ -1,4 +1,4 @@
-"""Two simulated machines, "a" connected to "b", and what both ends hear."""
+"""Two simulated machines, "a" connected to "b", and the events that both ends observe."""
 
 import asyncio
 import contextlib
@@ -9,12 +9,12 @@ from tests.simulation.loop import SimLoop
 from tests.simulation.network import LINK_LATENCY_S
 
 PORT = 7
-#: Until everything that is underway has arrived.
+#: Long enough for all data in flight to arrive.
 SETTLED_S = 20 * LINK_LATENCY_S[1]
 
 
 class End(asyncio.Protocol):
-    """One end of a connection, with what it heard: all bytes, and a word for each other event."""
+    """One end of a connection, with all received bytes and the name of each other event."""
 
     def __init__(self, *, keeps_open=True):
         self.received = bytearray()
@@ -85,7 +85,7 @@ async def connected(loop):
 
 
 def in_loop(scenario):
-    """Makes a test of a coroutine that gets the simulated loop that it runs in."""
+    """Turn a coroutine that takes its simulated loop into a test."""
 
     @functools.wraps(scenario)
     def test(**given):
@@ -98,7 +98,7 @@ def in_loop(scenario):
 
 
 def two_machines(scenario):
-    """Makes a test of a coroutine that gets the loop and both ends of a connection."""
+    """Turn a coroutine that takes the loop and both ends of a connection into a test."""
 
     @functools.wraps(scenario)
     async def connects(loop, **given):

@@ -275,9 +275,9 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
             local_replica=node.coordinator,
         ) as data:
             draining = node.background.drain
-            draining.request_counts = lambda: (int(process.traffic().requests), data.in_flight)
-            draining.recent_clients = data.lingering_addresses
-            data.shed_clients_while(lambda: draining.stage is not DrainState.SERVING)
+            draining.get_request_counts = lambda: (int(process.traffic().requests), data.in_flight)
+            draining.get_recent_client_addresses = data.lingering_addresses
+            data.shed_clients_while(lambda: draining.state is not DrainState.SERVING)
             await node.run()
     finally:
         await node.stop()

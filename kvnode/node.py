@@ -400,7 +400,7 @@ class Node:
     def _service_context(self, incarnation: Incarnation) -> ServiceContext:
         return ServiceContext(
             settings=self.settings,
-            own=self.own,
+            node_settings=self.own,
             incarnation=incarnation,
             rings=self.rings,
             replica=self.replica,
@@ -414,8 +414,8 @@ class Node:
             entropy=self.entropy,
             log=self.log,
             is_up=self.is_up,
-            is_absent=self._is_down_beyond_retention,
-            allow_writes=self._allow_writes,
+            is_down_beyond_retention=self._is_down_beyond_retention,
+            set_writes_allowed=self._allow_writes,
         )
 
     def _allow_writes(self, allowed: bool) -> None:

@@ -157,7 +157,7 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessVie
 async def set_address(node: Node, moved: str, address: Address) -> AccessView:
     """Record the new address of a node that was added or has moved. Raises Refused."""
     _require_secure(node)
-    expected = [added.id for added in node.layout_changes.staged.add]
+    expected = [added.id for added in node.layout_changes.staged_changes.add]
     if moved not in node.rings.region_of and moved not in expected:
         raise Refused(
             f"there is no node {moved!r}; the nodes are {', '.join(node.rings.region_of)}"

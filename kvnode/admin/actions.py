@@ -61,7 +61,7 @@ def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
         Route("POST", "nodes/{node}/drain", partial(drain, node)),
         Route("DELETE", "nodes/{node}/drain", partial(drain, node, back=True)),
         Route("POST", "nodes/{node}/leave", changes.leave),
-        Route("POST", "nodes/{node}/replace", changes.replace),
+        Route("POST", "nodes/{node}/replace", changes.rebuild_node),
         Route("POST", "layout/stage", changes.stage, StagedChanges),
         Route("POST", "layout/plan", changes.plan),
         Route("POST", "layout/commit", changes.commit, CommitRequest),

@@ -134,11 +134,11 @@ def _receipt(node: Node, name: NodeId, outcome: Outcome) -> NodeReceipt:
     return NodeReceipt(
         name,
         region,
-        "partial" if progress.set_aside else "confirmed",
+        "partial" if progress.old_database_directories else "confirmed",
         completed_at,
         progress.removed_from,
         progress.rewritten_bytes,
-        progress.set_aside,
+        progress.old_database_directories,
     )
 
 

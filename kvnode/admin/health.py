@@ -91,7 +91,7 @@ def run_checks(node: Node) -> list[Check]:
     )
     is_gone = node.replica.region_states.is_own_region_gone
     unready = {
-        "draining": _DRAIN_REASONS[node.background.drain.stage],
+        "draining": _DRAIN_REASONS[node.background.drain.state],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
         "time": node.replica.clock_guard.wrong_clock_message,
@@ -132,7 +132,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     orphans, quarantined = (
         replica.quarantine.counts[state] for state in (State.ORPHAN, State.ASKED)
     )
-    lag_s, contradicted = background.budget.lag_s, background.verification.surviving_copy_count
+    lag_s, contradicted = background.budget.lag_s, background.removal_verifier.surviving_copy_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: Code = "damage" if healed >= corrupt else "damage-left"
     why = certificates.provider_warning() if certificates else ""
@@ -204,7 +204,7 @@ def membership_problem(node: Node) -> str:
     """Return why a node is not an active member of its region, or "" if it is."""
     if node.layouts.may_coordinate:
         return ""
-    if node.own.node_id in node.layouts.own.leaving:
+    if node.own.node_id in node.layouts.own_layout.leaving:
         return "leaving: it has handed over its documents"
     if node.layouts.is_member:
         outdated = ", ".join(node.layouts.outdated_nodes())
@@ -236,7 +236,7 @@ def failed_handshakes(node: Node) -> dict[str, Refusal]:
     refused = node.transport.handshake_failures
     if not (refused and node.layouts.is_member):
         return {}
-    expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged.add)}
+    expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged_changes.add)}
     for region in node.replica.region_states.gone_regions:
         if region != node.region:
             expected.difference_update(node.rings.nodes_of(region))
@@ -297,7 +297,7 @@ def _layout_problem(node: Node) -> str:
     still_s = node.layout_changes.stalled_s
     if still_s < LAYOUT_STUCK_AFTER_S:
         return ""
-    waits_for = node.layouts.waits_for()
+    waits_for = node.layouts.blocking_members()
     if node.own.node_id in waits_for:
         done, total = node.background.transfer.progress()
         left = ", ".join(

@@ -53,7 +53,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         incarnation=node.gossip.membership.own_state().incarnation,
         ready=not reasons,
         reasons=reasons,
-        drain_state=node.background.drain.stage,
+        drain_state=node.background.drain.state,
         warnings=health.failure_texts(checks, health.CheckSeverity.WARNING),
         handshake_failures={peer: refusal.reason for peer, refusal in refused.items()},
         handshake_failure_codes={peer: refusal.code.value for peer, refusal in refused.items()},
@@ -149,8 +149,8 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         partitions_with_expiring=count_partitions_with_family(EXPIRING),
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
-        verified_removals=background.verification.verified_count,
-        surviving_copy_count=background.verification.surviving_copy_count,
+        verified_removals=background.removal_verifier.verified_count,
+        surviving_copy_count=background.removal_verifier.surviving_copy_count,
         blocked_purges=[
             nodes.BlockedPurgeView(partition, veto.node, veto.reason, age_s(veto.since_ms))
             for partition, veto in list(vetoes.items())[:_LIST_ENTRIES_MAX]
@@ -370,7 +370,7 @@ def regions(node: Node) -> nodes.RegionsView:
 
 
 def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
-    outbox, shipping = node.replica.outbox, node.background.shipping[region]
+    outbox, shipping = node.replica.outbox, node.background.shipping_by_region[region]
     watermark_ms, now_ms = node.watermarks.of(region), node.clock.wall_ms()
     region_nodes = node.rings.nodes_of(region)
     return nodes.RegionLinkView(
@@ -401,7 +401,7 @@ def layout(node: Node, *, brief: bool = False) -> LayoutView:
     return LayoutView(
         node=node.own.id,
         region=node.region,
-        initiating_node=layouts.own.ids[0],
+        initiating_node=layouts.own_layout.ids[0],
         membership_problem=health.membership_problem(node),
         regions=regions,
         moves_total=layout_changes.moves_total,
@@ -410,9 +410,9 @@ def layout(node: Node, *, brief: bool = False) -> LayoutView:
         total=total,
         wait_reason_by_node={}
         if brief
-        else {str(name): why for name, why in layouts.waits_for().items()},
+        else {str(name): why for name, why in layouts.blocking_members().items()},
         pending_handover=transfer.pending_handover(),
         outdated_nodes=[str(name) for name in layouts.outdated_nodes()],
         stalled_s=round(layout_changes.stalled_s, 3),
-        staged=layout_changes.staged,
+        staged=layout_changes.staged_changes,
     )

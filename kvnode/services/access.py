@@ -36,7 +36,7 @@ from kvnode.views.rejections import HOST_REPLACED_SUFFIX
 
 #: How long a replaced host is reported after its last connection attempt. A service manager that
 #: keeps restarting the host causes attempts more often than this.
-_REPLACED_HOST_REPORT_DURATION_S: Final = 60.0
+_REPLACED_HOST_WARNING_DURATION_S: Final = 60.0
 #: The maximum msgpack overhead of one entry.
 _ENTRY_OVERHEAD_BYTES: Final = 8
 
@@ -46,7 +46,7 @@ class AccessSync(Component):
 
     def __init__(self, context: ServiceContext, registry: AccessRegistry) -> None:
         super().__init__(context)
-        self._registry = registry
+        self._access_registry = registry
         self._max_clock_skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
         #: The peers that have sent their entire registry since this node started.
         self._peers_that_sent_full_registry: set[NodeId] = set()
@@ -61,16 +61,18 @@ class AccessSync(Component):
         return self._clock.wall_ms() // 1000
 
     def revoke(self, name: str) -> None:
-        self._broadcast_entries(self._registry.revoke(name, self.now_s, self._max_clock_skew_s))
+        self._broadcast_access_entries(
+            self._access_registry.revoke(name, self.now_s, self._max_clock_skew_s)
+        )
 
     def record_issued_token(self, grant: Grant) -> None:
-        self._broadcast_entries(self._registry.record_issued_token(grant, self.now_s))
+        self._broadcast_access_entries(self._access_registry.record_issued_token(grant, self.now_s))
 
     def set_quota(self, tenant: str, quota: Quota) -> None:
-        self._broadcast_entries(self._registry.set_quota(tenant, quota, self.now_s))
+        self._broadcast_access_entries(self._access_registry.set_quota(tenant, quota, self.now_s))
 
     def set_address(self, node: str, address: Address) -> None:
-        self._broadcast_entries(self._registry.set_address(node, address, self.now_s))
+        self._broadcast_access_entries(self._access_registry.set_address(node, address, self.now_s))
 
     def import_entries(self, entries: Sequence[Entry]) -> int:
         """Merge revocations, quotas and addresses from a backup. Return how many were new.
@@ -82,9 +84,9 @@ class AccessSync(Component):
                 f"too many access entries: {len(entries)}; "
                 f"send at most {ENTRIES_PER_PAGE} per request"
             )
-        new_entries = self._registry.merge(entries, self.now_s)
+        new_entries = self._access_registry.merge(entries, self.now_s)
         if new_entries:
-            self._broadcast_entries(new_entries)
+            self._broadcast_access_entries(new_entries)
         return len(new_entries)
 
     async def wait_until_synced(self, timeout_s: float) -> None:
@@ -102,9 +104,9 @@ class AccessSync(Component):
         An empty page marks the end.
         """
         page: Sequence[Entry] = []
-        while page := self._registry.page(page[-1][0] if page else b""):
-            self._broadcast_entries(page, only=peer)
-        self._broadcast_entries([], only=peer)
+        while page := self._access_registry.page(page[-1][0] if page else b""):
+            self._broadcast_access_entries(page, only=peer)
+        self._broadcast_access_entries([], only=peer)
 
     def reject_replaced_host(self, peer: NodeId, connection: Connection) -> str:
         """Check whether a connection comes from the old host of a node that has been moved.
@@ -114,11 +116,11 @@ class AccessSync(Component):
         """
         if (place := peer_host_identity(connection.certificate)) is None:
             return ""
-        if (successor := self._registry.address_if_moved(peer, place)) is None:
+        if (successor := self._access_registry.address_if_moved(peer, place)) is None:
             return ""
         self._rejected_replaced_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
-            entries = self._registry.address_entries(peer)
+            entries = self._access_registry.address_entries(peer)
             fields = [entries, self._synced_event.is_set()]
             connection.request(
                 Op.ACCESS,
@@ -135,7 +137,7 @@ class AccessSync(Component):
 
         A host is replaced when an operator moves its node to another host.
         """
-        since_s = self._clock.monotonic_s() - _REPLACED_HOST_REPORT_DURATION_S
+        since_s = self._clock.monotonic_s() - _REPLACED_HOST_WARNING_DURATION_S
         return {
             node: host
             for node, (host, at_s) in self._rejected_replaced_hosts.items()
@@ -143,9 +145,12 @@ class AccessSync(Component):
         }
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.ACCESS: self._handle_access, Op.ACCESS_PAGE: self._handle_access_page}
+        return {
+            Op.ACCESS: self._handle_access_entries,
+            Op.ACCESS_PAGE: self._handle_access_page_request,
+        }
 
-    def _handle_access(
+    def _handle_access_entries(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, entries, peer_is_synced = fields
@@ -153,10 +158,10 @@ class AccessSync(Component):
             raise ValueError(
                 f"{peer} is not a node, so it may not send token revocations, quotas or addresses"
             )
-        new_entries = self._registry.merge(entries, self.now_s)
+        new_entries = self._access_registry.merge(entries, self.now_s)
         connection.reply(request_id, [], 0)
         if new_entries:
-            self._broadcast_entries(new_entries)
+            self._broadcast_access_entries(new_entries)
         if not entries:
             self._peers_that_sent_full_registry.add(NodeId(peer))
             self._mark_synced_if_registry_complete(peer_is_synced)
@@ -167,7 +172,7 @@ class AccessSync(Component):
         ):
             self._synced_event.set()
 
-    def _handle_access_page(
+    def _handle_access_page_request(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         """Serve a document service's request for a page of revocations, quotas and addresses.
@@ -176,11 +181,13 @@ class AccessSync(Component):
         node's, the page is empty.
         """
         digest, after = fields
-        self._registry.drop_expired(self.now_s)
-        page = self._registry.page(after) if digest != self._registry.digest else []
+        self._access_registry.drop_expired(self.now_s)
+        page = self._access_registry.page(after) if digest != self._access_registry.digest else []
         connection.reply(request_id, [page], _entries_size_bytes(page))
 
-    def _broadcast_entries(self, entries: Sequence[Entry], only: NodeId | None = None) -> None:
+    def _broadcast_access_entries(
+        self, entries: Sequence[Entry], only: NodeId | None = None
+    ) -> None:
         if self._transport.is_secure:
             fields = [entries, self._synced_event.is_set()]
             size_bytes = _entries_size_bytes(entries)

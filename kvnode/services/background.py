@@ -76,8 +76,8 @@ class BackgroundServices(Component):
         self.sweep = Sweep(context)
         self.compaction = Compaction(context, self.sweep)
         self.purge = Purge(context, knows_region_states=region_links.knows_region_states)
-        self.verification = RemovalVerifier(context, self.sweep)
-        self.stale_copies = StaleCopyResolver(context)
+        self.removal_verifier = RemovalVerifier(context, self.sweep)
+        self.stale_copy_resolver = StaleCopyResolver(context)
         # Erasure of dropped content from all files.
         self.recovery_window = RecoveryWindow(context)
         self.copy_review = CopyReview(context)
@@ -92,10 +92,10 @@ class BackgroundServices(Component):
             self.sweep.count_removed_records,
             all_finished_earlier_requests=layouts.all_finished_earlier_requests,
         )
-        self.antientropy = AntiEntropy(context, self.ledger, lambda: self.transfer.peers)
+        self.antientropy = AntiEntropy(context, self.ledger, lambda: self.transfer.repair_peers)
         self.scrub = Scrub(context)
         # Cross-region replication.
-        self.shipping = {
+        self.shipping_by_region = {
             region: Shipping(context, region) for region in self._rings.other_regions(self._node)
         }
         self.region_repair = RegionRepair(context, self.ledger)
@@ -160,11 +160,17 @@ class BackgroundServices(Component):
         Changing the order changes the result of every seeded simulation test.
         """
         local: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
-        local += [self.sweep, self.compaction, self.purge, self.verification, self.stale_copies]
+        local += [
+            self.sweep,
+            self.compaction,
+            self.purge,
+            self.removal_verifier,
+            self.stale_copy_resolver,
+        ]
         local += [Indexing(self._context), self.drain]
         local += [ProbationReview(self._context, self.ledger)]
         cross_region: list[Service] = [
-            *self.shipping.values(),
+            *self.shipping_by_region.values(),
             self.region_repair,
             self.watermark_tree,
         ]
@@ -174,7 +180,7 @@ class BackgroundServices(Component):
             self.erasure,
             self.erase_requests,
         ]
-        return [*local, *(cross_region if self.shipping else ()), *erasing]
+        return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 
 
 def create_budget(settings: ClusterSettings) -> Budget:

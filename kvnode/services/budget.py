@@ -43,7 +43,7 @@ _SPEED_INCREASE_STEP: Final = 0.1
 _LAG_SMOOTHING_FACTOR: Final = 0.1
 #: The longest duration charged for one run of a service. A longer run means that the process
 #: stalled.
-_COUNTED_RUN_DURATION_MAX_S: Final = 0.05
+_CHARGED_RUN_DURATION_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
@@ -58,7 +58,7 @@ class Budget:
 
     def __init__(self, rates_bytes_per_s: Mapping[str, int]) -> None:
         self._rates_bytes_per_s = dict(rates_bytes_per_s)
-        self._buckets: dict[str, _TokenBucket] = {}
+        self._token_buckets: dict[str, _TokenBucket] = {}
         #: The services whose last run reported that there is more to do.
         self._busy_services: dict[str, None] = {}
         #: The fraction of the rates and the time share that is currently granted, from
@@ -71,16 +71,16 @@ class Budget:
         """Return how many bytes a service may send or read now, or 0 if it must wait."""
         rate_bytes_per_s = self._rates_bytes_per_s[service_name]
         burst_bytes = rate_bytes_per_s * BURST_DURATION_S
-        bucket = self._buckets.get(service_name)
+        bucket = self._token_buckets.get(service_name)
         if bucket is None:
-            bucket = self._buckets[service_name] = _TokenBucket(burst_bytes, now_s)
+            bucket = self._token_buckets[service_name] = _TokenBucket(burst_bytes, now_s)
         filled_bytes = (now_s - bucket.refilled_at_s) * rate_bytes_per_s * self.speed_factor
         bucket.available_bytes = min(burst_bytes, bucket.available_bytes + filled_bytes)
         bucket.refilled_at_s = now_s
         return max(0, int(bucket.available_bytes))
 
     def spend(self, service_name: str, size_bytes: int) -> None:
-        self._buckets[service_name].available_bytes -= size_bytes
+        self._token_buckets[service_name].available_bytes -= size_bytes
 
     def required_pause_s(self, service_name: str, loop_time_s: float, *, more: bool) -> float:
         """Return how long a service must pause after occupying the event loop for ``loop_time_s``.
@@ -93,7 +93,7 @@ class Budget:
             return 0.0
         self._busy_services[service_name] = None
         share = EVENT_LOOP_TIME_SHARE * self.speed_factor / len(self._busy_services)
-        return min(loop_time_s, _COUNTED_RUN_DURATION_MAX_S) * (1 / share - 1)
+        return min(loop_time_s, _CHARGED_RUN_DURATION_MAX_S) * (1 / share - 1)
 
     def record_wakeup_delay(self, delay_s: float) -> None:
         """Speed up or slow down background work, based on how late a service's timer fired.

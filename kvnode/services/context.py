@@ -38,7 +38,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     """The settings, state and I/O of a node that are available to all of its services."""
 
     settings: ClusterSettings
-    own: NodeSettings
+    node_settings: NodeSettings
     incarnation: Incarnation
     rings: Rings
     replica: Replica
@@ -53,9 +53,9 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     log: Log
     is_up: Callable[[NodeId], bool]
     #: Returns whether a node has been unreachable for longer than the tombstone retention.
-    is_absent: Callable[[NodeId], bool]
+    is_down_beyond_retention: Callable[[NodeId], bool]
     #: Enables or disables the coordination of writes on this node.
-    allow_writes: Callable[[bool], None]
+    set_writes_allowed: Callable[[bool], None]
 
 
 #: The timeout of background requests, such as hint delivery, repair and cross-region shipping. Each
@@ -72,12 +72,12 @@ class Component:
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
         self._settings = context.settings
-        self._node = context.own.node_id
-        self._region = context.own.region
+        self._node = context.node_settings.node_id
+        self._region = context.node_settings.region
         self._rings = context.rings
         self._replica = context.replica
         self._transport = context.transport
-        self._merges = context.merges
+        self._merge_batcher = context.merges
         self._requester = context.requester
         self._budget = context.budget
         self._jobs = context.jobs

@@ -48,7 +48,7 @@ async def deliver(
     ]
 
 
-def is_absent(response: Outcome) -> bool:
+def confirms_no_record(response: Outcome) -> bool:
     """Return whether a FETCH response confirms that the replica has no such record."""
     return not isinstance(response, Lost) and response[0] == FetchResult.ABSENT
 

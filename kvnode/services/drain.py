@@ -36,18 +36,18 @@ class Drain(Component):
         super().__init__(context)
         #: Returns the number of client requests completed since the start, and the number in
         #: flight. The entry point sets this once its HTTP server exists.
-        self.request_counts: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        self.get_request_counts: Callable[[], tuple[int, int]] = lambda: (0, 0)
         #: Returns the addresses of clients that still sent requests within the given number of
         #: seconds.
-        self.recent_clients: Callable[[float], list[str]] = lambda _: []
+        self.get_recent_client_addresses: Callable[[float], list[str]] = lambda _: []
         self._is_stopping = False
         self._job: Job | None = None
         #: The number of completed requests at the last check.
-        self._completed_requests: int | None = None
+        self._completed_request_count: int | None = None
         self._last_request_at_s = 0.0
 
     @property
-    def stage(self) -> DrainState:
+    def state(self) -> DrainState:
         if self._is_stopping:
             return DrainState.STOPPING
         if self._job is None:
@@ -70,7 +70,7 @@ class Drain(Component):
             self._job = self._jobs.begin(
                 "drain", self._count_deliverable_writes(), self._resume_service
             )
-            self._completed_requests = None
+            self._completed_request_count = None
             self._log.info("node.draining", job=self._job.id)
             self._update_progress(self._job)
         return self._job
@@ -95,9 +95,9 @@ class Drain(Component):
 
     def _update_progress(self, job: Job) -> None:
         now_s = self._clock.monotonic_s()
-        completed, in_flight = self.request_counts()
-        if in_flight or completed != self._completed_requests:
-            self._completed_requests, self._last_request_at_s = completed, now_s
+        completed, in_flight = self.get_request_counts()
+        if in_flight or completed != self._completed_request_count:
+            self._completed_request_count, self._last_request_at_s = completed, now_s
         queued, since_last_request_s = (
             self._count_deliverable_writes(),
             now_s - self._last_request_at_s,
@@ -110,7 +110,7 @@ class Drain(Component):
             "requests": in_flight,
             "quiet_s": round(since_last_request_s, 3),
         }
-        if clients := self.recent_clients(self._settings.edge.drain_s):
+        if clients := self.get_recent_client_addresses(self._settings.edge.drain_s):
             job.detail["clients"] = clients
         if not queued and since_last_request_s >= self._settings.edge.drain_s:
             self._jobs.end(job)

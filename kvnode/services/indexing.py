@@ -9,7 +9,7 @@ from kvnode.services.service import Work
 _RECORDS_PER_RUN: Final = 500
 #: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
 _ID_TIMESTAMP_FUTURE_MARGIN_MS: Final = 30_000
-_HORIZON_UPDATE_INTERVAL_S: Final = 10.0
+_ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S: Final = 10.0
 _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
@@ -35,6 +35,8 @@ class Indexing(Component):
         if records.scan_next_id_page(_RECORDS_PER_RUN):
             return Work.BUSY
         self.interval_s = (
-            _HORIZON_UPDATE_INTERVAL_S if guard.is_reliable else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
+            _ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S
+            if guard.is_reliable
+            else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
         )
         return Work.IDLE

@@ -34,22 +34,22 @@ class PeriodicService(msgspec.Struct):
 
     name: str
     interval_s: float
-    call: Callable[[], None]
+    callback: Callable[[], None]
 
     async def run_once(self) -> Work:
-        self.call()
+        self.callback()
         return Work.IDLE
 
 
 class _TimedRun(msgspec.Struct):
     """Awaits one ``run_once`` call, and measures how long it blocked the event loop."""
 
-    work: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
+    coroutine: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
     clock: Clock
     loop_time_s: float = 0.0
 
     def __await__(self) -> "Generator[Any, Any, Work | asyncio.Future[None]]":
-        step = partial(self.work.send, None)
+        step = partial(self.coroutine.send, None)
         while True:
             started_s = self.clock.monotonic_s()
             try:
@@ -60,9 +60,9 @@ class _TimedRun(msgspec.Struct):
             finally:
                 self.loop_time_s += self.clock.monotonic_s() - started_s
             try:
-                step = partial(self.work.send, (yield awaited))
+                step = partial(self.coroutine.send, (yield awaited))
             except BaseException as error:  # noqa: BLE001, the work must get every error
-                step = partial(self.work.throw, error)
+                step = partial(self.coroutine.throw, error)
 
 
 class Runner:
@@ -77,7 +77,7 @@ class Runner:
     ) -> None:
         self._clock = clock
         self._entropy = entropy
-        self._coalescing = coalescing
+        self._timer_coalescing = coalescing
         self.is_stopping = False
         self._pause_futures: dict[asyncio.Future[None], None] = {}
 
@@ -114,8 +114,8 @@ class Runner:
                 )
                 pause_s = self._entropy.uniform(min_s, max_s)
             now_s = self._clock.monotonic_s()
-            if work is Work.IDLE and self._coalescing is not None:
-                pause_s = self._coalescing.align_delay_s(now_s, pause_s)
+            if work is Work.IDLE and self._timer_coalescing is not None:
+                pause_s = self._timer_coalescing.align_delay_s(now_s, pause_s)
             due_s = now_s + pause_s
             await self._pause(pause_s)
             if self.is_stopping:

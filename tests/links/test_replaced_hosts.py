@@ -51,7 +51,10 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
     assert former.refusals == [("a2", reason)]
     assert former.transport.handshake_failures == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
-    assert (message[0], message[3]) == (Op.ACCESS, [list(one) for one in news._registry.page()])
+    assert (message[0], message[3]) == (
+        Op.ACCESS,
+        [list(one) for one in news._access_registry.page()],
+    )
     assert news.reconnecting_replaced_hosts == {name: OLD}
     # It says nothing of the successor.
     assert a2.transport.handshake_failures == {}

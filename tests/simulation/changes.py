@@ -70,7 +70,9 @@ class Changes(Trouble):
         layouts = first.serving.layouts
         joining = [node for node in cluster.settings.node if node.id in add]
         try:
-            layout = start_layout_change(layouts.own, add=joining, remove=remove, weights=weights)
+            layout = start_layout_change(
+                layouts.own_layout, add=joining, remove=remove, weights=weights
+            )
             layouts.begin(layout)
         except (Refused, ValueError):
             return False
@@ -103,9 +105,9 @@ def progress(cluster):
 
 
 def _of(layouts):
-    own = layouts.own
+    own = layouts.own_layout
     return (
-        f"{own.epoch} {own.phase.name}, waits for {layouts.waits_for()}, "
+        f"{own.epoch} {own.phase.name}, waits for {layouts.blocking_members()}, "
         f"unaware {layouts.outdated_nodes()}"
     )
 

@@ -272,7 +272,8 @@ async def _changes(cluster, crash, phase):
     layouts = [one.serving.layouts for one in cluster.nodes.values()]
     await cluster.until(
         lambda: any(
-            one.own.epoch == epoch - 1 and one._member_progress.get(one._node) is PhaseProgress.DONE
+            one.own_layout.epoch == epoch - 1
+            and one._member_progress.get(one._node) is PhaseProgress.DONE
             for one in layouts
         ),
         _CHANGED_S,
@@ -280,7 +281,7 @@ async def _changes(cluster, crash, phase):
     )
     await crash.during(
         cluster.until(
-            lambda: all(one.own.epoch >= epoch for one in layouts),
+            lambda: all(one.own_layout.epoch >= epoch for one in layouts),
             _CHANGED_S,
             lambda: phases(cluster),
         )

@@ -301,7 +301,7 @@ class NodeMachine(Machine):
     def _show_absences(self, node):
         """Notify the observers whenever a purge treats a node as absent."""
         purge = node.background.purge
-        is_absent = purge._is_absent
+        is_absent = purge._is_down_beyond_retention
 
         def shown(name):
             absent = is_absent(name)
@@ -309,7 +309,7 @@ class NodeMachine(Machine):
                 self._on_absent(name)
             return absent
 
-        purge._is_absent = shown
+        purge._is_down_beyond_retention = shown
 
     @property
     def serving(self):

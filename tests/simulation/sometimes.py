@@ -115,7 +115,7 @@ def met_in_lifetimes(cluster):
         background, quarantined = machine.serving.background, machine.serving.replica.quarantine
         met["purged"] += background.sweep.purged_count
         met["expired"] += background.sweep.expired_count
-        met["purge verified"] += background.verification.verified_count
+        met["purge verified"] += background.removal_verifier.verified_count
         met["repaired by comparing"] += background.antientropy.totals.pulled
         met["record healed"] += _logged(machine, "record.healed")
         met["node untrusted"] += _logged(machine, "node.fenced")
@@ -139,7 +139,7 @@ def met_in_regions(cluster):
     met.update(met_with_words(cluster))
     for machine in cluster.nodes.values():
         background, outbox = machine.serving.background, machine.serving.replica.outbox
-        met["shipped"] += sum(one.shipped_count for one in background.shipping.values())
+        met["shipped"] += sum(one.shipped_count for one in background.shipping_by_region.values())
         met["shipping postponed"] += _logged(machine, "shipping.postponed")
         met["outbox overflowed"] += _logged(machine, "outbox.overflowed")
         met["region's debt paid"] += outbox.completed_repair_count

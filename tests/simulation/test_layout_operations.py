@@ -55,14 +55,16 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     assert plan.moves > 0
     refused(lambda: commit(cluster, plan.epoch + 1), "plan the change again")
     job = commit(cluster, plan.epoch)
-    assert not first.staged
+    assert not first.staged_changes
     assert (job.total, job.state) == (plan.moves, JobState.RUNNING)
     jobs = cluster.nodes["a1"].serving.jobs
     refused(lambda: jobs.cancel(job), "can't be cancelled")
     refused(lambda: first.leave("a2"), "is already rebalancing")
     # The other nodes learn of it.
     await asyncio.sleep(1.0)
-    refused(lambda: layout_changes(cluster, "a2").replace("a2"), "a layout change is in progress")
+    refused(
+        lambda: layout_changes(cluster, "a2").rebuild_node("a2"), "a layout change is in progress"
+    )
     seen = []
     while job.state is JobState.RUNNING:
         seen.append((job.done, job.detail["phase"]))
@@ -101,9 +103,9 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
         ({"add": [here | {"rpc_port": there["rpc_port"], "host": there["host"]}]}, "is used by a1"),
     ):
         refused(partial(stage, cluster, **wanted), reason)
-    assert not first.staged
+    assert not first.staged_changes
     refused(lambda: first.leave("a3"), "2 nodes would be left")
-    refused(lambda: first.replace("a2"), "a1 can't rebuild a2")
+    refused(lambda: first.rebuild_node("a2"), "a1 can't rebuild a2")
     stage(cluster, add=[here])
     refused(lambda: first.leave("a3"), "another change is staged on this node")
     stage(cluster, at="a2", add=[here])
@@ -160,7 +162,7 @@ async def test_node_drains_on_operator_request(cluster):
     node = cluster.nodes["a2"].serving
     draining = node.background.drain
     draining.begin()
-    await cluster.until(lambda: draining.stage is DrainState.DRAINED, 5.0, "it goes on")
+    await cluster.until(lambda: draining.state is DrainState.DRAINED, 5.0, "it goes on")
     assert node.replica.records._presence.complete
 
 
@@ -171,12 +173,12 @@ async def test_fenced_node_is_trusted_again_only_after_a_rebuild(cluster):
     node = cluster.nodes["a2"].serving
     cluster.kill("a3")
     await asyncio.sleep(8.0)
-    refused(lambda: node.layout_changes.replace("a2"), "too few other replicas are up")
+    refused(lambda: node.layout_changes.rebuild_node("a2"), "too few other replicas are up")
     assert node.background.ledger.fenced_partitions() == []
     await cluster.restart("a3")
     await asyncio.sleep(8.0)
-    job = node.layout_changes.replace("a2")
-    assert node.layout_changes.replace("a2") is job
+    job = node.layout_changes.rebuild_node("a2")
+    assert node.layout_changes.rebuild_node("a2") is job
     assert len(node.background.ledger.fenced_partitions()) == job.total
     refused(lambda: node.jobs.cancel(job), "a rebuild can't be cancelled")
     for one in created:

@@ -117,7 +117,9 @@ async def test_purge_is_postponed_if_an_absent_node_returns_during_the_vote(clus
         patch.setattr(Requester, "send_all", until_it_returns)
         for machine in cluster.alive():
             purge = machine.serving.background.purge
-            patch.setattr(purge, "_is_absent", lambda node: node == "a3" and not voted)
+            patch.setattr(
+                purge, "_is_down_beyond_retention", lambda node: node == "a3" and not voted
+            )
         await cluster.until(lambda: bool(voted), PURGED_WITHIN_S, "nothing is purged")
         assert not voted[0]
         await asyncio.sleep(5.0)
@@ -413,7 +415,7 @@ async def _missed_by(cluster, missed, write):
 def _compare(cluster, name, *peers):
     antientropy = cluster.nodes[name].serving.background.antientropy
     for peer in peers:
-        antientropy.rounds[peer].due_s = 0.0
+        antientropy.rounds[peer].next_round_at_s = 0.0
     # The service remembers when the next round is due, until it reviews who its peers are.
     antientropy.layout_changed()
 

@@ -39,7 +39,7 @@ def begin(cluster, *, add=(), remove=()):
     first = cluster.rings.layouts[REGION].ids[0]
     layouts = cluster.nodes[first].serving.layouts
     joining, leaving = [spare(cluster, name) for name in add], [NodeId(name) for name in remove]
-    layout = first_step_of(layouts.own, add=joining, remove=leaving)
+    layout = first_step_of(layouts.own_layout, add=joining, remove=leaving)
     layouts.begin(layout)
     return layout
 
@@ -50,7 +50,7 @@ def phases(cluster):
     for machine in cluster.alive():
         if machine.node is not None:
             layouts = machine.serving.layouts
-            own = layouts.own
+            own = layouts.own_layout
             found.append(
                 f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._member_progress}, "
                 f"{machine.serving.background.transfer.progress()}, "
@@ -66,7 +66,7 @@ async def changed(cluster, within_s=300.0):
     def over():
         layout = cluster.rings.layouts[REGION]
         return layout.is_stable and all(
-            cluster.nodes[node].serving.layouts.own == layout for node in layout.ids
+            cluster.nodes[node].serving.layouts.own_layout == layout for node in layout.ids
         )
 
     await cluster.until(over, within_s, lambda: phases(cluster))
@@ -157,7 +157,7 @@ async def test_queued_write_reaches_the_other_region_after_its_partition_moves(c
     begin(cluster, add=("a4",))
     await cluster.until(
         lambda: all(
-            one.layouts.own.phase is Phase.RETIRE and one.background.transfer.is_done()
+            one.layouts.own_layout.phase is Phase.RETIRE and one.background.transfer.is_done()
             for one in members
         ),
         60.0,
@@ -309,7 +309,7 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
     newcomer = cluster.nodes["a4"].serving
 
     def only_it_is_left():
-        told = [cluster.nodes[name].serving.layouts.waits_for() for name in ("a2", "a4")]
+        told = [cluster.nodes[name].serving.layouts.blocking_members() for name in ("a2", "a4")]
         return newcomer.background.transfer.is_done() and all(list(one) == ["a4"] for one in told)
 
     await cluster.until(only_it_is_left, 60.0, lambda: phases(cluster), poll_s=0.000_2)
@@ -321,7 +321,7 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
         with contextlib.suppress(*_ANY):
             await cluster.create("a3", key, key=key, write=1, sloppy=False, timeout_s=0.1)
     await cluster.until(
-        lambda: newcomer.layouts.own.phase is Phase.SWITCH, 5.0, lambda: phases(cluster)
+        lambda: newcomer.layouts.own_layout.phase is Phase.SWITCH, 5.0, lambda: phases(cluster)
     )
     for key in keys:
         await read_at(cluster, "a3", id_of_key(key))
@@ -353,11 +353,11 @@ def _owners(owners, document_id):
 
 def _fenced(cluster):
     newcomer = cluster.nodes["a4"].serving
-    if newcomer.layouts.own.phase is Phase.STABLE:
+    if newcomer.layouts.own_layout.phase is Phase.STABLE:
         return [True]
     return [
         newcomer.replica.fenced[one]
-        for one in newcomer.layouts.own.partitions_gained_by(NodeId("a4"))
+        for one in newcomer.layouts.own_layout.partitions_gained_by(NodeId("a4"))
     ]
 
 

@@ -140,8 +140,10 @@ async def test_old_replica_rejects_writes_from_an_outdated_coordinator(cluster):
             cluster.loop.network.cut(name, via)
     _fast(cluster, way.newcomer)
     former = cluster.nodes[way.loses].serving.layouts
-    await cluster.until(lambda: former.own.phase is Phase.RETIRE, 5.0, lambda: phases(cluster))
-    assert cluster.nodes[via].serving.layouts.own.phase is Phase.SWITCH
+    await cluster.until(
+        lambda: former.own_layout.phase is Phase.RETIRE, 5.0, lambda: phases(cluster)
+    )
+    assert cluster.nodes[via].serving.layouts.own_layout.phase is Phase.SWITCH
     await asyncio.gather(*(deleted(cluster, via, one) for one in way.of(documents)))
     cluster.loop.network.heal_all()
     await changed(cluster)
@@ -169,7 +171,7 @@ async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed)
     assert all(cluster.hints_of(via, way.loses, one) for one in ids)
     holder = cluster.nodes[via]
     await cluster.until(
-        lambda: holder.node is not None and holder.serving.layouts.own.phase is Phase.RETIRE,
+        lambda: holder.node is not None and holder.serving.layouts.own_layout.phase is Phase.RETIRE,
         120.0,
         lambda: phases(cluster),
         poll_s=0.01,
@@ -195,7 +197,7 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
     way = moved(cluster, layout, "a4")
     lost, newcomer = cluster.nodes[way.stay[0]], cluster.nodes["a4"]
     await cluster.until(
-        lambda: newcomer.serving.layouts.own == layout, 5.0, "not heard", poll_s=0.000_1
+        lambda: newcomer.serving.layouts.own_layout == layout, 5.0, "not heard", poll_s=0.000_1
     )
     others = [name for name in cluster.nodes if name not in (lost.name, "a4")]
     cluster.loop.network.partition((lost.name, "a4"), others)
@@ -244,7 +246,7 @@ async def test_adding_a_replica_does_not_let_two_creates_win_the_same_key(cluste
     )
     cluster.pause(via)
     awake = cluster.nodes[one].serving.layouts
-    await cluster.until(lambda: awake.own.phase is Phase.LEVEL, 5.0, lambda: phases(cluster))
+    await cluster.until(lambda: awake.own_layout.phase is Phase.LEVEL, 5.0, lambda: phases(cluster))
     _fast(cluster, way.newcomer)
     prompt = [_claimed(cluster, one, key, "later", timeout_s=1.5) for key in keys]
     won = await asyncio.gather(*prompt, return_exceptions=True)
@@ -268,10 +270,12 @@ async def _left_to(cluster, newcomer):
 
     def all_finished_earlier_requests():
         newest = cluster.rings.layouts[REGION].epoch
-        return all(one.own.epoch == newest and one.all_finished_earlier_requests() for one in told)
+        return all(
+            one.own_layout.epoch == newest and one.all_finished_earlier_requests() for one in told
+        )
 
     def left():
-        return all([*one.waits_for()] == [newcomer] for one in told)
+        return all([*one.blocking_members()] == [newcomer] for one in told)
 
     for met in (all_finished_earlier_requests, left):
         await cluster.until(met, 60.0, lambda: phases(cluster), poll_s=0.001)

@@ -295,7 +295,7 @@ async def test_shipped_writes_are_not_forwarded_to_a_third_region(cluster):
     shipped = [
         shipping.shipped_count
         for machine in cluster.nodes.values()
-        for shipping in machine.serving.background.shipping.values()
+        for shipping in machine.serving.background.shipping_by_region.values()
     ]
     assert sum(shipped) == 2 * 30
     await level(cluster)

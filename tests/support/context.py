@@ -23,14 +23,14 @@ def context_of(node=NodeId("a1"), **parts):  # noqa: B008
     known = {
         **dict.fromkeys(ServiceContext.__struct_fields__),
         "settings": ClusterSettings(cluster_id="0" * 32, node=(), **tables),
-        "own": member(node, rings.region_of.get(node, "a")),
+        "node_settings": member(node, rings.region_of.get(node, "a")),
         "incarnation": Incarnation(1, bytes(INCARNATION_ID_BYTES)),
         "rings": rings,
         "budget": UNBOUNDED,
         "log": structlog.get_logger(),
         "is_up": lambda _: True,
-        "is_absent": lambda _: False,
-        "allow_writes": lambda _: None,
+        "is_down_beyond_retention": lambda _: False,
+        "set_writes_allowed": lambda _: None,
     }
     assert parts.keys() <= known.keys(), parts.keys() - known.keys()
     return ServiceContext(**{**known, **parts})

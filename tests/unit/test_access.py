@@ -448,7 +448,7 @@ def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
     news.set_address(NODES[1], Address("10.0.0.7", 1, 2, 3))
     assert news.reject_replaced_host(NODES[1], connection).startswith("a2 is at 10.0.0.7")
     ((op, _, fields, _, _),) = sent
-    assert (op, fields) == (Op.ACCESS, [news._registry.page(), False])
+    assert (op, fields) == (Op.ACCESS, [news._access_registry.page(), False])
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
         assert news.reconnecting_replaced_hosts == returned

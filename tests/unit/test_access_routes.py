@@ -43,7 +43,7 @@ class StubNode:
         self.settings = SimpleNamespace(secure=secure)
         self.certificates = None
         self.rings = SimpleNamespace(region_of={NodeId("a1"): "a", NodeId("a2"): "a"})
-        self.layout_changes = SimpleNamespace(staged=StagedChanges(add=(member("a9"),)))
+        self.layout_changes = SimpleNamespace(staged_changes=StagedChanges(add=(member("a9"),)))
         self.access = AccessRegistry()
         self.access_sync = AccessSync(
             context_of(transport=TRANSPORT, clock=self.clock), self.access

@@ -91,7 +91,7 @@ async def test_all_partitions_are_repaired_with_each_peer_once_per_interval():
         assert all(region.nodes[node].stored(one) is not None for one in ids)
         assert region.service.rounds[node].last_complete_round_start_ms > 0
         assert not region.service.rounds[node].remaining_partitions
-    assert region.service.totals.compared == 2 * PARTITIONS
+    assert region.service.totals.compared_partition_count == 2 * PARTITIONS
     region.wire.sent.clear()
     await region.run(0.7 * INTERVAL_S)
     assert region.wire.sent == []
@@ -125,19 +125,19 @@ async def test_manual_repair_started_mid_round_covers_all_partitions():
     await asyncio.sleep(0.0005)
     job = region.service.repair_now()
     await comparing
-    before = region.service.totals.compared
+    before = region.service.totals.compared_partition_count
     assert 0 < before < PARTITIONS
     assert region.service.rounds[A2].last_complete_round_start_ms == 0
     while job.state is JobState.RUNNING:
         await region.service.run_once()
-    assert region.service.totals.compared == before + 2 * PARTITIONS
+    assert region.service.totals.compared_partition_count == before + 2 * PARTITIONS
 
 
 @virtually
 async def test_unresponsive_peer_is_retried_with_growing_backoff():
     region = Region()
     region.wire.fates = {A2: Fate.GONE}
-    region.ledger.request(0, A2)
+    region.ledger.request_repair(0, A2)
     region.service.repair_now()
     await region.run(260.0)
     lost_s = [at_s for event, at_s in region.events if event == "antientropy.postponed"]
@@ -201,7 +201,7 @@ async def test_throttled_round_resumes_where_it_stopped():
         assert all(region.nodes[node].stored(one) is not None for one in ids)
         assert region.service.rounds[node].last_complete_round_start_ms > 0
         assert all(region.ledger.was_repaired_since(one, node, 0) for one in range(PARTITIONS))
-    assert region.service.totals.compared == 2 * PARTITIONS
+    assert region.service.totals.compared_partition_count == 2 * PARTITIONS
 
 
 @virtually
@@ -220,7 +220,7 @@ async def test_requested_partitions_are_repaired_ahead_of_schedule():
     region = Region()
     region.nodes[A2].replica.set_fenced(5, True)
     for peer in (A2, A3):
-        region.ledger.request(5, peer)
+        region.ledger.request_repair(5, peer)
     await region.run(5.0)
     assert (
         region.ledger.partitions_awaiting_repair(A2),
@@ -239,7 +239,7 @@ async def test_requested_repairs_continue_as_soon_as_the_bandwidth_limit_allows(
     region = Region(rate_bytes_per_s=40_000)
     await region.fill(200)
     for partition in range(PARTITIONS):
-        region.ledger.request(partition, A3)
+        region.ledger.request_repair(partition, A3)
     await region.run(3.5)
     assert region.ledger.partitions_awaiting_repair(A3) == []
 
@@ -252,7 +252,7 @@ async def test_fenced_partition_is_rebuilt_from_all_peers_before_scheduled_repai
     region.ledger.fence([PartitionId(one) for one in (7, 30)])
     await region.run(2.0)
     assert region.ledger.fenced_partitions() == []
-    assert region.service.totals.compared == 4
+    assert region.service.totals.compared_partition_count == 4
     region.nodes[A2].replica.set_fenced(7, True)
     region.ledger.fence([PartitionId(7)])
     await region.run(3.0)
@@ -284,7 +284,7 @@ async def test_repair_rounds_adapt_to_layout_changes():
         last_complete_round_start_ms,
         0,
     )
-    assert rounds[a4].due_s == region.clock.monotonic_s() + INTERVAL_S / 2
+    assert rounds[a4].next_round_at_s == region.clock.monotonic_s() + INTERVAL_S / 2
     region.wire.sent.clear()
     region.wire.fates = {a4: Fate.DOWN}
     await region.run(2 * INTERVAL_S)
@@ -363,7 +363,7 @@ async def test_interrupted_round_restarts_from_the_beginning(again):
         region.wire.fates = {A2: Fate.GONE}
         await region.run(0.4)
         region.wire.fates = {}
-    before = region.ledger.sequence
+    before = region.ledger.latest_attempt_number
     await region.run(20.0)
     assert region.service.rounds[A2].last_complete_round_start_ms > 0
     assert all(region.ledger.was_repaired_since(one, A2, before) for one in range(PARTITIONS))

@@ -66,12 +66,12 @@ class Node:
         self.dismissal = Dismissal(
             context_of(
                 NodeId("a1"),
-                own=member("a1", host="10.0.0.1"),
+                node_settings=member("a1", host="10.0.0.1"),
                 rings=rings_with({"a": [(NodeId("a1" if is_member else "a2"),)]}),
                 transport=SimpleNamespace(
                     peers_with_usable_link=lambda: self.linked, handshake_failures=self.refused
                 ),
-                allow_writes=self._allow,
+                set_writes_allowed=self._allow,
                 clock=SimpleNamespace(monotonic_s=lambda: self.now_s),
             ),
             self.book,

@@ -87,12 +87,12 @@ class Node:
                 log=SimpleNamespace(info=lambda event, **_: self.events.append(event)),
             )
         )
-        self.drain.request_counts = lambda: self.requests
+        self.drain.get_request_counts = lambda: self.requests
 
     async def after(self, seconds):
         self.clock.now_s += seconds
         await self.drain.run_once()
-        return self.drain.stage
+        return self.drain.state
 
 
 async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
@@ -118,13 +118,15 @@ async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
     assert await node.after(2 * QUIET_S) is DrainState.DRAINED
     assert node.events == ["node.draining", "node.drained"]
     node.drain.end()
-    assert node.drain.stage is DrainState.SERVING
+    assert node.drain.state is DrainState.SERVING
 
 
 async def test_drain_lists_clients_that_still_send_requests():
     """Otherwise the drain would never finish, and the operator would not know why."""
     node = Node()
-    node.drain.recent_clients = lambda within_s: ["10.0.0.7"] if within_s == QUIET_S else []
+    node.drain.get_recent_client_addresses = lambda within_s: (
+        ["10.0.0.7"] if within_s == QUIET_S else []
+    )
     job = node.drain.begin()
     assert job.detail["clients"] == ["10.0.0.7"]
     view = msgspec.convert(Jobs(node.clock).view(job), JobView)
@@ -141,7 +143,7 @@ async def test_drain_can_be_cancelled_at_any_time():
     job = node.drain.begin()
     assert job.detail == {"writes": 5, "requests": 0, "quiet_s": 0.0}
     node.drain.end()
-    assert (node.drain.stage, job.state) == (DrainState.SERVING, JobState.CANCELLED)
+    assert (node.drain.state, job.state) == (DrainState.SERVING, JobState.CANCELLED)
     node.hints, node.waiting = {}, 0
     node.clock.now_s += 100
     again = node.drain.begin()
@@ -172,4 +174,4 @@ async def test_stopping_node_cannot_return_to_service():
     node.drain.end()
     with pytest.raises(Refused, match="already shutting down"):
         node.drain.begin()
-    assert node.drain.stage is DrainState.STOPPING
+    assert node.drain.state is DrainState.STOPPING

@@ -267,7 +267,7 @@ async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
 
 
 async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch):
-    monkeypatch.setattr(receipts, "REQUESTS_MAX", 1)
+    monkeypatch.setattr(receipts, "RETAINED_REQUESTS_MAX", 1)
     node = Node()
     node.requests.request(ID, ERASED)
     with pytest.raises(Overloaded):

@@ -54,7 +54,7 @@ def node():
         background=Fake(
             budget=Fake(lag_s=0.0),
             scrub=Fake(corrupt_count=0, healed_count=0),
-            verification=Fake(surviving_copy_count=0),
+            removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
             antientropy=Fake(
                 rounds={
@@ -84,7 +84,12 @@ def test_healthy_node_has_no_findings():
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
         ({"background.budget.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
         ({"capacity.shortage_warnings": {Resource.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
-        ({"background.verification.surviving_copy_count": 1}, "removals", "critical", {"count": 1}),
+        (
+            {"background.removal_verifier.surviving_copy_count": 1},
+            "removals",
+            "critical",
+            {"count": 1},
+        ),
         (
             {"background.scrub": Fake(corrupt_count=2, healed_count=1)},
             *("damage-left", "critical", {"count": 2, "replaced": 1}),

@@ -258,7 +258,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
     region.wire.fates, region.nodes[A1].commit_s = {}, 9.0
     region.handoff.peer_connected(A2)
     await region.handoff.flush(1.0)
-    assert region.handoff._target_states[A2].in_flight.cancelled()
+    assert region.handoff._target_states[A2].delivery_task.cancelled()
 
 
 @pytest.mark.parametrize("batch", [1, 2, 7])
@@ -420,7 +420,7 @@ async def test_unexpected_error_in_delivery_crashes_the_node():
     def send(*_, **__):
         raise ZeroDivisionError
 
-    region.handoff._merges = SimpleNamespace(send=send)
+    region.handoff._merge_batcher = SimpleNamespace(send=send)
     with pytest.raises(ZeroDivisionError):
         await region.run(1.0)
 

@@ -146,7 +146,7 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
     sides = [(record, None)] * 7 + [(record, record)] * 2 + [(None, record)] * 14
     two = test_repair_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))
     scans = watch_scans(two.here.replica), watch_scans(two.there.replica)
-    for name in ("_push", "_pull"):
+    for name in ("_push_records", "_pull_records"):
 
         def counted(self, batch, *, send=getattr(exchange.RepairSession, name), **named):  # noqa: B008
             batches.append(len(batch))
@@ -181,7 +181,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
     await regions.replica.durable()
     scans = watch_scans(regions.replica)
     for batch in regions.shipping._build_batches():
-        codec, packed = regions.shipping._packer.pack(batch.records)
+        codec, packed = regions.shipping._batch_packer.pack(batch.records)
         assert encode_frame([[Op.SHIP, 1, 5000, codec, packed]])
         shipped += [one for one, _ in parse_record_pairs(unpack(codec, packed), RECORDS_MAX)]
     assert shipped == ids(8)

@@ -50,7 +50,7 @@ class Changes:
         self.changes = LayoutChanges(
             context_of(
                 A1,
-                own=newcomer("a1", host=host),
+                node_settings=newcomer("a1", host=host),
                 rings=self.rings,
                 replica=SimpleNamespace(outbox=SimpleNamespace(schedule_full_repair=self._owe)),
                 transport=SimpleNamespace(connected=self.connected.__contains__),
@@ -71,7 +71,7 @@ class Changes:
     # The parts of ``LayoutProtocol`` that layout changes use.
 
     @property
-    def own(self):
+    def own_layout(self):
         return self.layout
 
     def planned(self, staged):
@@ -83,7 +83,7 @@ class Changes:
     def begin(self, layout):
         self.begun.append(layout)
 
-    def waits_for(self):
+    def blocking_members(self):
         return dict.fromkeys(self.waiting, "to settle")
 
     def _fence(self):
@@ -114,7 +114,7 @@ def test_staging_rejects_a_node_that_cannot_join(node, refusal, why):
     changes = Changes()
     with pytest.raises(refusal, match=why):
         changes.stage(node)
-    assert not changes.changes.staged
+    assert not changes.changes.staged_changes
     assert changes.met == []
 
 
@@ -133,7 +133,7 @@ def test_weight_must_be_positive_and_within_the_limit(weight, fits):
     changes = Changes()
     if fits:
         changes.stage(weights={"a2": weight})
-        assert changes.changes.staged
+        assert changes.changes.staged_changes
     else:
         with pytest.raises(Malformed, match="must be above 0"):
             changes.stage(weights={"a2": weight})
@@ -157,7 +157,7 @@ def test_committing_starts_the_staged_change_only_if_all_nodes_are_up():
     changes.connected.add("a9")
     changes.commit()
     assert changes.begun == [changes.layout]
-    assert not changes.changes.staged
+    assert not changes.changes.staged_changes
     changes.stage(newcomer())
     assert not changes.changes.revert()
     assert changes.changes.leave("a2").kind == "layout"
@@ -178,20 +178,20 @@ def test_rebuild_requires_enough_live_replicas(copies, down, can):
     changes = Changes(copies)
     changes.up -= down
     if can:
-        job = changes.changes.replace("a1")
+        job = changes.changes.rebuild_node("a1")
         assert (changes.fenced, changes.owed) == (1, 1), "other regions may lack what it wrote"
-        assert changes.changes.replace("a1") is job, "it is under way"
+        assert changes.changes.rebuild_node("a1") is job, "it is under way"
     else:
         with pytest.raises(Refused, match="too few other replicas are up for 1 of its"):
-            changes.changes.replace("a1")
+            changes.changes.rebuild_node("a1")
         assert not changes.fenced
 
 
 async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
     changes = Changes()
     with pytest.raises(Refused, match="a1 can't rebuild a2; send the request to a2"):
-        changes.changes.replace("a2")
-    job = changes.changes.replace("a1")
+        changes.changes.rebuild_node("a2")
+    job = changes.changes.rebuild_node("a1")
     await changes.changes.run_once()
     assert (job.state, job.done, job.total) == (JobState.RUNNING, 0, 1)
     with pytest.raises(Refused, match="a rebuild can't be cancelled"):
@@ -202,7 +202,7 @@ async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
     changes.now_s, ended_s = 99.0, job.ended_s
     await changes.changes.run_once()
     assert job.ended_s == ended_s
-    assert changes.changes.replace("a1") is not job, "an operator may doubt it again"
+    assert changes.changes.rebuild_node("a1") is not job, "an operator may doubt it again"
 
 
 def test_rebuild_is_rejected_during_a_layout_change_or_without_partitions():
@@ -210,11 +210,11 @@ def test_rebuild_is_rejected_during_a_layout_change_or_without_partitions():
     changes = Changes()
     stable, changes.layout = changes.layout, replace(changes.layout, phase=Phase.FILL)
     with pytest.raises(Refused, match="a layout change is in progress"):
-        changes.changes.replace("a1")
+        changes.changes.rebuild_node("a1")
     changes.layout, changes.changes._rings = stable, rings_with({"a": [(A2,)], "b": [(B1,)]})
     changes.changes._rings.region_of[A1] = "a"
     with pytest.raises(Refused, match="a1 owns no partitions"):
-        changes.changes.replace("a1")
+        changes.changes.rebuild_node("a1")
 
 
 def test_leaving_node_coordinates_writes_until_the_change_completes():
@@ -237,7 +237,7 @@ def test_leaving_node_coordinates_writes_until_the_change_completes():
     assert layouts._request_duration_max_s > BACKGROUND_TIMEOUT_S, (
         "what a node sends on its own ends as well"
     )
-    layout = start_layout_change(layouts.own, remove=(A1, A2))
+    layout = start_layout_change(layouts.own_layout, remove=(A1, A2))
     takes_part = []
     while layout is not None and not layout.is_stable:
         rings.adopt(layout)
@@ -324,7 +324,7 @@ def test_staged_changes_are_combined_into_one_plan():
     changes = Changes()
     assert changes.changes.moves_total == 0
     changes.stage(newcomer(), remove=["a2"], weights={"a3": 2.0})
-    staged = changes.changes.staged
+    staged = changes.changes.staged_changes
     assert staged == StagedChanges(add=(newcomer(),), remove=(A2,), weights={A3: 2.0})
     assert changes.planned_of == staged
     changes.planned_of = None
@@ -337,7 +337,7 @@ def test_staged_changes_are_combined_into_one_plan():
     changes.impossible = "too few nodes would be left"
     with pytest.raises(Refused, match="too few"):
         changes.stage(remove=["a3"])
-    assert changes.changes.staged == staged
+    assert changes.changes.staged_changes == staged
 
 
 @pytest.mark.parametrize(("copies", "enough"), [(1, 0), (2, 1), (3, 2), (4, 3), (5, 3), (7, 4)])

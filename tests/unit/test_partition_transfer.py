@@ -125,7 +125,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
         compared |= {(one, peer) for one in ended}
     assert leaver.transfer.is_done()
     assert leaver.transfer.progress() == (len(LOST), len(LOST))
-    assert leaver.transfer.peers == [A3, A2, A4]
+    assert leaver.transfer.repair_peers == [A3, A2, A4]
     assert leaver.left([one for some in ids.values() for one in some]) == kept
     assert leaver.removed == Counter(dict.fromkeys([*LOST, fenced[1]], 5))
     assert replica.hints.stored_count == len(doubted), "what was compared is there already"

@@ -91,7 +91,7 @@ class Node:
                 name,
                 replica=replica,
                 rings=rings,
-                allow_writes=self.allow,
+                set_writes_allowed=self.allow,
                 transport=self,
                 clock=net.clock,
                 log=SimpleNamespace(info=lambda *_, **__: None),
@@ -118,11 +118,11 @@ class Node:
                 assert min(one.epoch for one in self.net.known().values()) >= before.epoch
 
     def is_done(self):
-        now_s, own = self.net.clock.monotonic_s(), self.layouts.own
+        now_s, own = self.net.clock.monotonic_s(), self.layouts.own_layout
         assert self.name in own.ids
         assert not own.is_stable
         for one in map(self.net.nodes.__getitem__, own.ids):
-            assert one.layouts.own == own
+            assert one.layouts.own_layout == own
             assert now_s - one.adopted_s > SETTLE_S + 1 - 1e-6
         assert self.layouts.all_finished_earlier_requests()
         if self.can_do:
@@ -131,7 +131,7 @@ class Node:
 
     def allow(self, allowed):
         self.takes_part = allowed
-        if allowed and self.name in self.layouts.own.joining:
+        if allowed and self.name in self.layouts.own_layout.joining:
             assert all(self.name in self.net.known()[one].ids for one in (B1, B2))
 
     def neighbours(self):
@@ -190,7 +190,7 @@ async def test_layout_change_completes_all_phases_despite_message_loss(seed, los
     await net.run(30)
     first = net.nodes[A1].layouts
     assert [node.takes_part for node in net.nodes.values()] == [True] * 3 + [False, True, True]
-    change = start_layout_change(first.own, add=[member(A4, zone="z4")], remove=[A2])
+    change = start_layout_change(first.own_layout, add=[member(A4, zone="z4")], remove=[A2])
     first.begin(change)
     phases = 1
     last = change
@@ -218,24 +218,24 @@ async def test_phase_advances_as_soon_as_all_nodes_are_done():
     net = Net()
     await net.run(1)
     first = net.nodes[A1].layouts
-    assert first.waits_for() == {}
+    assert first.blocking_members() == {}
     net.nodes[A2].can_do = False
-    first.begin(start_layout_change(first.own, weights={A1: 0.1}))
-    assert first.waits_for() == dict.fromkeys((A1, A2, A3), "to settle")
+    first.begin(start_layout_change(first.own_layout, weights={A1: 0.1}))
+    assert first.blocking_members() == dict.fromkeys((A1, A2, A3), "to settle")
     net.nodes[A3].cut |= {*net.nodes}
     await net.run(SETTLE_S)
-    assert first.waits_for() == dict.fromkeys((A1, A2, A3), "to settle")
+    assert first.blocking_members() == dict.fromkeys((A1, A2, A3), "to settle")
     net.nodes[A3].cut.clear()
     await net.run(2.0)
-    assert first.waits_for() == {A3: "to settle"}
+    assert first.blocking_members() == {A3: "to settle"}
     await net.run(2.0)
     for node in (A1, A2, A3):
-        waits_for = net.nodes[node].layouts.waits_for()
+        waits_for = net.nodes[node].layouts.blocking_members()
         assert waits_for == {A2: "to finish what it is working on"}
     assert 5.5 < first.phase_age_s < 6.5
     net.nodes[A2].can_do = True
     await net.run(3 * INTERVAL_S)
-    assert (first.own.epoch, first.own.phase) == (3, Phase.LEVEL)
+    assert (first.own_layout.epoch, first.own_layout.phase) == (3, Phase.LEVEL)
     assert first.phase_age_s < 1.0
 
 
@@ -247,13 +247,13 @@ async def test_unreachable_region_blocks_only_the_last_phase():
     for node in (B1, B2):
         net.nodes[node].cut |= {A1, A2, A3, A4}
     first = net.nodes[A1].layouts
-    first.begin(start_layout_change(first.own, weights={A1: 0.1}))
+    first.begin(start_layout_change(first.own_layout, weights={A1: 0.1}))
     await net.run(60)
-    assert (first.own.phase, first.outdated_nodes()) == (Phase.RETIRE, [B1, B2])
+    assert (first.own_layout.phase, first.outdated_nodes()) == (Phase.RETIRE, [B1, B2])
     net.nodes[B1].cut.clear()
     net.nodes[B2].cut.clear()
     await net.run(2)
-    assert first.own.phase is not Phase.RETIRE
+    assert first.own_layout.phase is not Phase.RETIRE
 
 
 @virtually
@@ -261,7 +261,7 @@ async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_conn
     """Every member must be connected and know the layout that is to be changed."""
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
-    change = start_layout_change(first.own, weights={A1: 0.1})
+    change = start_layout_change(first.own_layout, weights={A1: 0.1})
     with pytest.raises(Refused, match="disconnected or have an outdated layout: a2, a3;"):
         first.begin(change)
     await net.run(1)
@@ -272,9 +272,9 @@ async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_conn
         first.begin(change)
     net.nodes[A1].cut.clear()
     with pytest.raises(Refused, match="plan the change again"):
-        first.begin(first.own)
+        first.begin(first.own_layout)
     first.begin(change)
-    assert first.own == change
+    assert first.own_layout == change
 
 
 @pytest.mark.parametrize(("teller", "listener"), [(A1, A3), (A3, A1)])
@@ -285,7 +285,7 @@ async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, 
     await net.run(1)
     net.nodes[A3].cut |= {*net.nodes}
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
-    net.nodes[A1].rings.adopt(start_layout_change(first.own, weights={A1: 0.5}))
+    net.nodes[A1].rings.adopt(start_layout_change(first.own_layout, weights={A1: 0.5}))
     versions = net.nodes[A1].rings.versions
     assert third.may_communicate(A1)
     third.peer_linked(A1, versions)
@@ -298,7 +298,7 @@ async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, 
     assert third.may_communicate(B1), "it is of another region"
     net.nodes[teller].layouts.peer_connected(listener)
     await net.run(2 * INTERVAL_S)
-    assert third.own == first.own
+    assert third.own_layout == first.own_layout
     assert third.may_communicate(A1)
 
 
@@ -313,7 +313,9 @@ async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     await net.run(1)
     assert first.outdated_nodes() == []
     net.nodes[B2].cut |= {*net.nodes}
-    first._adopt_layout(start_layout_change(first.own, add=[member(A4, zone="z1", weight=0.01)]))
+    first._adopt_layout(
+        start_layout_change(first.own_layout, add=[member(A4, zone="z1", weight=0.01)])
+    )
     assert first.outdated_nodes() == [B1, B2]
     await net.run(6)
     assert first.outdated_nodes() == [B2]
@@ -329,7 +331,7 @@ async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     first._region_states.merge({"b": 1})
     assert first.outdated_nodes() == []
     first._rings.adopt(msgspec.structs.replace(first._rings.layouts["b"], epoch=9))
-    assert first._newer_layouts({}) == [first.own]
+    assert first._newer_layouts({}) == [first.own_layout]
 
 
 @virtually
@@ -342,11 +344,13 @@ async def test_messages_per_node_do_not_grow_with_cluster_size():
     assert max(sent) <= 13 * 8
     assert all(len(node.asked) == len(net.nodes) - 1 for node in net.nodes.values())
     first = net.nodes[A1].layouts
-    first._adopt_layout(start_layout_change(first.own, add=[member(A4, zone="z1", weight=0.01)]))
+    first._adopt_layout(
+        start_layout_change(first.own_layout, add=[member(A4, zone="z1", weight=0.01)])
+    )
     await net.run(2)
-    assert set(net.known().values()) == {first.own}
+    assert set(net.known().values()) == {first.own_layout}
     assert max(node.told for node in net.nodes.values()) <= 8
-    first._adopt_layout(start_layout_change(first.own, weights={A1: 0.1}))
+    first._adopt_layout(start_layout_change(first.own_layout, weights={A1: 0.1}))
     for _ in range(3):
         await net.run(INTERVAL_S)
         for node in map(net.nodes.get, (A1, A2, A3)):
@@ -422,7 +426,7 @@ async def test_rejects_a_layout_from_another_cluster():
     lost = msgspec.structs.replace(first_layout("c", [member("c1", "c")], 4, 1), epoch=9)
     hear([A2, [["a", 1, b""], ["c", 9, b""]], [lost.encoded], "a", 1, []])
     assert "c" not in node.rings.layouts
-    assert node.layouts.own.epoch == 1
+    assert node.layouts.own_layout.epoch == 1
     node.cut.add(A2)
     hear([A2, [], [], "a", 1, []])
     assert answers == [(7, "parted")]

@@ -96,7 +96,7 @@ class Net:
                 rings=self.first.rings,
                 requester=Requester(self, self.first.clock),
                 is_up=self.up.__contains__,
-                is_absent=self.away.__contains__,
+                is_down_beyond_retention=self.away.__contains__,
                 clock=self.first.clock,
                 log=SimpleNamespace(info=self._note),
             ),
@@ -368,9 +368,9 @@ async def test_purge_is_proposed_only_after_its_tombstones_have_expired_allowing
         node.clock.wall_ms = lambda now_ms=now_ms: now_ms
         node.replica.clock_guard.confirm()
         proposal = voter.propose(0)
-        assert (proposal and proposal.bucket) == bucket
-    assert (proposal.after, proposal.newest_deleted_ms) == (0, DELETED_MS + 1)
-    assert proposal.digest == digest
+        assert (proposal and proposal.purge_up_to_bucket) == bucket
+    assert (proposal.already_purged_up_to_bucket, proposal.newest_deleted_ms) == (0, DELETED_MS + 1)
+    assert proposal.tombstones_digest == digest
     assert voter.propose(1) is None
     assert voter.promise(proposal) is None
     assert node.replica.lifecycle.purge_state(0) == PurgeState(0, 1006, 0)
@@ -378,7 +378,7 @@ async def test_purge_is_proposed_only_after_its_tombstones_have_expired_allowing
     assert node.replica.lifecycle.purge_state(0) == PurgeState(1006, 1006, DELETED_MS + 1)
     assert voter.propose(0) is None
     node.replica.set_purge_state(0, PurgeState(1005, 1005))
-    assert voter.propose(0).after == 1005
+    assert voter.propose(0).already_purged_up_to_bucket == 1005
 
 
 @pytest.mark.parametrize("copies", range(1, 6))

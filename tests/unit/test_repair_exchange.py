@@ -110,7 +110,7 @@ async def test_one_exchange_makes_both_replicas_equal(seed, page):
     assert two.here.replica._engine.is_all_durable(), "what counts is on the disk"
     assert two.wrong() == []
     assert first.repaired_partitions == [0, 1]
-    assert first.stats.compared == PARTITIONS
+    assert first.stats.compared_partition_count == PARTITIONS
     unlike = sum(one != other for one, other in documents.values())
     assert unlike <= first.stats.pushed + first.stats.pulled <= 2 * unlike
     two.wire.sent.clear()

@@ -48,7 +48,7 @@ def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(rep
 def test_fenced_partition_is_neither_queued_for_repair_nor_counted_as_repaired(replica):
     """A fenced replica has no trusted records to give to its peer."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
-    ledger.request(P, A2)
+    ledger.request_repair(P, A2)
     replica.set_fenced(P, True)
     assert ledger.partitions_awaiting_repair(A2) == []
     ledger.finish_attempt(ledger.start_attempt(A2), [P])
@@ -121,14 +121,14 @@ def test_repair_counts_only_for_requests_made_before_it_started(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)
-        assert (comparison.number, ledger.sequence, ledger.repair_status("b", [])) == (
+        assert (comparison.number, ledger.latest_attempt_number, ledger.repair_status("b", [])) == (
             number,
             number,
             [number, []],
         )
     ledger.finish_attempt(comparison, [P])
     assert [ledger.was_repaired_since(P, A2, since) for since in (0, 2, 3)] == [True, True, False]
-    ledger.request(P, B1)
+    ledger.request_repair(P, B1)
     ledger.layout_changed()
     assert not ledger.was_repaired_since(P, A2, 0)
     assert ledger.partitions_awaiting_repair(B1) == []
@@ -172,7 +172,7 @@ def test_partitions_are_unfenced_after_the_required_repairs(seed):
         if deed < 0.01:
             raised = random.sample(owned, random.randint(1, 5))
             ledger.fence(raised)
-            raised_at = ledger.sequence
+            raised_at = ledger.latest_attempt_number
             fenced |= {*raised}
             asked |= {one: {} for one in raised}
         elif deed < 0.1:

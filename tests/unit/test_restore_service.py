@@ -236,7 +236,7 @@ async def test_restore_applies_backpressure_for_slow_disks(monkeypatch):
     disk.apply = count
     assert await cluster.take(*[ALIVE] * 200) == RestoreResult(restored=200)
     assert sum(written) == 200
-    assert max(written) <= restoring._RECORDS_PER_YIELD
+    assert max(written) <= restoring._RECORDS_PER_EVENT_LOOP_TURN
 
 
 @pytest.mark.parametrize("how", ["block", "bytes"])
@@ -289,5 +289,5 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
     assert await cluster.restoring.handle(longest) == RestoreResult(
         restored=1, already_present=LINES_PER_BATCH_MAX - 1
     )
-    assert max(at_once) <= 2 * restoring._RECORDS_PER_YIELD
+    assert max(at_once) <= 2 * restoring._RECORDS_PER_EVENT_LOOP_TURN
     assert loop.time() < 1.0

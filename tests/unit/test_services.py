@@ -13,7 +13,7 @@ from kvnode.rpc.timers import Coalescing
 from kvnode.services import background
 from kvnode.services.background import BackgroundServices, create_budget
 from kvnode.services.budget import (
-    _COUNTED_RUN_DURATION_MAX_S,
+    _CHARGED_RUN_DURATION_MAX_S,
     BURST_DURATION_S,
     EVENT_LOOP_TIME_SHARE,
     SPEED_FACTOR_MIN,
@@ -150,7 +150,7 @@ def run_busily(budget, held_s, until_s):
     return used
 
 
-units_s = st.floats(0.001, _COUNTED_RUN_DURATION_MAX_S)
+units_s = st.floats(0.001, _CHARGED_RUN_DURATION_MAX_S)
 services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 
 
@@ -196,7 +196,7 @@ def test_idle_service_leaves_its_time_share_to_the_others():
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """After a suspension a step may seem to have taken an hour, which must not count as work."""
     budget = Budget({})
-    longest_s = budget.required_pause_s("a", _COUNTED_RUN_DURATION_MAX_S, more=True)
+    longest_s = budget.required_pause_s("a", _CHARGED_RUN_DURATION_MAX_S, more=True)
     assert budget.required_pause_s("a", held_s, more=True) <= longest_s
 
 

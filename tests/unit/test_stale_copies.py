@@ -17,7 +17,7 @@ from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component
-from kvnode.services.delivery import deliver, is_absent, record_from_response
+from kvnode.services.delivery import confirms_no_record, deliver, record_from_response
 from kvnode.services.removal import stale_copies
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.repair.scrub import Scrub
@@ -328,7 +328,7 @@ async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it
 )
 def test_only_an_unfenced_replica_can_confirm_that_a_document_is_absent(answer, absent, record):
     """A replica that is unreachable or rebuilding may still have the document."""
-    assert (is_absent(answer), record_from_response(answer)) == (absent, record)
+    assert (confirms_no_record(answer), record_from_response(answer)) == (absent, record)
 
 
 def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():

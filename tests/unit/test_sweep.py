@@ -104,8 +104,8 @@ async def test_removes_exactly_the_expired_and_purged_records(seed):
     assert await disk.all_units() == 1
     assert len(disk.events) == 2, "it is told once"
     for family, gone in disk.over.items():
-        assert disk.sweep.sampled_ids[family].keys() <= {*gone}
-        assert len(disk.sweep.sampled_ids[family]) == min(256, len(gone))
+        assert disk.sweep.sampled_removed_ids[family].keys() <= {*gone}
+        assert len(disk.sweep.sampled_removed_ids[family]) == min(256, len(gone))
 
 
 async def test_record_that_expires_before_its_commit_is_still_removed():
@@ -122,9 +122,9 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     assert disk.held([one]) == 0
     assert (disk.replica.records.count, disk.replica.records.forest.total) == (0, 0)
     # Its replicas are later queried to verify that it is gone everywhere.
-    assert disk.sweep.sampled_ids.keys() == {Family.DELETED, Family.EXPIRING}
-    assert not disk.sweep.sampled_ids[Family.DELETED]
-    ((sampled, past_ms),) = disk.sweep.sampled_ids[Family.EXPIRING].items()
+    assert disk.sweep.sampled_removed_ids.keys() == {Family.DELETED, Family.EXPIRING}
+    assert not disk.sweep.sampled_removed_ids[Family.DELETED]
+    ((sampled, past_ms),) = disk.sweep.sampled_removed_ids[Family.EXPIRING].items()
     skew_ms = 1000 * LifecycleSettings().clock_skew_max_s
     assert sampled == one
     assert NOW_MS <= past_ms + skew_ms <= disk.clock.wall_ms()
@@ -206,7 +206,7 @@ class Compacted:
 async def test_compaction_starts_once_a_quarter_of_the_records_were_removed(
     monkeypatch, removed, owned, is_due
 ):
-    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", 1)
+    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION_GROUP", 1)
     disk = Compacted(60, owned, {3: removed})
     assert await disk.service.run_once() is (Work.BUSY if is_due else Work.IDLE)
     assert disk.ranges == [(3, 3)] * is_due
@@ -222,7 +222,7 @@ async def test_compaction_starts_once_a_quarter_of_the_records_were_removed(
 )
 async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch, together, ranges):
     """LevelDB then rewrites their shared tables once, instead of once per partition."""
-    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", together)
+    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION_GROUP", together)
     disk = Compacted(300, [1, 4, 9], {1: 90, 9: 40})
     while await disk.service.run_once() is Work.BUSY:
         pass
@@ -231,7 +231,7 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
     assert await Compacted(0, [], {}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 0}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 9}).service.run_once() is Work.BUSY
-    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION", 300)
+    monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION_GROUP", 300)
     assert await Compacted(300, [1, 4, 9], {1: 60, 9: 39}).service.run_once() is Work.IDLE
     disk = Compacted(300, [1, 4, 9], {1: 99, 9: 99})
     disk.sweep.has_removable_records = (4).__eq__
@@ -336,8 +336,8 @@ async def test_verification_reports_a_removed_document_that_a_replica_still_serv
     await node.verify.run_once()
     verified, contradicted = node.counts()
     assert (verified, contradicted > 1) == (0, contradicts)
-    assert (IDS[0] in node.sweep.sampled_ids[family]) is not contradicts
-    assert len(node.sweep.sampled_ids[Family.DELETED]) == 256
+    assert (IDS[0] in node.sweep.sampled_removed_ids[family]) is not contradicts
+    assert len(node.sweep.sampled_removed_ids[Family.DELETED]) == 256
 
 
 async def test_each_removal_is_verified_once_on_peers_and_locally():
@@ -353,7 +353,7 @@ async def test_each_removal_is_verified_once_on_peers_and_locally():
         await node.verify.run_once()
         counts.append(node.counts())
     assert counts == [(31, 1), (39, 1), (39, 1)]
-    assert not any(node.sweep.sampled_ids.values())
+    assert not any(node.sweep.sampled_removed_ids.values())
 
 
 async def test_removal_is_verified_even_if_it_is_evicted_from_the_sample_during_the_check():

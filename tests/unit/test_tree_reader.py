@@ -129,7 +129,7 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
     (packed,) = await _ask(owner, Op.TREE, [[span.first, span.width]])
     digests = [forest.digest_of_span(child) for child in span.children()]
     assert list(digests_from_bytes(packed[0])) == digests
-    most = [[0, 1]] * tree_reader.SPANS_MAX
+    most = [[0, 1]] * tree_reader.SPANS_PER_REQUEST_MAX
     assert len((await _ask(owner, Op.TREE, most))[0]) == len(most)
     with pytest.raises(ValueError, match="too many spans"):
         await _ask(owner, Op.TREE, [*most, [0, 1]])

@@ -15,11 +15,11 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.services.regions.reachability import Reachability
 from kvnode.services.regions.watermark_tree import (
-    CHILDREN_MAX,
+    TREE_CHILDREN_MAX,
     MinWatermark,
     WatermarkReport,
     WatermarkTree,
-    parent_of,
+    parent_in_watermark_tree,
 )
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import RegionSettings
@@ -38,9 +38,12 @@ def named(count, region="a"):
 def test_watermark_reporting_tree_has_bounded_fanout_and_depth(count):
     """Three levels are enough for hundreds of nodes."""
     nodes = named(count)
-    upwards = {node: parent_of(node, [one for one in nodes if one != node]) for node in nodes}
+    upwards = {
+        node: parent_in_watermark_tree(node, [one for one in nodes if one != node])
+        for node in nodes
+    }
     assert [node for node, one in upwards.items() if one is None] == [nodes[0]]
-    assert max(Counter(upwards.values()).values()) <= CHILDREN_MAX
+    assert max(Counter(upwards.values()).values()) <= TREE_CHILDREN_MAX
     for node in nodes:
         steps, at = 0, upwards[node]
         while at is not None:
@@ -168,7 +171,7 @@ async def test_all_nodes_learn_the_minimum_watermark_with_bounded_work(size):
     first = {NodeId(f"{region}000") for region in "abc"}
     assert {cluster.sent[node] for node in cluster.nodes if node not in first} == {10}
     assert {cluster.sent[node] for node in first} == {20}
-    assert max(cluster.heard.values()) <= 10 * (CHILDREN_MAX + 2)
+    assert max(cluster.heard.values()) <= 10 * (TREE_CHILDREN_MAX + 2)
     assert {theirs - sent for peer, sent, theirs in cluster.clocks if peer[0] == "b"} == {0, 50}
     assert {tree.interval_s for tree in cluster.watermark_tree.values()} == {INTERVAL_S}
     cluster.until_ms = dict.fromkeys(cluster.nodes, 9000)
@@ -238,7 +241,9 @@ async def test_watermark_report_from_a_non_member_is_not_counted():
     cluster = Cluster(a=20, b=4)
     outside = cluster.watermark_tree[NodeId("a019")]
     outside._node = NodeId("a999")
-    assert outside._combine_reports((MinWatermark("b", 5, outside._node),)).members == bytes(3)
+    assert outside._combine_subtree_watermarks(
+        (MinWatermark("b", 5, outside._node),)
+    ).member_bitmap == bytes(3)
 
 
 async def test_node_with_an_unverified_disk_reports_no_watermark():
@@ -267,7 +272,7 @@ async def test_watermarks_from_an_older_layout_are_ignored():
     }
     for epoch, until_ms in ((layout.epoch, 200), (layout.epoch + 1, 0)):
         unheard = WatermarkReport(epoch, bytes(3), ())
-        told = cluster.watermark_tree[cluster.nodes[0]]._watermark_to_send("b", unheard)
+        told = cluster.watermark_tree[cluster.nodes[0]]._compute_region_watermark("b", unheard)
         assert (told.until_ms, told.slowest) == (until_ms, "a000")
     for node in cluster.nodes:
         if cluster.rings[node].layouts["a"].epoch == layout.epoch:

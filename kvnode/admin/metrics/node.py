@@ -175,7 +175,7 @@ def _antientropy_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_antientropy_partitions_compared",
         "Completed comparisons of a partition with a peer.",
-        totals.compared,
+        totals.compared_partition_count,
     )
     complete_s = {
         peer: round_.last_complete_round_start_ms / 1000 for peer, round_ in rounds.items()
@@ -196,12 +196,12 @@ def _removal_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_purge_verified",
         "Purged documents that were confirmed to be gone from all replicas.",
-        background.verification.verified_count,
+        background.removal_verifier.verified_count,
     )
     yield counter(
         "stele_purge_contradicted",
         "Purged documents that a replica still serves. Any increase is a bug.",
-        background.verification.surviving_copy_count,
+        background.removal_verifier.surviving_copy_count,
     )
     blocked_s: dict[str, float] = {}
     for veto in background.purge.vetoes.values():
@@ -296,7 +296,10 @@ def _region_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_region_shipped",
         "Writes that a region has acknowledged.",
-        {region: node.background.shipping[region].shipped_count for region in outbox.regions},
+        {
+            region: node.background.shipping_by_region[region].shipped_count
+            for region in outbox.regions
+        },
         by="region",
     )
 

@@ -27,7 +27,7 @@ from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Outcome
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import is_absent, record_from_response
+from kvnode.services.delivery import confirms_no_record, record_from_response
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
@@ -60,7 +60,7 @@ class BackupReader(Component):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._reader = TreeReader(context.replica)
+        self._tree_reader = TreeReader(context.replica)
         #: Only one page is read at a time, however many backups are running.
         self._page_lock = asyncio.Lock()
 
@@ -92,10 +92,10 @@ class BackupReader(Component):
                 return await self._read_throttled(lambda: self._read_records_page(request))
             case HintedWritesRequest():
                 return await self._read_throttled(lambda: self._read_hints_page(request))
-            case RecordsRequest(raw_ids, alive_ms, record_version):
+            case RecordsRequest(raw_ids, existed_at_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
                 count = self._count_ids_that_fit_in_page(ids) if record_version > 1 else len(ids)
-                rows = await self._merge_from_replicas(ids[:count], alive_ms)
+                rows = await self._merge_from_replicas(ids[:count], existed_at_ms)
                 return replace(rows, skipped=len(ids) - count)
 
     async def _read_throttled(self, read: Callable[[], _Response]) -> _Response:
@@ -109,7 +109,7 @@ class BackupReader(Component):
         return response
 
     def _partition_tree(self, partition: int, *, leaves: bool) -> Tree:
-        check_partition(partition, self._reader.partitions)
+        check_partition(partition, self._tree_reader.partition_count)
         replica, forest = self._replica, self._replica.records.forest
         is_readable, hinted = (
             replica.is_readable(partition),
@@ -120,9 +120,9 @@ class BackupReader(Component):
             return Tree(
                 partition, is_serving=False, is_fenced=fenced, has_hints=is_readable and hinted
             )
-        first_expiring = replica.lifecycle.first_bucket_to_compare()
+        first_unexpired_bucket = replica.lifecycle.first_bucket_to_compare()
         span = forest.span_of(partition)
-        buckets = self._reader.bucket_digests(partition, first_expiring)
+        buckets = self._tree_reader.bucket_digests(partition, first_unexpired_bucket)
         return Tree(
             partition,
             is_serving=True,
@@ -130,7 +130,7 @@ class BackupReader(Component):
             has_hints=hinted,
             leaves=forest.pack_leaves(span.first, span.width) if leaves else b"",
             buckets=[(bucket.family, bucket.number, digest) for bucket, digest in buckets.items()],
-            first_expiring_bucket=first_expiring,
+            first_expiring_bucket=first_unexpired_bucket,
             first_deleted_bucket=replica.lifecycle.purge_state(partition).purged_up_to,
         )
 
@@ -142,12 +142,12 @@ class BackupReader(Component):
         places, left = deque(request.tree_ranges), PAGE_RECORDS
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
-            found, read, resume_after = self._reader.read_batch(
+            found, read, resume_after = self._tree_reader.read_batch(
                 self._parse_tree_range(places[0]), after, left
             )
             size += sum(len(encoded) for _, encoded in found)
             rows += [
-                self._build_row(document_id, encoded, lines=request.include_lines)
+                self._build_backup_row(document_id, encoded, lines=request.include_lines)
                 for document_id, encoded in found
             ]
             # Searching a segment has a cost even if it is empty.
@@ -160,7 +160,7 @@ class BackupReader(Component):
     def _parse_tree_range(self, tree_range: TreeRange) -> Span | Bucket:
         """Validate a requested Merkle tree range, and convert it to a ``Span`` or ``Bucket``."""
         partition = tree_range.partition
-        check_partition(partition, self._reader.partitions)
+        check_partition(partition, self._tree_reader.partition_count)
         if not self._replica.serves(partition):
             raise ValueError(f"this node does not serve partition {partition}")
         if tree_range.family != LASTING:
@@ -180,7 +180,7 @@ class BackupReader(Component):
     def _read_hints_page(self, request: HintedWritesRequest) -> Rows:
         """Return the next page of the hints that this node stores for a partition."""
         partition, after, left = request.partition, request.after, PAGE_RECORDS
-        check_partition(partition, self._reader.partitions)
+        check_partition(partition, self._tree_reader.partition_count)
         if after:
             check_id(after)
         rows: list[Row] = []
@@ -189,20 +189,24 @@ class BackupReader(Component):
             # The previous page's target may have received all its hints since then.
             start_after = after if target == request.target else b""
             ids = store.ids_in_partition(target, partition, start_after, left)
-            rows += [row for document_id in ids if (row := self._hint_row(partition, document_id))]
+            rows += [
+                row
+                for document_id in ids
+                if (row := self._backup_row_for_hint(partition, document_id))
+            ]
             left -= len(ids)
             if left <= 0:
                 return Rows(rows, target=target, after=ids[-1])
         return Rows(rows)
 
-    def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
+    def _backup_row_for_hint(self, partition: int, document_id: DocumentId) -> Row | None:
         """Return the backup row for a hint, or None if it adds nothing to the local record."""
         copies = self._local_copies(partition, document_id)
         if len(copies) == 2:
             own, hint = (decode(document_id, encoded) for encoded in copies)
             if merge(own, hint) is own:
                 return None
-        return self._build_row(document_id, copies[-1], lines=False) if copies else None
+        return self._build_backup_row(document_id, copies[-1], lines=False) if copies else None
 
     def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
         """Return this node's intact copies of a document: its stored record, then any hint."""
@@ -235,7 +239,7 @@ class BackupReader(Component):
                 return count
         return len(ids)
 
-    async def _merge_from_replicas(self, ids: Sequence[DocumentId], alive_ms: int) -> Rows:
+    async def _merge_from_replicas(self, ids: Sequence[DocumentId], existed_at_ms: int) -> Rows:
         """Fetch documents from all their replicas, and return the merged records (rule 3)."""
         sent = [(document_id, self._fetch_from_replicas(document_id)) for document_id in ids]
         fetched = [
@@ -248,7 +252,7 @@ class BackupReader(Component):
             absent: list[bytes] = []
             lost: list[bytes] = []
             for document_id, responses in fetched:
-                partition = partition_of(document_id, self._reader.partitions)
+                partition = partition_of(document_id, self._tree_reader.partition_count)
                 copies = self._local_copies(partition, document_id)
                 copies += [
                     found
@@ -258,25 +262,25 @@ class BackupReader(Component):
                 if copies:
                     records = (decode(document_id, encoded) for encoded in copies)
                     merged = encode(document_id, reduce(merge, records))
-                    rows.append(self._build_row(document_id, merged, lines=True))
+                    rows.append(self._build_backup_row(document_id, merged, lines=True))
                 elif self._is_absent_on_majority(partition, responses):
-                    (lost if self._was_document_lost(partition, alive_ms) else absent).append(
+                    (lost if self._was_document_lost(partition, existed_at_ms) else absent).append(
                         document_id
                     )
             return Rows(rows, absent=absent, lost=lost)
 
         return await self._read_throttled(merged_rows)
 
-    def _was_document_lost(self, partition: int, alive_ms: int) -> bool:
+    def _was_document_lost(self, partition: int, existed_at_ms: int) -> bool:
         """Return whether a missing document was lost, rather than deleted and then purged.
 
-        The document existed at the Unix time ``alive_ms`` (0 if unknown), so any tombstone for it
-        would be newer than that. If the partition has purged only older tombstones, the document
+        The document existed at the Unix time ``existed_at_ms`` (0 if unknown), so any tombstone for
+        it would be newer than that. If the partition has purged only older tombstones, the document
         must have been lost. The check allows a margin of one request timeout, because a delete may
-        have been in flight at ``alive_ms``.
+        have been in flight at ``existed_at_ms``.
         """
-        alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
-        return alive_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(
+        alive_since_ms = existed_at_ms - self._settings.http.request_timeout_ms
+        return existed_at_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(
             partition, alive_since_ms
         )
 
@@ -286,7 +290,7 @@ class BackupReader(Component):
         Every active region must respond, because a region may have a document that it has not
         replicated to the others yet.
         """
-        confirming = [node for node, response in responses.items() if is_absent(response)]
+        confirming = [node for node, response in responses.items() if confirms_no_record(response)]
         if self._replica.serves(partition):
             confirming.append(self._node)
         for region in self._rings.by_region:
@@ -296,7 +300,7 @@ class BackupReader(Component):
                 return False
         return True
 
-    def _build_row(self, document_id: DocumentId, encoded: bytes, *, lines: bool) -> Row:
+    def _build_backup_row(self, document_id: DocumentId, encoded: bytes, *, lines: bool) -> Row:
         lifetime = lifetime_of(encoded)
         if lifetime.family is Family.LASTING:
             number = tail_of(document_id)

@@ -50,7 +50,7 @@ DELIVERY_TIMEOUT_S: Final = 5.0
 #: The delay before records are sent again to an overloaded replica.
 _RETRY_DELAY_S: Final = 0.05
 #: Records merged without yielding to the event loop, which takes a few milliseconds.
-_RECORDS_PER_YIELD: Final = 32
+_RECORDS_PER_EVENT_LOOP_TURN: Final = 32
 
 
 class _RestoredRecord(msgspec.Struct):
@@ -60,9 +60,9 @@ class _RestoredRecord(msgspec.Struct):
     partition: int
     encoded: bytes
     #: The time bucket up to which this node had purged tombstones when it stored the record.
-    purged_up_to: int
+    purged_up_to_bucket: int
     #: The name of the counter in ``RestoreResult`` that this record increments.
-    outcome: str
+    result_counter_name: str
     #: The replicas that did not store the record, with the error from each.
     failed_replicas: dict[NodeId, Lost]
 
@@ -84,15 +84,15 @@ class Restorer(Component):
             return RestoreResult(failed=len(records), reason=reason, is_disk_full=True)
         if reason := self._unavailable_reason(partitions):
             return RestoreResult(failed=len(records), reason=reason)
-        alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
+        existed_at_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
         stored: list[_RestoredRecord] = []
         counts: Counter[str] = Counter()
-        for start in range(0, len(records), _RECORDS_PER_YIELD):
+        for start in range(0, len(records), _RECORDS_PER_EVENT_LOOP_TURN):
             while self._is_overloaded():
                 await self._replica.durable()
-            for document_id, encoded in records[start : start + _RECORDS_PER_YIELD]:
+            for document_id, encoded in records[start : start + _RECORDS_PER_EVENT_LOOP_TURN]:
                 try:
-                    result = self._merge_locally(document_id, encoded, alive_ms)
+                    result = self._merge_locally(document_id, encoded, existed_at_ms)
                 except StoreError:
                     # The layout has changed in the meantime, or the partition has been fenced.
                     result = "failed"
@@ -101,7 +101,7 @@ class Restorer(Component):
                 else:
                     counts[result] += 1
             await asyncio.sleep(0)
-        reason = await self._replicate(stored, counts)
+        reason = await self._forward_to_replicas(stored, counts)
         if counts["failed"] and not reason:
             reason = (
                 self._unavailable_reason(partitions) or f"{self._node} could not store every record"
@@ -145,7 +145,7 @@ class Restorer(Component):
         return False
 
     def _merge_locally(
-        self, document_id: DocumentId, encoded: bytes, alive_ms: int
+        self, document_id: DocumentId, encoded: bytes, existed_at_ms: int
     ) -> _RestoredRecord | str:
         """Merge a record into the local store.
 
@@ -162,7 +162,7 @@ class Restorer(Component):
                 verify(document_id, stored)
             before = stored
         lifetime = lifetime_of(encoded)
-        if before is None and not lifecycle.cannot_have_been_purged(partition, alive_ms):
+        if before is None and not lifecycle.cannot_have_been_purged(partition, existed_at_ms):
             admission = lifecycle.admit(partition, lifetime, vouched=False)
             if admission is Admission.MAYBE_PURGED:
                 return "possibly_deleted"
@@ -179,7 +179,9 @@ class Restorer(Component):
         purged_up_to = lifecycle.purge_state(partition).purged_up_to
         return _RestoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
-    async def _replicate(self, records: Sequence[_RestoredRecord], counts: Counter[str]) -> str:
+    async def _forward_to_replicas(
+        self, records: Sequence[_RestoredRecord], counts: Counter[str]
+    ) -> str:
         """Forward restored records to their other replicas.
 
         Each record increments one counter in ``counts``, such as "restored" or "failed". Returns an
@@ -187,17 +189,20 @@ class Restorer(Component):
         """
         by_purge: dict[int, list[tuple[NodeId, _RestoredRecord]]] = {}
         for record in records:
-            rows = by_purge.setdefault(record.purged_up_to, [])
+            rows = by_purge.setdefault(record.purged_up_to_bucket, [])
             rows += [(owner, record) for owner in self._other_replicas(record.document_id)]
         await asyncio.gather(
-            *(self._deliver(rows, purged_up_to) for purged_up_to, rows in by_purge.items())
+            *(
+                self._deliver_with_retries(rows, purged_up_to)
+                for purged_up_to, rows in by_purge.items()
+            )
         )
         reason = ""
         for record in records:
             for owner in record.failed_replicas:
                 self._replica.hints.schedule_repair(owner, record.partition)
             region = self._region_without_majority(record)
-            counts["failed" if region else record.outcome] += 1
+            counts["failed" if region else record.result_counter_name] += 1
             if region and not reason:
                 failed_replicas, region_of = record.failed_replicas.items(), self._rings.region_of
                 owner, lost = next(
@@ -207,14 +212,16 @@ class Restorer(Component):
         await self._replica.durable()
         return reason
 
-    async def _deliver(
+    async def _deliver_with_retries(
         self, rows: Sequence[tuple[NodeId, _RestoredRecord]], purged_up_to: int
     ) -> None:
         """Send records to replicas, and retry overloaded replicas until the deadline."""
         deadline_s = self._clock.monotonic_s() + DELIVERY_TIMEOUT_S
         while rows:
             sent = [(owner, record.document_id, record.encoded) for owner, record in rows]
-            outcomes = await deliver(self._merges, sent, deadline_s, sender_purged=purged_up_to)
+            outcomes = await deliver(
+                self._merge_batcher, sent, deadline_s, sender_purged=purged_up_to
+            )
             is_last = self._clock.monotonic_s() + _RETRY_DELAY_S >= deadline_s
             retries = []
             for (owner, record), held in zip(rows, outcomes, strict=True):
@@ -243,8 +250,8 @@ class Restorer(Component):
             verify(record.document_id, held)
             self._replica.merge_verified(record.document_id, held)
             is_deleted = lifetime_of(held).family is DELETED
-            if is_deleted and record.outcome in {"restored", "already_present"}:
-                record.outcome = "still_deleted"
+            if is_deleted and record.result_counter_name in {"restored", "already_present"}:
+                record.result_counter_name = "still_deleted"
 
     def _region_without_majority(self, record: _RestoredRecord) -> str:
         """Return a region where the record did not reach a majority of replicas, or ""."""

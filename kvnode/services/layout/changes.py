@@ -62,11 +62,11 @@ class LayoutChanges(Component):
         connect: Callable[[NodeSettings], None],
     ) -> None:
         super().__init__(context)
-        self._layouts = layouts
+        self._layout_protocol = layouts
         self._transfer = transfer
         self._ledger = ledger
         self._connect_to_node = connect
-        self.staged = StagedChanges()
+        self.staged_changes = StagedChanges()
         #: The total number of replica moves in the current change, as far as this process has seen.
         self.moves_total = 0
         self._change_job: Job | None = None
@@ -81,8 +81,8 @@ class LayoutChanges(Component):
 
         The value is 0 if this node has done its part, and all nodes that it is waiting for are up.
         """
-        waits_for = self._layouts.waits_for()
-        is_blocked = self._node in waits_for or not all(map(self._is_up, waits_for))
+        blocking_members = self._layout_protocol.blocking_members()
+        is_blocked = self._node in blocking_members or not all(map(self._is_up, blocking_members))
         return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
     def stage(self, addition: StagedChanges) -> StagedChanges:
@@ -97,10 +97,10 @@ class LayoutChanges(Component):
                 )
         for new_node in addition.add:
             self._check_new_node(new_node)
-        staged = self.staged.merge(addition)
+        staged = self.staged_changes.merge(addition)
         if staged:
             self._initial_layout_of_change(staged)
-        self.staged = staged
+        self.staged_changes = staged
         for new_node in addition.add:
             self._connect_to_node(new_node)
         return staged
@@ -108,7 +108,8 @@ class LayoutChanges(Component):
     def plan(self) -> PlanView:
         """Preview the staged layout change. Raises Refused if it is empty or invalid."""
         return plan_change(
-            self._layouts.own, self._initial_layout_of_change(self._require_staged_change())
+            self._layout_protocol.own_layout,
+            self._initial_layout_of_change(self._require_staged_change()),
         )
 
     def commit(self, request: CommitRequest) -> Job:
@@ -117,7 +118,7 @@ class LayoutChanges(Component):
         Raises Refused if it can't start, for example because the layout has changed since the plan
         was made.
         """
-        epoch, own = request.epoch, self._layouts.own
+        epoch, own = request.epoch, self._layout_protocol.own_layout
         if epoch != own.epoch:
             raise Refused(
                 f"the plan is for layout epoch {epoch}, but the layout of region {own.region} is "
@@ -132,16 +133,16 @@ class LayoutChanges(Component):
 
     def revert(self) -> StagedChanges:
         """Discard the staged change."""
-        self.staged = StagedChanges()
-        return self.staged
+        self.staged_changes = StagedChanges()
+        return self.staged_changes
 
     def leave(self, name: str) -> Job:
         """Start a change that removes one node from the region. Raises Refused."""
-        if self.staged:
+        if self.staged_changes:
             raise Refused("another change is staged on this node; commit or revert it first")
         return self._start_change(StagedChanges(remove=(NodeId(name),)))
 
-    def replace(self, name: str) -> Job:
+    def rebuild_node(self, name: str) -> Job:
         """Stop serving this node's partitions until they are rebuilt from its peers (rule 4).
 
         Returns the job that tracks the rebuild. Raises Refused if ``name`` is another node, or if a
@@ -151,7 +152,7 @@ class LayoutChanges(Component):
             raise Refused(f"{self._node} can't rebuild {name}; send the request to {name} itself")
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:
             return self._rebuild_job
-        if not self._layouts.own.is_stable:
+        if not self._layout_protocol.own_layout.is_stable:
             raise Refused("a layout change is in progress; wait until it has finished")
         owned = self._rings.partitions_of(self._node)
         if not owned:
@@ -169,7 +170,10 @@ class LayoutChanges(Component):
 
     def _can_rebuild(self, partition: int) -> bool:
         """Return whether enough other replicas are up to serve a partition during its rebuild."""
-        region, copies = self._layouts.own.region, self._layouts.own.copies
+        region, copies = (
+            self._layout_protocol.own_layout.region,
+            self._layout_protocol.own_layout.copies,
+        )
         local = [
             owner
             for owner in self._rings.owners_in_region(region, partition)
@@ -186,7 +190,7 @@ class LayoutChanges(Component):
         """
         name = new_node.id
         # The layouts may still have the addresses of a cluster that ran on one host.
-        if is_loopback(self._context.own.host) and not is_loopback(new_node.host):
+        if is_loopback(self._context.node_settings.host) and not is_loopback(new_node.host):
             raise Malformed(
                 f"can't add {name} on host {new_node.host}: this cluster's nodes listen on "
                 "loopback only, so use a loopback address"
@@ -205,9 +209,9 @@ class LayoutChanges(Component):
                 raise Refused(f"port {port} of {name} is used by {other}; choose a different port")
 
     def _require_staged_change(self) -> StagedChanges:
-        if not self.staged:
+        if not self.staged_changes:
             raise Refused("nothing is staged on this node; run `stele layout stage` first")
-        return self.staged
+        return self.staged_changes
 
     def _initial_layout_of_change(self, staged: StagedChanges) -> Layout:
         """Return the layout for the first phase of a staged change.
@@ -216,23 +220,25 @@ class LayoutChanges(Component):
         """
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
-            return start_layout_change(self._layouts.own, add=add, remove=remove, weights=weights)
+            return start_layout_change(
+                self._layout_protocol.own_layout, add=add, remove=remove, weights=weights
+            )
         except ValueError as error:
             raise Refused(str(error)) from error
 
     def _start_change(self, staged: StagedChanges) -> Job:
         first = self._initial_layout_of_change(staged)
-        self._layouts.begin(first)
-        self.staged = StagedChanges()
+        self._layout_protocol.begin(first)
+        self.staged_changes = StagedChanges()
         self.moves_total = first.moves_left()
         self._change_job = self._jobs.begin(
             "layout", self.moves_total, _CANNOT_CANCEL_CHANGE_MESSAGE
         )
-        self._update_job(self._change_job)
+        self._update_change_job(self._change_job)
         return self._change_job
 
     async def run_once(self) -> Work:
-        own = self._layouts.own
+        own = self._layout_protocol.own_layout
         if own.is_stable:
             self.moves_total, self._last_progress = 0, None
         else:
@@ -241,22 +247,22 @@ class LayoutChanges(Component):
             if progress != self._last_progress:
                 self._last_progress, self._last_progress_at_s = progress, self._clock.monotonic_s()
         if self._change_job is not None and self._change_job.state is JobState.RUNNING:
-            self._update_job(self._change_job)
+            self._update_change_job(self._change_job)
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:
             self._rebuild_job.done = self._rebuild_job.total - len(self._ledger.fenced_partitions())
             if self._rebuild_job.done >= self._rebuild_job.total:
                 self._jobs.end(self._rebuild_job)
         return Work.IDLE
 
-    def _update_job(self, job: Job) -> None:
-        own = self._layouts.own
+    def _update_change_job(self, job: Job) -> None:
+        own = self._layout_protocol.own_layout
         job.done = job.total if own.is_stable else job.total - own.moves_left()
         job.detail = {
             "region": own.region,
             "epoch": own.epoch,
             "phase": own.phase.name.lower(),
             "in_words": PHASE_DESCRIPTIONS[own.phase],
-            "waits_for": self._layouts.waits_for(),
+            "waits_for": self._layout_protocol.blocking_members(),
         }
         if own.is_stable:
             self._jobs.end(job)

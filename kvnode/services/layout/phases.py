@@ -77,10 +77,10 @@ class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     versions: tuple[Version, ...]
     #: The layouts that the receiver seems to lack.
     layouts: tuple[bytes, ...]
-    #: The region and epoch of the layout that ``stages`` refers to.
+    #: The region and epoch of the layout that ``member_progress`` refers to.
     region: str
     epoch: int
-    stages: tuple[tuple[NodeId, PhaseProgress], ...]
+    member_progress: tuple[tuple[NodeId, PhaseProgress], ...]
 
 
 class LayoutProtocol(Component):
@@ -111,7 +111,7 @@ class LayoutProtocol(Component):
         self._region_states = context.replica.region_states
         self._on_layout_adopted = adopted
         self._is_phase_work_done = is_done
-        self._neighbours = neighbours
+        self._get_neighbours = neighbours
         self._accepts_requests_from = accepts_from
         longest_s = max(context.settings.http.request_timeout_ms / 1000, BACKGROUND_TIMEOUT_S)
         self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
@@ -120,25 +120,25 @@ class LayoutProtocol(Component):
         self._phase_started_s = self._clock.monotonic_s()
         self._last_announced_at_s = -inf
         #: The position in the rotation of peers that receive announcements (rule 6).
-        self._next_announcement_peer_index = 0
+        self._announcement_round_robin_index = 0
         #: The peer from which to request a newer layout at the next interval.
         self._peer_with_newer_layout: NodeId | None = None
         self._member_progress: dict[NodeId, PhaseProgress] = {}
         #: For each peer and region, the epoch that the peer had when it connected.
-        self._handshake_epochs: dict[NodeId, dict[str, int]] = {}
+        self._peer_epochs_at_handshake: dict[NodeId, dict[str, int]] = {}
         #: The epoch in which this node became a member, or the epoch at its start if that is later.
-        self._member_since_epoch = self.own.epoch
+        self._member_since_epoch = self.own_layout.epoch
         #: For each peer and region, the epoch that the peer last reported.
         self._peer_epochs: dict[NodeId, dict[str, int]] = {}
 
     @property
-    def own(self) -> Layout:
+    def own_layout(self) -> Layout:
         """The current layout of this node's region."""
         return self._rings.layouts[self._region]
 
     @property
     def is_member(self) -> bool:
-        return self._node in self.own.ids
+        return self._node in self.own_layout.ids
 
     @property
     def may_coordinate(self) -> bool:
@@ -147,7 +147,7 @@ class LayoutProtocol(Component):
         A joining node must wait until all other regions know that it is a member (rule 5). A
         leaving node stops in the last phase of the change.
         """
-        layout = self.own
+        layout = self.own_layout
         if self._node in layout.leaving:
             return layout.phase is not Phase.RETIRE or not layout.is_last_step
         if self._node in layout.joining:
@@ -160,11 +160,11 @@ class LayoutProtocol(Component):
 
     def all_finished_earlier_requests(self) -> bool:
         """Return whether all nodes have finished the requests from before this layout phase."""
-        return all(node in self._member_progress for node in self.own.ids)
+        return all(node in self._member_progress for node in self.own_layout.ids)
 
-    def waits_for(self) -> dict[NodeId, str]:
+    def blocking_members(self) -> dict[NodeId, str]:
         """Return the nodes that block the current phase of a layout change, with a reason each."""
-        layout = self.own
+        layout = self.own_layout
         if layout.is_stable:
             return {}
         requests_finished = self.all_finished_earlier_requests()
@@ -181,7 +181,7 @@ class LayoutProtocol(Component):
         A layout is outdated if its version is below ``epoch``, which defaults to the current
         version.
         """
-        epoch = self.own.epoch if epoch is None else epoch
+        epoch = self.own_layout.epoch if epoch is None else epoch
         return [
             node
             for region in self._region_states.other_active_regions
@@ -195,7 +195,7 @@ class LayoutProtocol(Component):
         Raises Refused unless this node is the region's first member, and all members are connected
         and have the current layout (rule 4).
         """
-        own, first = self.own, self.own.ids[0]
+        own, first = self.own_layout, self.own_layout.ids[0]
         if self._node != first:
             raise Refused(
                 f"only {first} can start a layout change in region {self._region}; "
@@ -222,15 +222,15 @@ class LayoutProtocol(Component):
 
     async def run_once(self) -> Work:
         now_s = self._clock.monotonic_s()
-        layout = self.own
+        layout = self.own_layout
         if not layout.is_stable and self._node in layout.ids:
             self._advance_phase(now_s)
-        self._context.allow_writes(self.may_coordinate)
+        self._context.set_writes_allowed(self.may_coordinate)
         if self._peer_with_newer_layout is not None:
             peer, self._peer_with_newer_layout = self._peer_with_newer_layout, None
             self._send_layout_message(peer, [])
         if (
-            not self.own.is_stable
+            not self.own_layout.is_stable
             or now_s - self._last_announced_at_s >= _IDLE_ANNOUNCEMENT_INTERVAL_S
         ):
             self._last_announced_at_s = now_s
@@ -239,7 +239,7 @@ class LayoutProtocol(Component):
 
     def _announce_to_next_peers(self) -> None:
         """Send a few peers this node's layout versions and layout change progress (rule 6)."""
-        transport, own = self._transport, self.own
+        transport, own = self._transport, self.own_layout
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
         # There can be hundreds of peers, and this loop is much of an idle node's work, so it avoids
         # a method call per peer.
@@ -248,16 +248,16 @@ class LayoutProtocol(Component):
             peer for peer in peers if epochs.get(peer, no_epochs).get(region, 0) < own.epoch
         ]
         candidates = outdated or peers
-        first = self._next_announcement_peer_index % max(1, len(candidates))
+        first = self._announcement_round_robin_index % max(1, len(candidates))
         # In a large cluster, one announcement per node is enough for each node to receive them
         # often.
         one_is_enough = not outdated and cluster_closes_idle_links(len(self._rings.region_of))
         recipients = (candidates[first:] + candidates[:first])[
             : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
         ]
-        self._next_announcement_peer_index += len(recipients)
+        self._announcement_round_robin_index += len(recipients)
         if not own.is_stable:
-            recipients += self._neighbours()
+            recipients += self._get_neighbours()
         for peer in dict.fromkeys(recipients):
             self._announce_layout_state(peer)
 
@@ -273,19 +273,19 @@ class LayoutProtocol(Component):
             before is PhaseProgress.EARLIER_REQUESTS_FINISHED
             and self.all_finished_earlier_requests()
             and self._is_phase_work_done()
-            and (self.own.phase is not Phase.RETIRE or not self.outdated_nodes())
+            and (self.own_layout.phase is not Phase.RETIRE or not self.outdated_nodes())
         ):
             self._member_progress[self._node] = PhaseProgress.DONE
         done = [
             node for node, stage in self._member_progress.items() if stage is PhaseProgress.DONE
         ]
-        layout = next_phase_layout(self.own, done)
+        layout = next_phase_layout(self.own_layout, done)
         if layout is not None:
             self._adopt_layout(layout)
 
     def peer_linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
-        self._handshake_epochs[peer] = {region: epoch for region, epoch, _ in versions}
-        self._schedule_fetch_if_peer_layout_is_newer(peer, self._handshake_epochs[peer])
+        self._peer_epochs_at_handshake[peer] = {region: epoch for region, epoch, _ in versions}
+        self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs_at_handshake[peer])
 
     def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
@@ -296,10 +296,13 @@ class LayoutProtocol(Component):
         """
         if self._rings.region_of[peer] != self._region:
             return True
-        return self._handshake_epochs.get(peer, {}).get(self._region, 0) <= self.own.epoch
+        return (
+            self._peer_epochs_at_handshake.get(peer, {}).get(self._region, 0)
+            <= self.own_layout.epoch
+        )
 
     def peer_connected(self, peer: NodeId) -> None:
-        self._peer_epochs[peer] = self._handshake_epochs[peer]
+        self._peer_epochs[peer] = self._peer_epochs_at_handshake[peer]
         if self._peer_with_newer_layout is None:
             self._announce_layout_state(peer)
 
@@ -308,7 +311,7 @@ class LayoutProtocol(Component):
 
         If the peer is a neighbour, the message also includes the layouts that it lacks.
         """
-        is_neighbour = peer in self._neighbours()
+        is_neighbour = peer in self._get_neighbours()
         self._send_layout_message(
             peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []
         )
@@ -376,9 +379,9 @@ class LayoutProtocol(Component):
         if peer in self._rings.region_of:
             self._peer_epochs[peer] = {region: epoch for region, epoch, _ in message.versions}
             self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs[peer])
-        own = self.own
+        own = self.own_layout
         if (message.region, message.epoch) == (self._region, own.epoch):
-            for node, stage in message.stages:
+            for node, stage in message.member_progress:
                 if node in own.ids:
                     self._member_progress[node] = max(stage, self._member_progress.get(node, stage))
         return message
@@ -392,15 +395,17 @@ class LayoutProtocol(Component):
         ]
 
     def _encode_message(self, layouts: Sequence[Layout]) -> tuple[Fields, int]:
-        stages = [[node, int(stage)] for node, stage in sorted(self._member_progress.items())]
+        member_progress = [
+            [node, int(stage)] for node, stage in sorted(self._member_progress.items())
+        ]
         versions = [list(version) for version in self.versions]
         encoded = [layout.encoded for layout in layouts]
         size_bytes = (
             _LAYOUT_VERSIONS_SIZE_BYTES
-            + _MEMBER_PROGRESS_SIZE_BYTES * len(stages)
+            + _MEMBER_PROGRESS_SIZE_BYTES * len(member_progress)
             + sum(map(len, encoded))
         )
-        return [versions, encoded, self._region, self.own.epoch, stages], size_bytes
+        return [versions, encoded, self._region, self.own_layout.epoch, member_progress], size_bytes
 
     def _adopt_layout(self, layout: Layout) -> None:
         before = self._rings.layouts[layout.region]
@@ -419,7 +424,7 @@ class LayoutProtocol(Component):
             moves_left=layout.moves_left(),
         )
         self._on_layout_adopted(before, layout)
-        self._context.allow_writes(self.may_coordinate)
+        self._context.set_writes_allowed(self.may_coordinate)
         self._transport.apply_communication_policy()
         self._replica.when_durable(self._on_layout_durable, deferrable=False)
 

@@ -77,10 +77,10 @@ class Transfer(Component):
         self._repair_peers_by_partition: dict[PartitionId, tuple[NodeId, ...]] = {}
         #: The ledger's sequence number when all members had finished their requests from earlier
         #: phases. Only later repairs count.
-        self._repair_sequence_cutoff: int | None = None
+        self._ignore_repairs_up_to_sequence: int | None = None
         self._handed_over_partitions: dict[PartitionId, None] = {}
         #: The partitions whose records become hints (rule 5), or None before they are searched for.
-        self._leftover_partitions: list[PartitionId] | None = None
+        self._unowned_partitions_with_records: list[PartitionId] | None = None
         #: Whether the quarantine may hold unresolved copies from partitions that this node has
         #: lost.
         self._may_have_stale_copies = True
@@ -93,7 +93,7 @@ class Transfer(Component):
         return self._rings.layouts[self._region]
 
     @property
-    def peers(self) -> list[NodeId]:
+    def repair_peers(self) -> list[NodeId]:
         """The peers to run repairs with in the current phase of a layout change."""
         return list(
             dict.fromkeys(
@@ -107,7 +107,7 @@ class Transfer(Component):
         (
             self._repair_peers_by_partition,
             self._handed_over_partitions,
-            self._repair_sequence_cutoff,
+            self._ignore_repairs_up_to_sequence,
         ) = {}, {}, None
         if layout.phase is Phase.LEVEL:
             self._repair_peers_by_partition = {
@@ -120,7 +120,7 @@ class Transfer(Component):
                 for partition in layout.partitions_lost_by(self._node)
             }
         (
-            self._leftover_partitions,
+            self._unowned_partitions_with_records,
             self._may_have_stale_copies,
             self._last_skipped_id_by_partition,
         ) = (
@@ -156,7 +156,7 @@ class Transfer(Component):
         list is empty (rule 4).
         """
         outbox = self._replica.outbox
-        waiting = {"stale copies": len(self._stale_copies_of_lost_partitions())}
+        waiting = {"stale copies": len(self._stale_copies_of_unowned_partitions())}
         if self._node in self._layout.leaving:
             waiting |= {
                 "hints": self._replica.hints.stored_count,
@@ -167,7 +167,7 @@ class Transfer(Component):
             }
         return [f"{count} {label}" for label, count in waiting.items() if count]
 
-    def _stale_copies_of_lost_partitions(self) -> list[QuarantinedCopy]:
+    def _stale_copies_of_unowned_partitions(self) -> list[QuarantinedCopy]:
         """Return a batch of quarantined records from partitions that this node no longer owns.
 
         Records that are already waiting for an operator's decision are excluded.
@@ -194,7 +194,10 @@ class Transfer(Component):
         return found
 
     def _peers_awaiting_repair(self, partition: PartitionId) -> list[NodeId]:
-        peers, since = self._repair_peers_by_partition[partition], self._repair_sequence_cutoff
+        peers, since = (
+            self._repair_peers_by_partition[partition],
+            self._ignore_repairs_up_to_sequence,
+        )
         if since is None:
             return list(peers)
         return [
@@ -202,29 +205,32 @@ class Transfer(Component):
         ]
 
     def _request_repairs(self) -> None:
-        if self._repair_sequence_cutoff is None and self._all_finished_earlier_requests():
-            self._repair_sequence_cutoff = self._ledger.sequence
-        if self._repair_sequence_cutoff is not None:
+        if self._ignore_repairs_up_to_sequence is None and self._all_finished_earlier_requests():
+            self._ignore_repairs_up_to_sequence = self._ledger.latest_attempt_number
+        if self._ignore_repairs_up_to_sequence is not None:
             for partition in self._repair_peers_by_partition:
                 for peer in self._peers_awaiting_repair(partition):
-                    self._ledger.request(partition, peer)
+                    self._ledger.request_repair(partition, peer)
 
     async def run_once(self) -> Work:
         self._request_repairs()
-        if self._leftover_partitions is None:
-            self._leftover_partitions = self._find_leftover_partitions()
-        if self._leftover_partitions:
-            if await self._hand_over_batch(self._leftover_partitions[-1]) is Work.FINISHED:
-                self._leftover_partitions.pop()
+        if self._unowned_partitions_with_records is None:
+            self._unowned_partitions_with_records = self._find_unowned_partitions_with_records()
+        if self._unowned_partitions_with_records:
+            if (
+                await self._hand_over_batch(self._unowned_partitions_with_records[-1])
+                is Work.FINISHED
+            ):
+                self._unowned_partitions_with_records.pop()
             return Work.BUSY
         if self._may_have_stale_copies:
-            copies = self._stale_copies_of_lost_partitions()
+            copies = self._stale_copies_of_unowned_partitions()
             self._may_have_stale_copies = bool(copies)
             for copy in copies:
                 if self._store_as_hint(copy.document_id, copy.encoded):
                     self._replica.quarantine.remove(copy)
             await self._replica.durable()
-        if self._layout.phase is not Phase.RETIRE or self._repair_sequence_cutoff is None:
+        if self._layout.phase is not Phase.RETIRE or self._ignore_repairs_up_to_sequence is None:
             return Work.IDLE
         for partition in self._repair_peers_by_partition:
             fenced = self._replica.fenced[partition]
@@ -239,7 +245,7 @@ class Transfer(Component):
                 return Work.BUSY
         return Work.IDLE
 
-    def _find_leftover_partitions(self) -> list[PartitionId]:
+    def _find_unowned_partitions_with_records(self) -> list[PartitionId]:
         replica = self._replica
         return [
             partition

@@ -128,7 +128,7 @@ class CheckIn(Component):
         #: The other replicas of each partition in this region. They grant the leases.
         self._same_region_replicas: dict[PartitionId, list[NodeId]] = {}
         #: The other replicas of each partition in all regions. Joining waits for their responses.
-        self._all_replicas: dict[PartitionId, list[NodeId]] = {}
+        self._replicas_in_all_regions: dict[PartitionId, list[NodeId]] = {}
         self._lease_granting_peers: dict[NodeId, None] = {}
         self.layout_changed()
 
@@ -145,7 +145,7 @@ class CheckIn(Component):
             ]
             for partition in rings.partitions_of(node)
         }
-        self._all_replicas = {
+        self._replicas_in_all_regions = {
             partition: [owner for owner in rings.owners(partition) if owner != node]
             for partition in self._same_region_replicas
         }
@@ -243,7 +243,7 @@ class CheckIn(Component):
         not_contacted = [
             peer
             for partition in joining
-            for peer in self._all_replicas[partition]
+            for peer in self._replicas_in_all_regions[partition]
             if peer not in self._confirmed_checkin_sent_at_s
         ]
         renewals = [
@@ -294,7 +294,7 @@ class CheckIn(Component):
         self._peers_awaiting_checkin.pop(peer, None)
         self._confirmed_checkin_sent_at_s[peer] = sent_s
         for partition in self._same_region_replicas:
-            if peer in self._all_replicas[partition]:
+            if peer in self._replicas_in_all_regions[partition]:
                 self._renew_lease(partition)
 
     def _renew_lease(self, partition: PartitionId) -> None:
@@ -306,7 +306,8 @@ class CheckIn(Component):
         now_s, others = self._clock.elapsed_s(), self._same_region_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
         if joining and any(
-            self._may_still_confirm_checkin(peer, now_s) for peer in self._all_replicas[partition]
+            self._may_still_confirm_checkin(peer, now_s)
+            for peer in self._replicas_in_all_regions[partition]
         ):
             return
         self._replica.leased_until_s[partition] = lease_expiry_s(

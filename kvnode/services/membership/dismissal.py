@@ -52,8 +52,8 @@ class Dismissal(Component):
         fence_all: Callable[[], None],
     ) -> None:
         super().__init__(context)
-        self._registry = registry
-        self._fence_all = fence_all
+        self._access_registry = registry
+        self._fence_all_partitions = fence_all
         self._certificates = certificates
         #: The reason for the dismissal and its remedy, or empty if this node may serve.
         self.reason = ""
@@ -66,10 +66,10 @@ class Dismissal(Component):
 
         This runs at start-up, and whenever the access registry changes.
         """
-        own = self._context.own
+        own = self._context.node_settings
         if self._certificates is None:
             return
-        successor = self._registry.address_if_moved(
+        successor = self._access_registry.address_if_moved(
             own.id, HostIdentity((own.host,), self._certificates.issued_at_s)
         )
         self._set_dismissal_reason(
@@ -118,6 +118,6 @@ class Dismissal(Component):
         before, self.reason = self.reason, reason
         if reason and not before:
             self._dismissed_at_s = self._clock.monotonic_s()
-            self._context.allow_writes(False)
-            self._fence_all()
+            self._context.set_writes_allowed(False)
+            self._fence_all_partitions()
             self._log.warning("node.dismissed", reason=reason)

@@ -71,7 +71,7 @@ class Gossip(Component):
             now_s=self._clock.monotonic_s(),
         )
         self.neighbours = Neighbours(context)
-        self._on_change = on_change
+        self._on_member_status_change = on_change
         self._observe_clock = observe_clock
 
     async def run_once(self) -> Work:
@@ -122,7 +122,7 @@ class Gossip(Component):
         ]
         if fresh:
             fields, size_bytes = [to_wire(fresh)], 32 * len(fresh)
-            on_response = partial(self._on_response, "a neighbour", self.receive)
+            on_response = partial(self._on_response, "a neighbour", self.receive_updates)
             self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, on_response, remote=True)
 
     def _handle_suspicions(
@@ -173,10 +173,10 @@ class Gossip(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (updates,) = fields
-        self.receive(updates)
+        self.receive_updates(updates)
         connection.reply(request_id, [], 0)
 
-    def receive(self, updates: object) -> None:
+    def receive_updates(self, updates: object) -> None:
         """Merge membership updates from a peer, and forward the urgent ones."""
         self._log_changes(
             self.membership.receive(
@@ -236,7 +236,7 @@ class Gossip(Component):
     def _on_gossip_response(
         self, node: NodeId, sent_ms: int, updates: object, digest: object, wall_ms: int
     ) -> None:
-        self.receive(updates)
+        self.receive_updates(updates)
         theirs = msgspec.convert(digest, Digest)
         self._observe_clock(node, sent_ms, wall_ms)
         if missing := self.membership.updates_for_digest(theirs):
@@ -252,4 +252,4 @@ class Gossip(Component):
                 silent_s=round(change.silent_s, 3),
             )
         if changes:
-            self._on_change()
+            self._on_member_status_change()

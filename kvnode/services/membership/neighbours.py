@@ -40,7 +40,7 @@ from kvnode.topology.watching import (
 )
 
 #: Connection changes within this time are reported to subscribers in one message.
-_NOTIFY_DELAY_S: Final = 0.05
+_SUBSCRIBER_NOTIFICATION_DELAY_S: Final = 0.05
 #: The number of connections that are kept open to each other region.
 _CONNECTIONS_PER_REGION: Final = 3
 _SUSPICION_ID_BYTES: Final = 8
@@ -269,7 +269,9 @@ class Neighbours(Component):
         if region == self._region:
             if self._liveness_subscribers and not self._notification_scheduled:
                 self._notification_scheduled = True
-                asyncio.get_running_loop().call_later(_NOTIFY_DELAY_S, self._notify_subscribers)
+                asyncio.get_running_loop().call_later(
+                    _SUBSCRIBER_NOTIFICATION_DELAY_S, self._notify_subscribers
+                )
             return
         if self._liveness_reporter_by_region.get(region) == peer:
             del self._liveness_reporter_by_region[region]

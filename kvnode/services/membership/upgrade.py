@@ -37,8 +37,8 @@ class Upgrade(Component):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._format = context.replica.format
-        self._transport.require_format(self._format.number)
+        self._cluster_format = context.replica.format
+        self._transport.require_format(self._cluster_format.number)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.FORMAT: self._handle_format}
@@ -46,9 +46,9 @@ class Upgrade(Component):
     def peer_linked(self, peer: NodeId) -> None:
         """Send the cluster's data format number to a peer on a new connection (rule 2)."""
         # At the oldest format, the peer may run a release that lacks this operation.
-        if self._format.number > OLDEST_FORMAT:
+        if self._cluster_format.number > OLDEST_FORMAT:
             self._transport.broadcast(
-                Op.FORMAT, [self._format.number], self._request_deadline_s(), only=peer
+                Op.FORMAT, [self._cluster_format.number], self._request_deadline_s(), only=peer
             )
 
     def _handle_format(
@@ -61,10 +61,10 @@ class Upgrade(Component):
                 f"{OLDEST_FORMAT} to {NEWEST_FORMAT} only"
             )
         self._enable_format(number, source=peer)
-        connection.reply(request_id, [self._format.number], 0)
+        connection.reply(request_id, [self._cluster_format.number], 0)
 
     def _enable_format(self, number: int, *, source: str) -> None:
-        if self._format.upgrade_to(number):
+        if self._cluster_format.upgrade_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
             self._transport.require_format(number)
             self._transport.broadcast(Op.FORMAT, [number], self._request_deadline_s())
@@ -90,8 +90,8 @@ class Upgrade(Component):
         await self._reopen_idle_connections(members)
         supported = self._transport.peer_formats()
         queried = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
-        replies = await self._requester.send_all(queried, Op.FORMAT, [self._format.number])
-        used: dict[str, int] = {self._node: self._format.number}
+        replies = await self._requester.send_all(queried, Op.FORMAT, [self._cluster_format.number])
+        used: dict[str, int] = {self._node: self._cluster_format.number}
         used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
 
         def participant(name: str) -> Participant:
@@ -105,7 +105,7 @@ class Upgrade(Component):
             for name, number in sorted(supported.items())
             if number < NEWEST_FORMAT and name not in members
         ]
-        number, nodes = self._format.number, [*map(participant, [*members, *others])]
+        number, nodes = self._cluster_format.number, [*map(participant, [*members, *others])]
         return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
 
     async def _reopen_idle_connections(self, members: list[NodeId]) -> None:

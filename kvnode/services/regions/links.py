@@ -50,7 +50,7 @@ class RegionLinks(Component):
 
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
         super().__init__(context)
-        self._fence_all = fence_all
+        self._fence_all_partitions = fence_all
         self._region_states = context.replica.region_states
         self._outbox = context.replica.outbox
         #: The states that each peer has sent on its current connection.
@@ -60,7 +60,7 @@ class RegionLinks(Component):
         """Tell a newly connected peer which regions are declared gone or active (rule 2)."""
         self._region_states_by_peer.pop(peer, None)
         if self._region_states.state_counters:
-            self._send_states(peer)
+            self._send_region_states(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.STANDING: self._handle_region_states}
@@ -83,7 +83,7 @@ class RegionLinks(Component):
                 )
             states[region] = counter
         self._region_states_by_peer[NodeId(peer)] = states
-        self._merge_states(states, source=NodeId(peer))
+        self._merge_region_states(states, source=NodeId(peer))
         self._transport.apply_communication_policy()
         connection.reply(request_id, [], 0)
 
@@ -150,14 +150,16 @@ class RegionLinks(Component):
                 f"{region_states.own_region} is declared gone; send the request to an active region"
             )
         if region_states.is_gone(region) != gone:
-            self._merge_states({region: region_states.state_counter_of(region) + 1}, source=None)
+            self._merge_region_states(
+                {region: region_states.state_counter_of(region) + 1}, source=None
+            )
             self._transport.apply_communication_policy()
 
-    def _merge_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
+    def _merge_region_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
         changed = self._region_states.merge(declared)
         for region in changed:
             if region == self._region_states.own_region:
-                self._fence_all()
+                self._fence_all_partitions()
             elif region not in self._rings.by_region:
                 continue
             elif self._region_states.is_gone(region):
@@ -168,9 +170,9 @@ class RegionLinks(Component):
             event = "region.gone" if is_gone(state) else "region.back"
             self._log.warning(event, region=region, word=state, source=source or "an operator")
         if changed:
-            self._send_states()
+            self._send_region_states()
             self._transport.idle_peers.reconnect_all()
 
-    def _send_states(self, only: NodeId | None = None) -> None:
+    def _send_region_states(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.state_counters.items())]
         self._transport.broadcast(Op.STANDING, [rows], self._request_deadline_s(), only=only)

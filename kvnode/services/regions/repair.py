@@ -56,7 +56,7 @@ class RegionRepair(OutboxReader):
 
     async def run_once(self) -> Work:
         self._outbox.trim()
-        if self._outbox.exceeds_size_limit and await self._drop_oldest_entries():
+        if self._outbox.exceeds_size_limit and await self._drop_oldest_outbox_entries():
             return Work.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
             # A repair covers only the writes that were durable when it started.
@@ -64,7 +64,7 @@ class RegionRepair(OutboxReader):
         for region in self._outbox.regions:
             repairs = self._outbox.pending_repairs(region)
             for first in range(0, len(repairs), _PARTITIONS_PER_REQUEST_MAX):
-                await self._poll_repairs(
+                await self._poll_repair_status(
                     region, repairs[first : first + _PARTITIONS_PER_REQUEST_MAX]
                 )
         # Discard the sequence numbers of repairs that are no longer pending. A pending repair also
@@ -81,7 +81,7 @@ class RegionRepair(OutboxReader):
         }
         return Work.IDLE
 
-    async def _drop_oldest_entries(self) -> bool:
+    async def _drop_oldest_outbox_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""
         entries = self._outbox.oldest_entries(_OUTBOX_BYTES_DROPPED_PER_RUN)
         # A record that only the outbox has must reach a replica first.
@@ -95,7 +95,7 @@ class RegionRepair(OutboxReader):
             (self._choose_local_replica(entry.document_id), entry.document_id, record)
             for entry, record in only_copies
         ]
-        outcomes = await deliver(self._merges, rows, self._request_deadline_s())
+        outcomes = await deliver(self._merge_batcher, rows, self._request_deadline_s())
         for (entry, _), outcome in zip(only_copies, outcomes, strict=True):
             if isinstance(outcome, Lost):
                 del entries[entries.index(entry) :]
@@ -112,7 +112,9 @@ class RegionRepair(OutboxReader):
         owners = self._rings.owners_in_region(self._region, partition)
         return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
 
-    async def _poll_repairs(self, region: str, repairs: Sequence[PendingRegionRepair]) -> None:
+    async def _poll_repair_status(
+        self, region: str, repairs: Sequence[PendingRegionRepair]
+    ) -> None:
         """Ask the local replicas about their repairs with the remote ``region``.
 
         A pending repair is marked as complete once all local replicas of its partition have done
@@ -125,7 +127,9 @@ class RegionRepair(OutboxReader):
                 by_owner.setdefault(owner, []).append(repair)
         sent = {
             owner: self._requester.send(
-                owner, Op.COMPARED_SINCE, [region, self._build_poll_rows(owner, owner_repairs)]
+                owner,
+                Op.COMPARED_SINCE,
+                [region, self._build_repair_status_query(owner, owner_repairs)],
             )
             for owner, owner_repairs in by_owner.items()
             if owner != self._node
@@ -137,7 +141,7 @@ class RegionRepair(OutboxReader):
                 response = [
                     b"",
                     *self._ledger.repair_status(
-                        region, self._build_poll_rows(owner, owner_repairs)
+                        region, self._build_repair_status_query(owner, owner_repairs)
                     ),
                 ]
             self._collect_incomplete_repairs(owner, owner_repairs, response, incomplete)
@@ -145,7 +149,9 @@ class RegionRepair(OutboxReader):
             if repair.number not in incomplete:
                 self._outbox.complete_repair(repair)
 
-    def _build_poll_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
+    def _build_repair_status_query(
+        self, owner: NodeId, repairs: Sequence[PendingRegionRepair]
+    ) -> Fields:
         """Build the rows of a request that asks the replica ``owner`` which repairs it has done.
 
         Each row is [partition, sequence number]. The replica numbers its repair attempts, and

@@ -58,8 +58,8 @@ class _Batch(msgspec.Struct):
     #: The ids and encoded records, excluding expired records.
     records: dict[tuple[DocumentId, bytes], None] = {}
     size_bytes: int = 0
-    contexts: list[bytes] = []
-    last: OutboxEntry | None = None
+    trace_contexts: list[bytes] = []
+    last_entry: OutboxEntry | None = None
 
 
 class OutboxReader(Component):
@@ -85,7 +85,7 @@ class Shipping(OutboxReader):
         self._outbox = context.replica.outbox
         self._target_region = region
         self._failure_count = 0
-        self._packer = BatchPacker()
+        self._batch_packer = BatchPacker()
         self._backoff = Backoff(max_s=10.0)
         self._log_sampler = Sampler(per_s=1)
         #: The record count and the trace ids that the next log line will report.
@@ -128,11 +128,11 @@ class Shipping(OutboxReader):
                 self._back_off(target, response)
                 return Work.IDLE
             self._backoff.reset()
-            assert batch.last is not None
-            self._outbox.acknowledge(self._target_region, batch.last)
+            assert batch.last_entry is not None
+            self._outbox.acknowledge(self._target_region, batch.last_entry)
             self.shipped_count += len(batch.records)
             self._shipped_since_last_log += len(batch.records)
-            for context in batch.contexts:
+            for context in batch.trace_contexts:
                 self._trace_ids_since_last_log[context[:TRACE_ID_BYTES].hex()] = None
 
     def _choose_target_node(self) -> NodeId | None:
@@ -158,18 +158,18 @@ class Shipping(OutboxReader):
                 if record is not None and batch.size_bytes + len(record) > RECORD_BYTES_MAX:
                     yield batch
                     batch = _Batch()
-                batch.last = entry
+                batch.last_entry = entry
                 if record is not None:
                     batch.records[entry.document_id, record] = None
                     batch.size_bytes += len(record)
                     if context := self._context.tracer.outbox_span_contexts.get(entry.sequence):
-                        batch.contexts.append(context)
+                        batch.trace_contexts.append(context)
                 is_full = batch.size_bytes >= self._settings.regions.batch_bytes_max
                 if is_full or len(batch.records) == RECORDS_MAX:
                     yield batch
                     batch = _Batch()
             after = entries[-1].sequence
-        if batch.last is not None:
+        if batch.last_entry is not None:
             yield batch
 
     def _read_entry_record(self, entry: OutboxEntry) -> bytes | None:
@@ -194,13 +194,13 @@ class Shipping(OutboxReader):
     def _send_batch(self, target: NodeId, batch: _Batch) -> "asyncio.Future[Outcome] | None":
         if not batch.records:
             return None
-        codec, packed = self._packer.pack(batch.records)
+        codec, packed = self._batch_packer.pack(batch.records)
         self.shipped_bytes += len(packed)
-        if not batch.contexts:
+        if not batch.trace_contexts:
             return self._requester.send(target, Op.SHIP, [codec, packed], len(packed))
         spans = [
             self._context.tracer.begin("rpc.ship", "client", parent=context)
-            for context in batch.contexts[:CONTEXTS_MAX]
+            for context in batch.trace_contexts[:CONTEXTS_MAX]
         ]
         for span in spans:
             span.set_attributes(peer=target, region=self._target_region, records=len(batch.records))

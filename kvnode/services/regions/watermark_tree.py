@@ -46,11 +46,11 @@ from kvnode.topology.watching import is_large_cluster
 _WATERMARK_PERIOD_IN_SHIP_INTERVALS: Final = 5
 _REPORT_PERIOD_IN_SHIP_INTERVALS: Final = 10
 #: The most children of one node in the tree.
-CHILDREN_MAX: Final = 8
+TREE_CHILDREN_MAX: Final = 8
 #: A report expires after this many intervals, because its sender may have a new parent.
 _REPORT_TTL_IN_INTERVALS: Final = 3.0
 #: The approximate size of a report and of its response.
-_REPORT_BYTES: Final = 512
+_ESTIMATED_REPORT_BYTES: Final = 512
 
 
 class MinWatermark(
@@ -72,7 +72,7 @@ class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     #: The epoch of the layout that defines the order of the members.
     epoch: int
     #: A bitmap of the members that the report covers.
-    members: bytes
+    member_bitmap: bytes
     #: The minimum watermark for each other region.
     minimum_watermarks: tuple[MinWatermark, ...]
 
@@ -111,8 +111,8 @@ class WatermarkTree(Component):
         observe_clock: ObserveClock,
     ) -> None:
         super().__init__(context)
-        self._neighbours = neighbours
-        self._checked_in_peers = checked_in_peers
+        self._get_neighbours = neighbours
+        self._filter_checked_in_peers = checked_in_peers
         self._observe_clock = observe_clock
         self.interval_s = (
             _WATERMARK_PERIOD_IN_SHIP_INTERVALS * context.settings.regions.ship_interval_s
@@ -135,18 +135,20 @@ class WatermarkTree(Component):
             return Work.IDLE
         self.interval_s = _REPORT_PERIOD_IN_SHIP_INTERVALS * self._settings.regions.ship_interval_s
         own: tuple[MinWatermark, ...] = ()
-        neighbours = self._neighbours()
+        neighbours = self._get_neighbours()
         # See rule 1. A node without neighbours has not been confirmed by anyone.
-        if 0 < len(neighbours) == len(self._checked_in_peers(neighbours)):
+        if 0 < len(neighbours) == len(self._filter_checked_in_peers(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(
                 MinWatermark(region, self._outbox.publish_watermark(region), node)
                 for region in regions
             )
             await self._replica.durable()
-        report = self._combine_reports(own)
+        report = self._combine_subtree_watermarks(own)
         region_of, peers = self._rings.region_of, self._transport.connected_peers()
-        parent = parent_of(self._node, [peer for peer in peers if region_of[peer] == self._region])
+        parent = parent_in_watermark_tree(
+            self._node, [peer for peer in peers if region_of[peer] == self._region]
+        )
         if parent is not None:
             known = self._watermarks.region_watermarks()
             self._send_report(
@@ -155,10 +157,10 @@ class WatermarkTree(Component):
                 [watermark for watermark in known if watermark not in self._watermarks_from_parent],
             )
             return Work.IDLE
-        for peer in self._neighbours():
+        for peer in self._get_neighbours():
             region = region_of[peer]
             if region in self._outbox.regions:
-                self._send_report(peer, None, [self._watermark_to_send(region, report)])
+                self._send_report(peer, None, [self._compute_region_watermark(region, report)])
         return Work.IDLE
 
     async def _send_watermarks_directly(self) -> None:
@@ -170,7 +172,7 @@ class WatermarkTree(Component):
         watermarks = {
             peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions
-            for peer in self._checked_in_peers(self._rings.nodes_of(region))
+            for peer in self._filter_checked_in_peers(self._rings.nodes_of(region))
         }
         await self._replica.durable()
         for peer, watermark_ms in watermarks.items():
@@ -186,7 +188,7 @@ class WatermarkTree(Component):
             (peer_time_ms,) = outcome
             self._observe_clock(peer, sent_ms, peer_time_ms)
 
-    def _combine_reports(self, own: tuple[MinWatermark, ...]) -> WatermarkReport:
+    def _combine_subtree_watermarks(self, own: tuple[MinWatermark, ...]) -> WatermarkReport:
         """Combine this node's watermarks (``own``) with those of its children in the tree.
 
         The result has the minimum watermark for each remote region. Outdated reports from children
@@ -208,7 +210,7 @@ class WatermarkTree(Component):
             reports.append(WatermarkReport(layout.epoch, bit.to_bytes(size_bytes, "little"), own))
         members, minima = 0, []
         for report in reports:
-            members |= int.from_bytes(report.members, "little")
+            members |= int.from_bytes(report.member_bitmap, "little")
         for region in self._outbox.regions:
             found = [
                 minimum
@@ -220,13 +222,13 @@ class WatermarkTree(Component):
                 minima.append(min(found))
         return WatermarkReport(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(minima))
 
-    def _watermark_to_send(self, region: str, report: WatermarkReport) -> RegionWatermark:
+    def _compute_region_watermark(self, region: str, report: WatermarkReport) -> RegionWatermark:
         """Return up to what time the remote ``region`` has received all of this region's writes.
 
         That time is the minimum watermark of all local nodes. If ``report`` lacks a node, the
         previous time is repeated (rules 3 and 5).
         """
-        members = int.from_bytes(report.members, "little")
+        members = int.from_bytes(report.member_bitmap, "little")
         ids = self._rings.layouts[self._region].ids
         missing = [node for index, node in enumerate(ids) if not members >> index & 1]
         minimum = report.minimum_for_region(region)
@@ -247,7 +249,12 @@ class WatermarkTree(Component):
         fields = msgspec.to_builtins([report, regions], builtin_types=(bytes,))
         on_response = partial(self._on_report_response, peer, self._clock.wall_ms())
         self._transport.request(
-            peer, Op.REPORT, self._request_deadline_s(), fields, _REPORT_BYTES, on_response
+            peer,
+            Op.REPORT,
+            self._request_deadline_s(),
+            fields,
+            _ESTIMATED_REPORT_BYTES,
+            on_response,
         )
 
     def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
@@ -278,14 +285,14 @@ class WatermarkTree(Component):
             self._child_reports[NodeId(peer)] = (self._clock.monotonic_s(), report)
         known = self._watermarks.region_watermarks() if is_local else ()
         response = msgspec.to_builtins([self._clock.wall_ms(), known])
-        connection.reply(request_id, response, _REPORT_BYTES)
+        connection.reply(request_id, response, _ESTIMATED_REPORT_BYTES)
 
 
-def parent_of(node: NodeId, others: Sequence[NodeId]) -> NodeId | None:
+def parent_in_watermark_tree(node: NodeId, others: Sequence[NodeId]) -> NodeId | None:
     """Return a node's parent in the watermark tree, or None if the node is the root.
 
     The tree consists of ``node`` and ``others``, ordered by id.
     """
     ordered = sorted([node, *others])
     index = ordered.index(node)
-    return ordered[(index - 1) // CHILDREN_MAX] if index else None
+    return ordered[(index - 1) // TREE_CHILDREN_MAX] if index else None

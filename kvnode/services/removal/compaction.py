@@ -26,7 +26,7 @@ from kvnode.services.service import Work
 #: Partitions are compacted when at most this many records remain for each removed record.
 _REMAINING_TO_REMOVED_RATIO_MAX: Final = 3
 #: The target number of records in a group of partitions, which is a few LevelDB tables.
-_RECORDS_PER_COMPACTION: Final = 32_000
+_RECORDS_PER_COMPACTION_GROUP: Final = 32_000
 
 
 class Compaction(Component):
@@ -63,7 +63,7 @@ class Compaction(Component):
         if not removed:
             return ()
         records_per_partition = self._replica.records.count / len(partitions)
-        group_size = ceil(_RECORDS_PER_COMPACTION / max(1, records_per_partition))
+        group_size = ceil(_RECORDS_PER_COMPACTION_GROUP / max(1, records_per_partition))
         for start in range(0, len(partitions), group_size):
             group = partitions[start : start + group_size]
             removed_count = sum(removed.get(partition, 0) for partition in group)

@@ -74,10 +74,10 @@ class Proposal(msgspec.Struct, frozen=True):
 
     partition: int
     #: The time bucket up to which the proposer has already purged.
-    after: int
+    already_purged_up_to_bucket: int
     #: The time bucket up to which the proposer wants to purge.
-    bucket: int
-    digest: int
+    purge_up_to_bucket: int
+    tombstones_digest: int
     newest_deleted_ms: int
 
 
@@ -129,10 +129,10 @@ class PurgeVoter:
         state = self._lifecycle.purge_state(partition)
         if state.fenced:
             return "fenced"
-        if state.purged_up_to != proposal.after:
+        if state.purged_up_to != proposal.already_purged_up_to_bucket:
             return "floor"
-        if proposal.digest != self._tombstones_digest(
-            partition, state.purged_up_to, proposal.bucket
+        if proposal.tombstones_digest != self._tombstones_digest(
+            partition, state.purged_up_to, proposal.purge_up_to_bucket
         ):
             return "differs"
         return self.pending_writes_veto_reason(proposal)
@@ -156,20 +156,23 @@ class PurgeVoter:
         A vote in favour is stored. The caller must wait until it is durable before responding to
         the proposer.
         """
-        if proposal.bucket > self._lifecycle.first_bucket_to_compare():
+        if proposal.purge_up_to_bucket > self._lifecycle.first_bucket_to_compare():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
         veto = self.replica_veto_reason(proposal)
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
-            self._replica.set_purge_state(proposal.partition, state.promise(proposal.bucket))
+            self._replica.set_purge_state(
+                proposal.partition, state.promise(proposal.purge_up_to_bucket)
+            )
         return veto
 
     def commit(self, proposal: Proposal) -> None:
         """Record that all nodes have agreed to a purge."""
         state = self._lifecycle.purge_state(proposal.partition)
         self._replica.set_purge_state(
-            proposal.partition, state.advance(proposal.bucket, proposal.newest_deleted_ms)
+            proposal.partition,
+            state.advance(proposal.purge_up_to_bucket, proposal.newest_deleted_ms),
         )
 
     def _tombstones_digest(self, partition: int, after: int, bucket: int) -> int:
@@ -206,7 +209,7 @@ class Purge(Component):
         super().__init__(context)
         self._knows_region_states = knows_region_states
         self.interval_s = context.settings.lifecycle.sweep_interval_s
-        self._is_absent = context.is_absent
+        self._is_down_beyond_retention = context.is_down_beyond_retention
         self._region_states = context.replica.region_states
         self._voter = PurgeVoter(context.replica, context.rings)
         self._owned_partitions: tuple[PartitionId, ...] = ()
@@ -263,7 +266,7 @@ class Purge(Component):
         if remote_veto is not None:
             self._record_veto(proposal, *remote_veto)
             return
-        if returned := [node for node in absent if not self._is_absent(node)]:
+        if returned := [node for node in absent if not self._is_down_beyond_retention(node)]:
             self._record_veto(proposal, returned[0], "returned")
             return
         if (
@@ -276,7 +279,7 @@ class Purge(Component):
         self.vetoes.pop(proposal.partition, None)
         self._voter.commit(proposal)
         await self._replica.durable()
-        fields = [proposal.partition, proposal.bucket, proposal.newest_deleted_ms]
+        fields = [proposal.partition, proposal.purge_up_to_bucket, proposal.newest_deleted_ms]
         # A node that misses this message learns of the purge from the next repair.
         await self._requester.send_all(others, Op.PURGED, fields)
         self._purged_partition_count += 1
@@ -324,7 +327,9 @@ class Purge(Component):
         Purges proceed without them (rule 4).
         """
         region = self._rings.nodes_of(self._region)
-        return [node for node in region if node != self._node and self._is_absent(node)]
+        return [
+            node for node in region if node != self._node and self._is_down_beyond_retention(node)
+        ]
 
     def _has_majority(self, region: str, partition: int, missing: Container[NodeId]) -> bool:
         owners = self._rings.owners_in_region(region, partition)
@@ -346,7 +351,7 @@ class Purge(Component):
         *proposed, layouts = fields
         proposal = Proposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
-        check_bucket(proposal.bucket)
+        check_bucket(proposal.purge_up_to_bucket)
         check_time(proposal.newest_deleted_ms)
         veto: str | None
         if not self._voter.has_stable_layouts(layouts):

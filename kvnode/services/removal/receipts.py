@@ -33,8 +33,8 @@ from kvnode.services.service import Work, wake
 from kvnode.storage.commit import NotExpunged
 
 #: How many requests are retained, finished or not.
-REQUESTS_MAX: Final = 256
-_ATTEMPTS_MAX: Final = 3
+RETAINED_REQUESTS_MAX: Final = 256
+_REWRITE_ATTEMPTS_MAX: Final = 3
 
 
 class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -48,7 +48,7 @@ class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
     removed_from: list[str] = []
     rewritten_bytes: int = 0
     #: The directories of this node's old databases, which may still contain the content.
-    set_aside: list[str] = []
+    old_database_directories: list[str] = []
 
 
 _EraseRequestKey = tuple[bytes, Tombstone]
@@ -64,7 +64,7 @@ class EraseRequests(Component):
         super().__init__(context)
         self._erasure = erasure
         self._requests: dict[_EraseRequestKey, EraseProgress] = {}
-        self._request_arrived: asyncio.Future[None] | None = None
+        self._next_request_future: asyncio.Future[None] | None = None
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.ERASE: self._handle_erase}
@@ -95,35 +95,39 @@ class EraseRequests(Component):
         self._replica.format.require_v2("erasure")
         request = document_id, tombstone
         if request not in self._requests:
-            if len(self._requests) >= REQUESTS_MAX:
+            if len(self._requests) >= RETAINED_REQUESTS_MAX:
                 ended = (key for key, state in self._requests.items() if state.ended_ms is not None)
                 if (oldest := next(ended, None)) is None:
-                    raise Overloaded(f"{REQUESTS_MAX} erasures are in progress: try again later")
+                    raise Overloaded(
+                        f"{RETAINED_REQUESTS_MAX} erasures are in progress: try again later"
+                    )
                 del self._requests[oldest]
             self._requests[request] = EraseProgress()
-            if self._request_arrived is not None:
-                wake(self._request_arrived)
+            if self._next_request_future is not None:
+                wake(self._next_request_future)
         return self._requests[request]
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
         batch = {key: state for key, state in self._requests.items() if state.ended_ms is None}
         if not batch:
-            self._request_arrived = asyncio.get_running_loop().create_future()
-            return self._request_arrived
-        failure, set_aside = "", []
+            self._next_request_future = asyncio.get_running_loop().create_future()
+            return self._next_request_future
+        failure, old_directories = "", []
         try:
-            await self._erase_all(batch)
-            set_aside = self._replica.old_database_directories()
+            await self._erase_batch_from_rows_and_files(batch)
+            old_directories = self._replica.old_database_directories()
         except (NotExpunged, StoreError, OSError) as error:
             failure = str(error)
         for progress in batch.values():
             progress.ended_ms = self._clock.wall_ms()
-            progress.failure, progress.set_aside = failure, set_aside
+            progress.failure, progress.old_database_directories = failure, old_directories
         return Work.BUSY
 
-    async def _erase_all(self, batch: Mapping[_EraseRequestKey, EraseProgress]) -> None:
+    async def _erase_batch_from_rows_and_files(
+        self, batch: Mapping[_EraseRequestKey, EraseProgress]
+    ) -> None:
         await self._remove_content_from_all_rows(batch)
-        for _ in range(_ATTEMPTS_MAX):
+        for _ in range(_REWRITE_ATTEMPTS_MAX):
             size_bytes = await self._erasure.erase_now([document_id for document_id, _ in batch])
             for progress in batch.values():
                 progress.rewritten_bytes += size_bytes

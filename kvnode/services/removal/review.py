@@ -53,20 +53,20 @@ class CopyReview(Component):
         self._lifecycle = context.replica.lifecycle
         self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
         self._next_round_at_s = -inf
-        self._remaining_pages: Iterator[list[Copy]] | None = None
+        self._remaining_copy_pages: Iterator[list[Copy]] | None = None
         self._round_started_at_s, self._round_cutoff_ms = -inf, 0
-        self._is_round_complete = True
+        self._round_has_checked_all_copies = True
         #: All content that was erased or expired before this time has been dropped. Initially it is
         #: the start time of the process.
         self.processed_until_ms = self._clock.wall_ms()
 
     async def run_once(self) -> Work:
-        if self._remaining_pages is None:
+        if self._remaining_copy_pages is None:
             if self._clock.monotonic_s() < self._next_round_at_s:
                 return Work.IDLE
             self._start_round()
-            self._remaining_pages = pages_of_copies(self._replica)
-        page = next(self._remaining_pages, None)
+            self._remaining_copy_pages = pages_of_copies(self._replica)
+        page = next(self._remaining_copy_pages, None)
         if page is not None:
             await self._review_page(page)
         elif not self._drop_votes_of_moved_partitions():
@@ -78,7 +78,7 @@ class CopyReview(Component):
     def _start_round(self) -> None:
         self._round_started_at_s = self._clock.monotonic_s()
         self._round_cutoff_ms = self._lifecycle.passed_on_all_clocks_ms()
-        self._is_round_complete = self._round_cutoff_ms > 0
+        self._round_has_checked_all_copies = self._round_cutoff_ms > 0
         # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
         conflict_cutoff_ms = (
             self._round_cutoff_ms
@@ -89,14 +89,14 @@ class CopyReview(Component):
         )
 
     def _end_round(self) -> None:
-        self._remaining_pages = None
+        self._remaining_copy_pages = None
         share = (
             ROUND_INTERVAL_FRACTION_OF_DEADLINE
-            if self._is_round_complete
+            if self._round_has_checked_all_copies
             else CHECK_INTERVAL_FRACTION_OF_DEADLINE
         )
         self._next_round_at_s = self._round_started_at_s + share * self._erasure_deadline_s
-        if self._is_round_complete:
+        if self._round_has_checked_all_copies:
             self.processed_until_ms = max(self.processed_until_ms, self._round_cutoff_ms)
 
     def _drop_votes_of_moved_partitions(self) -> bool:
@@ -112,7 +112,7 @@ class CopyReview(Component):
                 pending.append((copy, record, self._fetch_from_region(copy)))
         for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
-            self._is_round_complete &= any(map(_is_conclusive_response, responses))
+            self._round_has_checked_all_copies &= any(map(_is_conclusive_response, responses))
             for encoded in filter(None, map(record_from_response, responses)):
                 tombstone = _decode_or_empty(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):

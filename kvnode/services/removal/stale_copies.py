@@ -26,7 +26,7 @@ from kvnode.record import merge
 from kvnode.replica.quarantine import QuarantinedCopy, State
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import is_absent, record_from_response
+from kvnode.services.delivery import confirms_no_record, record_from_response
 from kvnode.services.service import Work
 
 #: Copies examined per call of ``run_once``.
@@ -80,5 +80,5 @@ class StaleCopyResolver(Component):
             return
         if known:
             self._replica.quarantine.remove(copy)
-        elif outcomes and all(map(is_absent, outcomes)):
+        elif outcomes and all(map(confirms_no_record, outcomes)):
             self._replica.quarantine.mark_orphan(copy)

@@ -28,7 +28,7 @@ from kvnode.topology.ids import DocumentId
 _RECORDS_PER_RUN: Final = 16
 #: The number of removed ids that are retained for verification. Tombstones and TTL records are
 #: sampled separately.
-_SAMPLE_SIZE: Final = 256
+_REMOVED_ID_SAMPLE_SIZE: Final = 256
 
 
 class Sweep(Component):
@@ -48,7 +48,7 @@ class Sweep(Component):
         #: The most recently removed ids, oldest first, separately for tombstones and TTL records.
         #: Each maps to a lower bound of its removal time. A document created after that time is a
         #: new one under the same key.
-        self.sampled_ids: dict[Family, dict[DocumentId, int]] = {
+        self.sampled_removed_ids: dict[Family, dict[DocumentId, int]] = {
             DELETED: {},
             EXPIRING: {},
         }
@@ -167,7 +167,7 @@ class Sweep(Component):
 
         If the sample is full, its oldest id is evicted.
         """
-        sampled = self.sampled_ids[family]
+        sampled = self.sampled_removed_ids[family]
         sampled[document_id] = removal_time_ms
-        if len(sampled) > _SAMPLE_SIZE:
+        if len(sampled) > _REMOVED_ID_SAMPLE_SIZE:
             del sampled[next(iter(sampled))]

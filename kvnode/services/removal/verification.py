@@ -10,7 +10,7 @@ from typing import Final
 from kvnode.codec import DELETED, LASTING, lifetime_of
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import is_absent, record_from_response
+from kvnode.services.delivery import confirms_no_record, record_from_response
 from kvnode.services.integrity import is_valid
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
@@ -36,11 +36,11 @@ class RemovalVerifier(Component):
         # Take the ids out first, because the sweep continues in the meantime and may evict them.
         taken = [
             (family, document_id, removal_time_ms)
-            for family, sampled in self._sweep.sampled_ids.items()
+            for family, sampled in self._sweep.sampled_removed_ids.items()
             for document_id, removal_time_ms in list(sampled.items())[:_IDS_PER_RUN]
         ]
         for family, document_id, _ in taken:
-            del self._sweep.sampled_ids[family][document_id]
+            del self._sweep.sampled_removed_ids[family][document_id]
         pending = [self._fetch_from_replicas(document_id) for _, document_id, _ in taken]
         for (family, document_id, removal_time_ms), outcomes in zip(taken, pending, strict=True):
             responses = {node: await response for node, response in outcomes.items()}
@@ -55,7 +55,7 @@ class RemovalVerifier(Component):
                 self.surviving_copy_count += 1
                 document = format_document_id(document_id)
                 self._log.error("purge.contradicted", document=document, holders=live)
-            elif all(map(is_absent, responses.values())):
+            elif all(map(confirms_no_record, responses.values())):
                 self.verified_count += 1
             else:
                 self._sweep.sample_removed_id(family, document_id, removal_time_ms)

@@ -32,7 +32,7 @@ from kvnode.storage.keys import Bucket
 
 #: The longest time between two rounds, as a fraction of the erasure deadline.
 ROUND_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 4
-_ROUND_INTERVAL_TO_SCAN_DURATION_RATIO: Final = 20
+_SCAN_INTERVAL_TO_DURATION_RATIO: Final = 20
 #: The limits of one call of ``run_once``. A call blocks clients, so it takes only about 1 ms.
 _RECORDS_PER_RUN: Final = 32
 _BUCKETS_PER_RUN: Final = 1000
@@ -52,7 +52,7 @@ class RecoveryWindow(Component):
             ROUND_INTERVAL_FRACTION_OF_DEADLINE * lifecycle.erasure_deadline_s
         )
         self._next_round_at_s = -inf
-        self._current_round: Iterator[None] | None = None
+        self._current_scan: Iterator[None] | None = None
         #: For each partition and bucket number, the bucket's digest at its last scan, and the time
         #: at which its next content is due.
         self._scanned_buckets: dict[int, dict[int, tuple[int, float]]] = {}
@@ -65,17 +65,17 @@ class RecoveryWindow(Component):
         if not self._replica.format.allows_v2:
             self.processed_until_ms = self._clock.wall_ms()
             return Work.IDLE
-        if self._current_round is None:
+        if self._current_scan is None:
             if self._clock.monotonic_s() < self._next_round_at_s:
                 return Work.IDLE
-            self._current_round = self._run_round()
-        for _ in self._current_round:
+            self._current_scan = self._scan_all_partitions()
+        for _ in self._current_scan:
             await self._replica.durable()
             return Work.BUSY
-        self._current_round = None
+        self._current_scan = None
         return Work.IDLE
 
-    def _run_round(self) -> Iterator[None]:
+    def _scan_all_partitions(self) -> Iterator[None]:
         """Scan all partitions once for content to erase, and yield after each small batch."""
         started_s, cutoff_ms = self._clock.monotonic_s(), self._lifecycle.passed_on_all_clocks_ms()
         erased_before, bucket_count = self.erased_count, 0
@@ -107,7 +107,7 @@ class RecoveryWindow(Component):
         if self._lifecycle.recovery_window_ms is not None:
             round_interval_s = min(
                 round_interval_s,
-                _ROUND_INTERVAL_TO_SCAN_DURATION_RATIO * (self._clock.monotonic_s() - started_s),
+                _SCAN_INTERVAL_TO_DURATION_RATIO * (self._clock.monotonic_s() - started_s),
             )
         # With a wrong clock there is no confirmed time, so the round did nothing and is repeated.
         self._next_round_at_s = started_s + (round_interval_s if cutoff_ms > 0 else 0)

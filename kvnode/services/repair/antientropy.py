@@ -30,7 +30,7 @@ from kvnode.topology.ids import NodeId
 #: Partitions compared per call of ``run_once``.
 _PARTITIONS_PER_RUN: Final = 16
 #: The most attempts per partition and round. Concurrent writes can make a partition differ again.
-_ATTEMPTS_MAX: Final = 3
+_ATTEMPTS_PER_PARTITION_MAX: Final = 3
 #: How often the service checks for due work.
 _POLL_INTERVAL_S: Final = 0.25
 
@@ -41,7 +41,7 @@ class RepairRound(msgspec.Struct):
     #: The partitions that both nodes replicate.
     shared_partitions: tuple[int, ...]
     interval_s: float
-    due_s: float
+    next_round_at_s: float
     #: The partitions that the current round has yet to repair.
     remaining_partitions: deque[int]
     #: For each partition, the attempts in this round after which it still differed.
@@ -53,7 +53,7 @@ class RepairRound(msgspec.Struct):
     last_complete_round_start_ms: int = 0
 
     def is_due(self, now_s: float) -> bool:
-        return bool(self.shared_partitions) and self.due_s <= now_s
+        return bool(self.shared_partitions) and self.next_round_at_s <= now_s
 
 
 class AntiEntropy(Component):
@@ -73,7 +73,7 @@ class AntiEntropy(Component):
     ) -> None:
         super().__init__(context)
         self._ledger = ledger
-        self._transfer_peers = transfer_peers
+        self._get_rebalancing_peers = transfer_peers
         # A random delay keeps the nodes from repairing simultaneously after a full restart.
         self._initial_delay_fraction = context.entropy.uniform(0.0, 1.0)
         self.rounds: dict[NodeId, RepairRound] = {}
@@ -89,7 +89,7 @@ class AntiEntropy(Component):
 
         A repair round that is in progress skips the partitions that are no longer shared.
         """
-        shared: dict[NodeId, list[int]] = {peer: [] for peer in self._transfer_peers()}
+        shared: dict[NodeId, list[int]] = {peer: [] for peer in self._get_rebalancing_peers()}
         for partition in self._rings.partitions_of(self._node):
             for peer in self._rings.owners(partition):
                 if peer != self._node:
@@ -119,7 +119,7 @@ class AntiEntropy(Component):
             round_ = self.rounds[peer]
             round_.remaining_partitions.clear()
             round_.started_ms = 0
-            round_.due_s = now_s
+            round_.next_round_at_s = now_s
             round_.backoff.reset()
             self._peers_left_in_repair_job[peer] = None
         if self._repair_job is None or self._repair_job.state is not JobState.RUNNING:
@@ -209,13 +209,13 @@ class AntiEntropy(Component):
                 round_.failed_attempts[partition] = failed_attempts = (
                     round_.failed_attempts.get(partition, 0) + 1
                 )
-                if failed_attempts < _ATTEMPTS_MAX:
+                if failed_attempts < _ATTEMPTS_PER_PARTITION_MAX:
                     round_.remaining_partitions.append(partition)
         if not round_.remaining_partitions:
             self._peers_left_in_repair_job.pop(peer, None)
-            round_.due_s = self._clock.monotonic_s() + round_.interval_s
+            round_.next_round_at_s = self._clock.monotonic_s() + round_.interval_s
             if all(
-                failed_attempts < _ATTEMPTS_MAX
+                failed_attempts < _ATTEMPTS_PER_PARTITION_MAX
                 for failed_attempts in round_.failed_attempts.values()
             ):
                 round_.last_complete_round_start_ms = round_.started_ms
@@ -226,8 +226,8 @@ class AntiEntropy(Component):
         session = RepairSession(self._context, peer, self.name)
         attempt = self._ledger.start_attempt(peer)
         try:
-            first_expiring = self._replica.lifecycle.first_bucket_to_compare()
-            await session.run(partitions, first_expiring)
+            first_unexpired_bucket = self._replica.lifecycle.first_bucket_to_compare()
+            await session.run(partitions, first_unexpired_bucket)
             round_.backoff.reset()
         except RepairAborted as lost:
             round_.remaining_partitions.clear()

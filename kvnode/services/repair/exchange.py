@@ -61,7 +61,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 _RECORDS_PER_BATCH: Final = 128
 #: The size of the first batch of fetches when records may be large, since their size is not known
 #: in advance.
-_INITIAL_FETCH_BATCH_SIZE: Final = 8
+_INITIAL_RECORDS_PER_FETCH_BATCH: Final = 8
 #: The number of pages that are prefetched.
 _PREFETCHED_PAGES: Final = 16
 #: The most Merkle tree nodes in one request.
@@ -131,7 +131,7 @@ class RepairStats(msgspec.Struct):
     quarantined: int = 0
     #: Estimated bytes sent and received.
     size_bytes: int = 0
-    compared: int = 0
+    compared_partition_count: int = 0
 
 
 class RepairSession(Component):
@@ -142,7 +142,7 @@ class RepairSession(Component):
 
     def __init__(self, context: ServiceContext, peer: NodeId, service_name: str) -> None:
         super().__init__(context)
-        self._reader = TreeReader(context.replica)
+        self._tree_reader = TreeReader(context.replica)
         self._peer = peer
         self._service_name = service_name
         self.stats = RepairStats()
@@ -156,38 +156,40 @@ class RepairSession(Component):
         self.unfinished_partitions: list[int] = []
         #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
-            _INITIAL_FETCH_BATCH_SIZE if self._replica.format.allows_v2 else _RECORDS_PER_BATCH
+            _INITIAL_RECORDS_PER_FETCH_BATCH
+            if self._replica.format.allows_v2
+            else _RECORDS_PER_BATCH
         )
 
-    async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
+    async def run(self, partitions: Sequence[int], first_unexpired_bucket: int) -> None:
         """Compare and repair partitions. Raises RepairAborted if the session can't continue.
 
-        ``first_expiring`` is the first time bucket of records with a TTL to compare; earlier
-        buckets have expired. The results are left in ``repaired_partitions``,
+        ``first_unexpired_bucket`` is the first time bucket of records with a TTL to compare;
+        earlier buckets have expired. The results are left in ``repaired_partitions``,
         ``unfinished_partitions``, ``partitions_fenced_on_peer`` and ``stats``.
         """
         try:
             rows = []
             for partition in partitions:
                 state = self._replica.lifecycle.purge_state(partition)
-                root = self._reader.root_digest(partition, first_expiring)
+                root = self._tree_reader.root_digest(partition, first_unexpired_bucket)
                 rows.append([partition, state.purged_up_to, state.newest_deleted_ms, root])
             (differing,) = await self._request(
-                Op.COMPARE, [first_expiring, rows], _DIGEST_ROW_BYTES * len(rows)
+                Op.COMPARE, [first_unexpired_bucket, rows], _DIGEST_ROW_BYTES * len(rows)
             )
             self._count_transferred_bytes(_DIGEST_ROW_BYTES * len(differing))
             complete = dict.fromkeys(partitions)
             for row in differing:
-                partition, equal = self._compare_root(row, first_expiring)
-                succeeded = equal or await self._repair_partition(partition, first_expiring)
+                partition, equal = self._compare_root(row, first_unexpired_bucket)
+                succeeded = equal or await self._repair_partition(partition, first_unexpired_bucket)
                 if not succeeded or partition in self.partitions_fenced_on_peer:
                     del complete[partition]
-            self.stats.compared += len(complete)
+            self.stats.compared_partition_count += len(complete)
             self.repaired_partitions = list(complete)
         except (TypeError, ValueError, IndexError) as error:
             raise RepairAborted(f"the peer sent a malformed repair response: {error}") from error
 
-    def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
+    def _compare_root(self, row: Fields, first_unexpired_bucket: int) -> tuple[int, bool]:
         """Compare a partition's Merkle tree root with the peer's.
 
         ``row`` is the peer's response for one partition. Besides the root, it reports how far the
@@ -195,14 +197,16 @@ class RepairSession(Component):
         partition, and whether both replicas match.
         """
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
-        check_partition(partition, self._reader.partitions)
+        check_partition(partition, self._tree_reader.partition_count)
         if peer_fenced:
             self.partitions_fenced_on_peer.append(partition)
         self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
         same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to
-        return partition, same_purge and root == self._reader.root_digest(partition, first_expiring)
+        return partition, same_purge and root == self._tree_reader.root_digest(
+            partition, first_unexpired_bucket
+        )
 
-    async def _repair_partition(self, partition: int, first_expiring: int) -> bool:
+    async def _repair_partition(self, partition: int, first_unexpired_bucket: int) -> bool:
         """Repair one partition, and return whether that finished without any failure."""
         push = not self._replica.fenced[partition]
         # A node that no longer owns the partition still pushes its records
@@ -214,19 +218,19 @@ class RepairSession(Component):
             self.unfinished_partitions.append(partition)
             return False
         self._purged_up_to_bucket = self._replica.lifecycle.purge_state(partition).purged_up_to
-        segments = deque(await self._differing_segments(partition, first_expiring))
+        segments = deque(await self._differing_segments(partition, first_unexpired_bucket))
         difference, succeeded = RecordDifferences(), True
         async with aclosing(self._iter_local_and_peer_pages(segments)) as pages:
             async for ours, theirs in pages:
                 difference.add(ours, theirs, push=push, pull=pull)
                 if not difference.is_full:
                     continue
-                succeeded &= await self._reconcile(partition, difference, pull=pull)
+                succeeded &= await self._reconcile_differences(partition, difference, pull=pull)
                 if difference.pull or self._is_rate_limit_reached():
                     self.unfinished_partitions.append(partition)
                     return False
                 difference = RecordDifferences()
-        succeeded &= await self._reconcile(partition, difference, pull=pull)
+        succeeded &= await self._reconcile_differences(partition, difference, pull=pull)
         if difference.pull:
             self.unfinished_partitions.append(partition)
         return succeeded
@@ -247,7 +251,7 @@ class RepairSession(Component):
             theirs = {DocumentId(check_id(raw_id)): digest for raw_id, digest in rows}
             self._count_transferred_bytes(_LISTING_ENTRY_BYTES * len(theirs))
             upto = list(theirs)[-1] if is_truncated or len(theirs) == PAGE_ENTRIES else None
-            ours, stopped_at = self._reader.list_page(segment, after, upto)
+            ours, stopped_at = self._tree_reader.list_page(segment, after, upto)
             # This side may have several pages in a range where the peer has few records.
             while stopped_at is not None:
                 last = record_key(stopped_at)
@@ -260,17 +264,21 @@ class RepairSession(Component):
                     },
                 )
                 await asyncio.sleep(0)
-                ours, stopped_at = self._reader.list_page(segment, stopped_at, upto)
+                ours, stopped_at = self._tree_reader.list_page(segment, stopped_at, upto)
             yield ours, theirs
             if upto is not None:
                 pending = self._send(Op.PAGE, [segment_to_wire(segment), upto])
                 prefetched.appendleft((segment, upto, pending))
 
-    async def _differing_segments(self, partition: int, first_expiring: int) -> list[Segment]:
+    async def _differing_segments(
+        self, partition: int, first_unexpired_bucket: int
+    ) -> list[Segment]:
         """Return a partition's time buckets and Merkle tree leaves that differ from the peer's."""
-        reader = self._reader
-        our_buckets = reader.bucket_digests(partition, first_expiring)
-        (rows,) = await self._request(Op.BUCKETS, [partition, first_expiring], _DIGEST_ROW_BYTES)
+        reader = self._tree_reader
+        our_buckets = reader.bucket_digests(partition, first_unexpired_bucket)
+        (rows,) = await self._request(
+            Op.BUCKETS, [partition, first_unexpired_bucket], _DIGEST_ROW_BYTES
+        )
         for _, number, _ in rows:
             check_bucket(number)
         their_buckets = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
@@ -297,7 +305,7 @@ class RepairSession(Component):
                         (segments if child.width == 1 else spans).append(child)
         return segments
 
-    async def _reconcile(
+    async def _reconcile_differences(
         self, partition: int, difference: RecordDifferences, *, pull: bool
     ) -> bool:
         """Merge the differing records on both sides, and return whether all succeeded.
@@ -312,7 +320,7 @@ class RepairSession(Component):
                     f"partition {partition} was fenced during the repair, so this node may not "
                     "send its records until it has been rebuilt"
                 )
-            succeeded &= await self._push(batch, pull=pull)
+            succeeded &= await self._push_records(batch, pull=pull)
         for document_id in difference.to_quarantine:
             self.stats.quarantined += self._replica.quarantine_if_maybe_purged(document_id)
         # Reads see only durable state, and the partition may be unfenced right after this.
@@ -326,15 +334,18 @@ class RepairSession(Component):
                 difference.pull[: self._fetch_batch_size],
                 difference.pull[self._fetch_batch_size :],
             )
-            succeeded &= await self._pull(ids)
+            succeeded &= await self._pull_records(ids)
         return succeeded
 
-    async def _push(self, records: dict[DocumentId, bytes], *, pull: bool) -> bool:
+    async def _push_records(self, records: dict[DocumentId, bytes], *, pull: bool) -> bool:
         succeeded = True
         self._count_transferred_bytes(sum(map(len, records.values())))
         rows = [(self._peer, document_id, encoded) for document_id, encoded in records.items()]
         outcomes = await deliver(
-            self._merges, rows, self._request_deadline_s(), sender_purged=self._purged_up_to_bucket
+            self._merge_batcher,
+            rows,
+            self._request_deadline_s(),
+            sender_purged=self._purged_up_to_bucket,
         )
         for document_id, outcome in zip(records, outcomes, strict=True):
             if isinstance(outcome, Lost):
@@ -346,7 +357,7 @@ class RepairSession(Component):
         await self._replica.durable()
         return succeeded
 
-    async def _pull(self, ids: Sequence[DocumentId]) -> bool:
+    async def _pull_records(self, ids: Sequence[DocumentId]) -> bool:
         pending = [
             (document_id, self._requester.send(self._peer, Op.FETCH, [document_id, None]))
             for document_id in ids

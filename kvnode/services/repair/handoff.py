@@ -67,7 +67,7 @@ class _TargetState(msgspec.Struct):
     #: The id after which the next batch starts. It is empty between rounds.
     resume_after_id: bytes = b""
     backoff: Backoff = msgspec.field(default_factory=Backoff)
-    in_flight: asyncio.Task[None] | None = None
+    delivery_task: asyncio.Task[None] | None = None
     #: Whether all hints must be scanned, because the layout may have changed since the last round
     #: started, or because no replica could accept a hint.
     needs_scan: bool = True
@@ -84,7 +84,7 @@ class Handoff(Component):
         self._hints = self._replica.hints
         self._target_states: dict[NodeId, _TargetState] = {}
         #: The target that was served last. The next one in order is served first.
-        self._last_served_target: NodeId | None = None
+        self._last_delivery_target: NodeId | None = None
         #: The time at which ``flush`` gives up, once this node is stopping.
         self._flush_deadline_s = inf
 
@@ -105,9 +105,9 @@ class Handoff(Component):
     async def run_once(self) -> Work:
         work = self._start_batches()
         in_flight = {
-            target: state.in_flight
+            target: state.delivery_task
             for target, state in self._target_states.items()
-            if state.in_flight
+            if state.delivery_task
         }
         if not in_flight:
             return work
@@ -116,7 +116,7 @@ class Handoff(Component):
         )
         for target, task in in_flight.items():
             if task.done():
-                self._target_states[target].in_flight = None
+                self._target_states[target].delivery_task = None
                 # Re-raise the task's exception, so that a bug in it stops the node.
                 task.result()
         return Work.BUSY
@@ -130,7 +130,9 @@ class Handoff(Component):
                 return
             if work is Work.THROTTLED:
                 await asyncio.sleep(self.interval_s / 10)
-        in_flight = [state.in_flight for state in self._target_states.values() if state.in_flight]
+        in_flight = [
+            state.delivery_task for state in self._target_states.values() if state.delivery_task
+        ]
         for task in in_flight:
             task.cancel()
         await asyncio.gather(*in_flight, return_exceptions=True)
@@ -144,14 +146,14 @@ class Handoff(Component):
             left_bytes = self._budget.allowed_bytes(self.name, self._clock.monotonic_s())
             if left_bytes <= 0:
                 return Work.THROTTLED if work is Work.IDLE else work
-            batch = self._next_batch(target, max(1, left_bytes // (len(ready) - number)))
+            batch = self._next_hint_batch(target, max(1, left_bytes // (len(ready) - number)))
             state = self._target_states[target]
             work = Work.BUSY if batch or state.resume_after_id else work
             if batch:
                 self._budget.spend(self.name, sum(len(delivery.encoded_hint) for delivery in batch))
-                self._last_served_target = target
-                state.in_flight = asyncio.get_running_loop().create_task(
-                    self._deliver(target, batch), name=f"handoff to {target}"
+                self._last_delivery_target = target
+                state.delivery_task = asyncio.get_running_loop().create_task(
+                    self._deliver_batch(target, batch), name=f"handoff to {target}"
                 )
         return work
 
@@ -160,8 +162,8 @@ class Handoff(Component):
         for target in targets:
             self._target_states.setdefault(target, _TargetState())
         start = (
-            targets.index(self._last_served_target) + 1
-            if self._last_served_target in targets
+            targets.index(self._last_delivery_target) + 1
+            if self._last_delivery_target in targets
             else 0
         )
         return targets[start:] + targets[:start]
@@ -173,7 +175,7 @@ class Handoff(Component):
         hints that have expired or whose partition has moved to another node (rules 5 and 6).
         """
         state = self._target_states[target]
-        if state.in_flight or self._clock.monotonic_s() < state.backoff.retry_at_s:
+        if state.delivery_task or self._clock.monotonic_s() < state.backoff.retry_at_s:
             return False
         # A round that has started is finished even if its target goes down, so that the age of the
         # oldest hint is known.
@@ -186,7 +188,7 @@ class Handoff(Component):
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
 
-    def _next_batch(self, target: NodeId, size_bytes: int) -> list[_Delivery]:
+    def _next_hint_batch(self, target: NodeId, size_bytes: int) -> list[_Delivery]:
         """Return the next hints for a target, up to about ``size_bytes`` in total.
 
         Hints that are corrupt or no longer needed are dropped along the way.
@@ -263,13 +265,13 @@ class Handoff(Component):
         except (CorruptRecord, UnsupportedFormat):
             return False
 
-    async def _deliver(self, target: NodeId, batch: list[_Delivery]) -> None:
+    async def _deliver_batch(self, target: NodeId, batch: list[_Delivery]) -> None:
         deadline_s = min(self._request_deadline_s(), self._flush_deadline_s)
         records = [
             (delivery.receiver, delivery.document_id, decode_hint(delivery.encoded_hint)[1])
             for delivery in batch
         ]
-        outcomes = await deliver(self._merges, records, deadline_s)
+        outcomes = await deliver(self._merge_batcher, records, deadline_s)
         state, arrived, lost = (
             self._target_states[target],
             Counter[HintRemovalReason](),

@@ -62,7 +62,7 @@ class RepairLedger(Component):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         #: The sequence number of the latest attempt (rule 1).
-        self.sequence = 0
+        self.latest_attempt_number = 0
         #: For each partition and peer, the sequence number of the last complete repair.
         self._last_completed_attempt_number: dict[tuple[int, NodeId], int] = {}
         #: For each peer, the partitions for which a repair has been requested.
@@ -71,7 +71,7 @@ class RepairLedger(Component):
         self._repair_sequence_at_last_fencing = 0
         #: For each fenced partition, the replicas contacted since it was fenced. The value is
         #: whether the repair was complete, which it is not if that replica is fenced too.
-        self._rebuild_sources: dict[int, dict[NodeId, bool]] = {}
+        self._rebuild_results_by_partition: dict[int, dict[NodeId, bool]] = {}
         #: For each peer and partition, the time of the last priority repair.
         self._last_attempt_at_s: dict[NodeId, dict[int, float]] = {}
 
@@ -82,7 +82,7 @@ class RepairLedger(Component):
         """
         return self._last_completed_attempt_number.get((partition, peer), 0) > since
 
-    def request(self, partition: int, peer: NodeId) -> None:
+    def request_repair(self, partition: int, peer: NodeId) -> None:
         """Request a repair of a partition with a peer ahead of the regular schedule."""
         self._requested_partitions.setdefault(peer, {})[partition] = None
 
@@ -131,17 +131,17 @@ class RepairLedger(Component):
             check_partition(partition, self._rings.partitions)
             done.append(
                 self._check_and_request_repairs(
-                    region, partition, self.sequence if since is None else since
+                    region, partition, self.latest_attempt_number if since is None else since
                 )
             )
-        return [self.sequence, done]
+        return [self.latest_attempt_number, done]
 
     def _check_and_request_repairs(self, region: str, partition: int, since: int) -> bool:
         owners = self._rings.owners_in_region(region, partition)
         missing = [peer for peer in owners if not self.was_repaired_since(partition, peer, since)]
         if self._replica.owns(partition):
             for peer in missing:
-                self.request(partition, peer)
+                self.request_repair(partition, peer)
         return not missing
 
     @property
@@ -162,12 +162,13 @@ class RepairLedger(Component):
         Partitions that were attempted within the retry delay are skipped.
         """
         # A replica that a fenced partition was waiting for may have gone down.
-        for partition in list(self._rebuild_sources):
+        for partition in list(self._rebuild_results_by_partition):
             self._unfence_if_rebuilt(partition)
         missing = [
             partition
             for partition in self.fenced_partitions()
-            if partition in shared and not self._rebuild_sources.get(partition, {}).get(peer, False)
+            if partition in shared
+            and not self._rebuild_results_by_partition.get(partition, {}).get(peer, False)
         ] or self.partitions_awaiting_repair(peer)
         # Retries are delayed, because an attempt can keep failing: the peer may be fenced or
         # unresponsive, or clients may be writing to the partition.
@@ -206,8 +207,8 @@ class RepairLedger(Component):
 
     def start_attempt(self, peer: NodeId) -> RepairAttempt:
         """Assign the next sequence number to a repair session that is about to start."""
-        self.sequence += 1
-        return RepairAttempt(peer, self.sequence, self._repairs_for_lost_hints(peer))
+        self.latest_attempt_number += 1
+        return RepairAttempt(peer, self.latest_attempt_number, self._repairs_for_lost_hints(peer))
 
     def finish_attempt(
         self, attempt: RepairAttempt, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
@@ -221,7 +222,9 @@ class RepairLedger(Component):
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
                 if attempt.number > self._repair_sequence_at_last_fencing:
-                    self._rebuild_sources.setdefault(partition, {})[peer] = partition in complete
+                    self._rebuild_results_by_partition.setdefault(partition, {})[peer] = (
+                        partition in complete
+                    )
                     self._unfence_if_rebuilt(partition)
             elif partition in complete:
                 self._last_completed_attempt_number[partition, peer] = attempt.number
@@ -243,16 +246,16 @@ class RepairLedger(Component):
         """
         for partition in partitions:
             self._replica.set_fenced(partition, True)
-            self._rebuild_sources.pop(partition, None)
-        self._repair_sequence_at_last_fencing = self.sequence
+            self._rebuild_results_by_partition.pop(partition, None)
+        self._repair_sequence_at_last_fencing = self.latest_attempt_number
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
         """Resume serving a partition if its rebuild from the other replicas is done (rule 5)."""
         # The partition may have moved to another node in the meantime.
         if not self._replica.owns(partition):
-            del self._rebuild_sources[partition]
+            del self._rebuild_results_by_partition[partition]
             return
-        sources = self._rebuild_sources[partition]
+        sources = self._rebuild_results_by_partition[partition]
         owners = self._rings.owners(partition)
         others = [owner for owner in owners if owner != self._node and self._is_up(owner)]
         if any(sources.values()) and all(owner in sources for owner in others):
@@ -282,5 +285,5 @@ class RepairLedger(Component):
         return job
 
     def _unfence(self, partition: int) -> None:
-        self._rebuild_sources.pop(partition, None)
+        self._rebuild_results_by_partition.pop(partition, None)
         self._replica.set_fenced(partition, False)

@@ -54,7 +54,9 @@ class ProbationReview(Component):
             elif not replica.fenced[partition] and now_s >= since_s + IN_FLIGHT_READ_ONCE_WAIT_S:
                 known = self._partitions_awaiting_repair.get(partition)
                 after_sequence = (
-                    known[1] if known is not None and known[0] == since_s else self._ledger.sequence
+                    known[1]
+                    if known is not None and known[0] == since_s
+                    else self._ledger.latest_attempt_number
                 )
                 waiting[partition] = since_s, after_sequence
                 if self._has_enough_repairs(PartitionId(partition), after_sequence):
@@ -81,5 +83,5 @@ class ProbationReview(Component):
             if missing and unrepaired > len(ring.readers(partition)) // 2:
                 is_enough = False
                 for owner in missing:
-                    self._ledger.request(partition, owner)
+                    self._ledger.request_repair(partition, owner)
         return is_enough

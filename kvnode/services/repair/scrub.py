@@ -50,7 +50,7 @@ class _BucketCheck(msgspec.Struct):
     bucket: Bucket
     #: The bucket's digest in the Merkle trees when the check started.
     digest_at_start: int
-    digest: int = 0
+    recomputed_digest: int = 0
     resume_after_id: bytes = b""
 
 
@@ -113,7 +113,7 @@ class Scrub(Component):
         if self._unfinished_bucket_check is not None:
             # Writes that the digest includes may not have been on disk yet, so start again.
             self._unfinished_bucket_check = replace(
-                self._unfinished_bucket_check, digest=0, resume_after_id=b""
+                self._unfinished_bucket_check, recomputed_digest=0, resume_after_id=b""
             )
             await self._replica.durable()
 
@@ -146,8 +146,8 @@ class Scrub(Component):
                 self._budget.spend(self.name, len(encoded))
                 lasting = lifetime.family is LASTING
                 if not lasting and records.forest.bucket_of(document_id, lifetime) == bucket:
-                    check.digest ^= digest_of(document_id, encoded)
-        if records.correct_bucket_digest(bucket, check.digest):
+                    check.recomputed_digest ^= digest_of(document_id, encoded)
+        if records.correct_bucket_digest(bucket, check.recomputed_digest):
             self._log.warning("bucket.corrected", partition=bucket.partition)
         return count
 

@@ -47,7 +47,7 @@ PAGE_ENTRIES: Final = 2000
 #: The most record bytes read for one page (rule 4).
 RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
 #: The most Merkle tree nodes that a peer may request at once.
-SPANS_MAX: Final = 4096
+SPANS_PER_REQUEST_MAX: Final = 4096
 
 
 class TreeReader:
@@ -56,22 +56,22 @@ class TreeReader:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._records = replica.records
-        self.partitions = replica.records.forest.partitions
+        self.partition_count = replica.records.forest.partitions
 
-    def root_digest(self, partition: int, first_expiring: int) -> int:
+    def root_digest(self, partition: int, first_unexpired_bucket: int) -> int:
         """Return a partition's Merkle tree root, excluding expired and purged records."""
         first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to
-        return self._records.forest.root(partition, first_expiring, first_deleted)
+        return self._records.forest.root(partition, first_unexpired_bucket, first_deleted)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.COMPARE: self._handle_compare,
-            Op.TREE: self._handle_tree,
-            Op.BUCKETS: self._handle_buckets,
-            Op.PAGE: self._handle_page,
+            Op.COMPARE: self._handle_root_comparison,
+            Op.TREE: self._handle_child_digests_request,
+            Op.BUCKETS: self._handle_bucket_digests_request,
+            Op.PAGE: self._handle_record_digests_request,
         }
 
-    def _handle_compare(
+    def _handle_root_comparison(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         """Compare a peer's Merkle tree roots with this node's, and respond with those that differ.
@@ -79,14 +79,14 @@ class TreeReader:
         A partition that this node may not serve (it is fenced or has no lease) is always reported,
         because its records may be incomplete.
         """
-        first_expiring, rows = fields
-        check_bucket(first_expiring)
+        first_unexpired_bucket, rows = fields
+        check_bucket(first_unexpired_bucket)
         differing = []
         for partition, bucket, newest_deleted_ms, root in rows:
-            check_partition(partition, self.partitions)
+            check_partition(partition, self.partition_count)
             self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
-            ours = self.root_digest(partition, first_expiring)
+            ours = self.root_digest(partition, first_unexpired_bucket)
             is_unreadable = not self._replica.is_readable(partition)
             if is_unreadable or state.purged_up_to != bucket or root != ours:
                 differing.append(
@@ -97,29 +97,29 @@ class TreeReader:
         self._replica.require_space()
         self._replica.when_durable(reply, deferrable=True)
 
-    def _handle_tree(
+    def _handle_child_digests_request(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (spans,) = fields
-        if len(spans) > SPANS_MAX:
+        if len(spans) > SPANS_PER_REQUEST_MAX:
             raise ValueError(
                 f"too many spans of Merkle tree leaves in one request: {len(spans)}; "
-                f"the limit is {SPANS_MAX}"
+                f"the limit is {SPANS_PER_REQUEST_MAX}"
             )
         packed = self.child_digests([span_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
-    def _handle_buckets(
+    def _handle_bucket_digests_request(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        partition, first_expiring = fields
-        check_partition(partition, self.partitions)
-        check_bucket(first_expiring)
-        found = self.bucket_digests(partition, first_expiring)
+        partition, first_unexpired_bucket = fields
+        check_partition(partition, self.partition_count)
+        check_bucket(first_unexpired_bucket)
+        found = self.bucket_digests(partition, first_unexpired_bucket)
         rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
         connection.reply(request_id, [rows], 24 * len(rows))
 
-    def _handle_page(
+    def _handle_record_digests_request(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         segment, after = fields
@@ -140,11 +140,11 @@ class TreeReader:
             for span in spans
         ]
 
-    def bucket_digests(self, partition: int, first_expiring: int) -> dict[Bucket, int]:
+    def bucket_digests(self, partition: int, first_unexpired_bucket: int) -> dict[Bucket, int]:
         """Return the digests of a partition's time buckets, except expired and purged ones."""
         forest = self._records.forest
         firsts = {
-            EXPIRING: first_expiring,
+            EXPIRING: first_unexpired_bucket,
             DELETED: self._replica.lifecycle.purge_state(partition).purged_up_to,
         }
         return {
@@ -158,7 +158,7 @@ class TreeReader:
         kind, first, second = msgspec.convert(raw, tuple[int, int, int])
         if kind == 0:
             return span_from_wire([first, second])
-        check_partition(first, self.partitions)
+        check_partition(first, self.partition_count)
         check_bucket(second)
         return Bucket(Family(kind), first, second)
 

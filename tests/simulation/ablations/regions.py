@@ -50,7 +50,7 @@ def outbox_entry_written_after_response(self, original, document_id, record):
 @instead(Shipping, "_send_batch", "I20|still", first_failing(_HOLE))
 def cursor_moved_when_sent(self, original, target, batch):
     """A batch counts as acknowledged as soon as it is sent."""
-    self._outbox.acknowledge(self._target_region, batch.last)
+    self._outbox.acknowledge(self._target_region, batch.last_entry)
     return original(self, target, batch)
 
 
@@ -184,7 +184,7 @@ _WHATEVER = test_region_loss.test_region_declared_gone_resurrects_nothing_under_
 @ablation("I22.*know nothing", partial(_CALM, 0))
 def purged_before_all_know_region_is_gone(patch):
     """A purge skips a region that was declared gone before all nodes have learned that."""
-    patch.setattr(RegionLinks, "_send_states", lambda self, only=None: None)
+    patch.setattr(RegionLinks, "_send_region_states", lambda self, only=None: None)
     patch.setattr(RegionLinks, "knows_region_states", lambda self, peer: True)
 
 

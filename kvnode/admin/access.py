@@ -131,9 +131,9 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
 
 
 async def revoke_tokens(node: Node, name: str) -> AccessView:
-    """Revoke all tokens named ``name``, and wait until that is on disk.
+    """Revoke all tokens named ``name``, and wait until the revocation is on disk.
 
-    Raises Malformed or Refused.
+    Raises Malformed if the name is invalid, and Refused if the cluster is not secure.
     """
     _require_secure(node)
     try:
@@ -144,7 +144,10 @@ async def revoke_tokens(node: Node, name: str) -> AccessView:
 
 
 async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessView:
-    """Set a tenant's rate limits, which apply on each node. Raises Malformed or Refused."""
+    """Set a tenant's rate limits. Each node enforces them separately.
+
+    Raises Malformed if the tenant name is invalid, and Refused if the cluster is not secure.
+    """
     _require_secure(node)
     quota = Quota(**msgspec.structs.asdict(limits))
     name = "" if tenant == DEFAULT_TENANT else tenant
@@ -155,7 +158,10 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessVie
 
 
 async def set_address(node: Node, moved: str, address: Address) -> AccessView:
-    """Record the new address of a node that was added or has moved. Raises Refused."""
+    """Record the address of the node with the id ``moved``, which was added or has moved.
+
+    Raises Refused if that node is unknown, or if the cluster is not secure.
+    """
     _require_secure(node)
     expected = [added.id for added in node.layout_changes.staged_changes.add]
     if moved not in node.rings.region_of and moved not in expected:
@@ -192,7 +198,10 @@ async def restore_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
 
 
 def access_view(node: Node) -> AccessView:
-    """Report this node's issued tokens, revocations, quotas and addresses. Raises Refused."""
+    """Report the issued tokens, revocations, quotas and node addresses that this node knows.
+
+    Raises Refused if the cluster is not secure.
+    """
     _require_secure(node)
     registry = node.access
     return AccessView(

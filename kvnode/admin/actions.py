@@ -75,7 +75,8 @@ def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
 def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
     """Start draining this node, or put it back in service if ``back`` is set.
 
-    Raises Refused if ``name`` is a different node, or if this node is shutting down.
+    Returns the job that tracks the drain, or None if ``back`` is set. Raises Refused if ``name`` is
+    not this node's id, or if this node is shutting down.
     """
     if name == node.own.id:
         draining = node.background.drain

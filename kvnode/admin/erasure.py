@@ -1,12 +1,14 @@
 """``POST /admin/erase`` erases a document on every node, and returns a receipt from each.
 
-The first request writes an ordinary delete with the erase flag, so that hinted handoff and
-cross-region replication deliver it to nodes that are down. The caller then repeats the request to
-poll for progress.
+The first request writes an ordinary delete with the erase flag. Hinted handoff and cross-region
+replication deliver that delete later to the nodes that are down. The caller then repeats the
+request to poll for progress.
 
-Every request sends the ERASE RPC to all nodes, which start erasing or report their progress
-(``kvnode.services.removal.receipts``). A poll includes the erasure's timestamp, which is enough to
-rebuild the tombstone. This node therefore keeps no state, and any node can serve the next poll.
+For each request, this node sends the ERASE RPC to all nodes. A node responds by starting the
+erasure, or by reporting its progress (``kvnode.services.removal.receipts``).
+
+This node keeps no state between requests, so any node can serve the next poll. Instead, each poll
+includes the erasure's timestamp, from which the node rebuilds the tombstone for the RPC.
 """
 
 from datetime import UTC, datetime

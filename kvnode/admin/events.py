@@ -1,19 +1,21 @@
 """Keeps a process's latest log events in memory, and streams them at ``GET /admin/events``.
 
-An event is one line of the log. The stream uses server-sent events.
+An *event* is one line of the log, and a *reader* is a client of the stream. The stream uses
+server-sent events.
 
 Rules
 -----
-1. Events are numbered from 1 without gaps, and the last EVENTS_KEPT are kept. Numbering restarts
-   with the process, so an event id also identifies the run of the process (its *incarnation*).
-2. The server keeps only each reader's position, and no per-reader queue that could grow. A reader
-   is disconnected and counted if its next event was evicted, or if it reads nothing for
-   READER_STALL_TIMEOUT_S. Logging never waits for a reader.
-3. A reader resumes after the event in its Last-Event-ID header, and learns how many events it
-   missed. A new reader first gets all events in memory. The server then sends the comment line
-   ``: live``, and after that it sends new events every POLL_INTERVAL_S.
-4. After HEARTBEAT_S without an event, a comment is sent, so that both sides detect a dead
-   connection.
+1. Events are numbered from 1 without gaps. Only the last EVENTS_KEPT stay in memory. Numbering
+   starts again after a restart, so an event id also contains an id for this run of the process (its
+   *incarnation*).
+2. Logging never waits for a reader. The server keeps only each reader's position, because a queue
+   per reader could grow. It disconnects a reader whose next event was evicted, or that reads
+   nothing for READER_STALL_TIMEOUT_S. It counts these disconnections.
+3. A new reader first gets all events in memory. A reader that sends Last-Event-ID resumes after
+   that event, and is told how many events it missed. When a reader has caught up, the server sends
+   the comment line ``: live``. It then sends new events every POLL_INTERVAL_S.
+4. After HEARTBEAT_S without an event, the server sends a comment line, so that both sides can
+   detect a dead connection.
 
 Source: WHATWG HTML, section 9.2, "Server-sent events".
 """
@@ -67,15 +69,15 @@ class EventRing:
         self._events.append(Event(self.newest_number, line))
 
     def id_of(self, event: Event) -> str:
-        """Return an event's id, which a reader sends to resume after it."""
+        """Return an event's id, which a client sends as Last-Event-ID to resume the stream."""
         return f"{self._incarnation}-{event.number}"
 
     def resume_position(self, last_id: str | None) -> tuple[int, int]:
-        """Find the position from which to stream to a reader whose last event was ``last_id``.
+        """Find where to resume the stream for a client that last received the event ``last_id``.
 
-        Returns the position, and the number of events that the reader missed because they were
-        evicted. If ``last_id`` is absent or predates a restart, the reader starts at the oldest
-        event in memory.
+        Returns two numbers: the position to pass to ``events_after``, and how many events were
+        evicted before the client received them. If ``last_id`` is absent or predates a restart, the
+        stream starts at the oldest event in memory.
         """
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):
@@ -85,9 +87,10 @@ class EventRing:
         return position, position - received
 
     def events_after(self, position: int, limit: int) -> list[Event]:
-        """Return up to ``limit`` events after a position, oldest first.
+        """Return up to ``limit`` events with a sequence number above ``position``, oldest first.
 
-        Raises TimeoutError if the reader is so slow that its next event was evicted.
+        Raises TimeoutError if the first of them was already evicted, because that means that the
+        stream's client is too slow.
         """
         first = position - self._evicted_count
         if first < 0:
@@ -96,10 +99,10 @@ class EventRing:
 
 
 class SseEndpoint:
-    """Serves server-sent events to a limited number of readers.
+    """Serves a stream of server-sent events to a limited number of clients.
 
-    ``feed`` writes the events until the process stops, and raises TimeoutError if a reader is too
-    slow.
+    The callback ``feed`` writes the events to one client until the process stops. It raises
+    TimeoutError if the client is too slow.
     """
 
     def __init__(self, feed: EventWriter, readers_max: int, headers: Mapping[str, str]) -> None:

@@ -188,9 +188,9 @@ def failure_texts(checks: list[Check], severity: CheckSeverity) -> list[str]:
 
 
 def can_serve_degraded(checks: list[Check]) -> bool:
-    """Whether a node that is not ready can still serve some requests.
+    """Return whether a node can still serve some requests, even if it fails ``/readyz``.
 
-    A load balancer uses such a node as a last resort, while no node is ready.
+    A load balancer falls back to such a node if no node passes ``/readyz``.
     """
     unready = {
         result.name
@@ -226,12 +226,12 @@ def _quorum_problem(node: Node) -> str:
 def failed_handshakes(node: Node) -> dict[str, Refusal]:
     """Return the peers that are reachable but fail the RPC handshake, each with the reason.
 
-    The result is empty while this node is not yet a member, because peers reject it until they
-    learn the new layout.
+    The result is empty until this node has joined the cluster. Until then failures are expected,
+    because peers reject a node that is not in their layout.
 
-    Former members, and the nodes of other regions that were declared gone, are omitted. This node
-    keeps trying to connect to them, but their host names may no longer exist or may have been
-    reused.
+    The result omits former members, and the nodes of any other region that an operator has declared
+    lost. This node still tries to connect to them, but their host names may no longer exist or may
+    now belong to other machines.
     """
     refused = node.transport.handshake_failures
     if not (refused and node.layouts.is_member):
@@ -308,7 +308,7 @@ def _layout_problem(node: Node) -> str:
 
 
 def _clock_findings(node: Node) -> Iterator[Finding]:
-    """Report this node's clock if it is far from the clocks of most peers.
+    """Yield a finding if this node's clock differs too much from the clocks of most peers.
 
     With only two nodes, either clock may be the wrong one.
     """
@@ -334,7 +334,10 @@ def _purge_findings(node: Node) -> Iterator[Finding]:
 
 
 def _antientropy_findings(node: Node) -> Iterator[Finding]:
-    """Report overdue anti-entropy repairs, and repairs still needed after hints were dropped."""
+    """Yield findings about anti-entropy repairs that are overdue or pending.
+
+    A repair is pending if this node has dropped writes that it stored for hinted handoff.
+    """
     settings, now_ms = node.settings, node.clock.wall_ms()
     intervals_s = {node.region: settings.antientropy.interval_s}
     late: dict[str, float] = {}

@@ -5,18 +5,20 @@ response, but a POST would still take effect. Rules 1 and 2 prevent such attacks
 
 Rules
 -----
-1. Without TLS, ``/admin/`` and ``/ui`` are served only under loopback host names, to prevent DNS
-   rebinding. With ``insecure = true``, IP addresses and the nodes' host names are accepted too.
-   With TLS this check is not needed: the node's certificate does not match an attacker's host name,
-   and ``kvnode.admin.operators`` authenticates the requests.
-2. A request that changes state is rejected if the browser marks it as cross-origin, in
-   Sec-Fetch-Site or (older browsers) in Origin. curl, ``stele`` and other programs send neither.
-3. Two clusters on one machine may be configured with the same ports, so each response names its
-   cluster. A request that names another cluster is rejected. Naming the cluster is optional.
-4. This server must respond while the HTTP API is overloaded, so it has its own connection limit.
-   Above CONNECTIONS_MAX, the oldest idle connection is closed. At CONNECTIONS_HARD_MAX, when
-   nearly all are busy, new ones are rejected.
-5. An event stream is closed soon after its reader's token expires or is revoked.
+1. Without TLS, requests for ``/admin/`` and ``/ui`` must have a loopback name in their Host header,
+   to prevent DNS rebinding. The setting ``insecure = true`` also allows IP addresses and the nodes'
+   host names. With TLS, the Host header is not checked: the node's certificate does not match an
+   attacker's host name, and ``kvnode.admin.operators`` authenticates the requests.
+2. The server rejects a cross-origin request that would change state. Browsers reveal such a request
+   in the header Sec-Fetch-Site, and older browsers in Origin. curl, ``stele`` and other programs
+   send neither header.
+3. Each response has a header with the cluster id, because two clusters on one machine may be
+   configured with the same ports. A request may have this header too, and is rejected if the id
+   belongs to another cluster.
+4. This server has its own connection limits, because it must respond while the document API is
+   overloaded. Above CONNECTIONS_MAX, it closes the oldest idle connection. If too few connections
+   are idle, their number can rise to CONNECTIONS_HARD_MAX. The server then rejects new connections.
+5. The server closes an event stream soon after the client's token expires or is revoked.
 
 Sources: Fetch Metadata Request Headers, W3C; RFC 6454, section 7.
 """
@@ -271,8 +273,8 @@ class AdminListener:
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Authenticate the operator, and redirect unauthenticated browsers to the sign-in page.
 
-        Without TLS there are no credentials. Only the Host header is checked then, to prevent DNS
-        rebinding.
+        A cluster without TLS has no authentication. In that case this middleware checks only the
+        Host header, to prevent DNS rebinding.
         """
         operators = self._config.operators
         if operators is None:
@@ -388,7 +390,7 @@ class AdminListener:
 
 
 class _RejectConnection(asyncio.Protocol):
-    """Responds with 503 because there are too many connections, and closes the connection."""
+    """A protocol for connections above the limit. It sends a 503 and closes the connection."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast("asyncio.Transport", transport)

@@ -5,12 +5,13 @@ Rules
 1. An operator presents a certificate from the cluster's CA, or a token with the scope ``operate``.
    The scope ``metrics`` grants only ``/metrics``. Health checks need no credentials, because load
    balancers use them.
-2. A node's certificate grants access only to the status snapshot that consoles poll.
-3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
-   SESSION_LIFETIME_S. The cookie is HttpOnly and SameSite=Strict. Revoking the token ends the
-   session too.
-4. An operator file holds an operator's client certificate. It is revoked like a token, under the
-   name that ``operator_revocation_name`` returns.
+2. A node's certificate grants access only to ``/ui/glance``, which the web consoles of other nodes
+   poll for this node's status.
+3. A browser sends the operator's token only once, at sign-in. It receives a session cookie, which
+   is HttpOnly and SameSite=Strict. The cookie contains a new token that lasts at most
+   SESSION_LIFETIME_S. Revoking the operator's token also ends the session.
+4. An *operator file* holds an operator's client certificate. To revoke that certificate, revoke the
+   token name that ``operator_revocation_name`` returns for it.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). The limit does not
    apply to certificates.
@@ -62,8 +63,8 @@ class AuthError(Exception):
     """A request failed authentication or authorisation. The message is sent to the client.
 
     Args:
-        status: The HTTP status: 401 without valid credentials, 403 if other credentials are needed,
-            and 429 or 503 if the same ones may work shortly.
+        status: The HTTP status. 401 means that the credentials are missing or invalid, and 403 that
+            they do not permit this request. 429 and 503 mean that a retry may succeed.
     """
 
     def __init__(self, text: str, status: int = 401) -> None:

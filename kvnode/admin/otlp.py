@@ -4,12 +4,14 @@ Rules
 -----
 1. A request only appends its finished spans to a queue. If the queue is full, the span is dropped
    and counted.
-2. Every EXPORT_INTERVAL_S a worker thread sends the queue, one batch at a time. The library
-   retries for up to SEND_TIMEOUT_S if the collector requests it. A batch that fails is dropped and
-   counted. Some versions of the library report failure by an exception, and some cannot encode
-   every span, so no exception from the library stops the exporter.
-3. The library (the extra ``otel``) is imported only if an endpoint is set. It reads certificates
-   and headers from its own environment variables (OTEL_EXPORTER_OTLP_...).
+2. Every EXPORT_INTERVAL_S, a worker thread sends the queued spans in batches, using the
+   OpenTelemetry library. If the collector asks for a retry, the library retries for up to
+   SEND_TIMEOUT_S. A batch that fails is dropped and counted. An exception from the library counts
+   as a failed batch and never stops the exporter. Some versions of the library raise one when
+   sending fails, or when they cannot encode a span.
+3. The library is an optional dependency (the package extra ``otel``). It is imported only if an
+   endpoint is configured. It reads certificates and headers from its own environment variables
+   (OTEL_EXPORTER_OTLP_...).
 """
 
 import asyncio

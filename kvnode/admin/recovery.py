@@ -2,10 +2,10 @@
 
 Rules
 -----
-1. The original id stays deleted, because clients may have observed the delete and a deleted
-   document must never return. The content therefore gets a new id, and keeps the remaining TTL.
-2. The new id comes from a reserved idempotency key that contains the old id.
-   Repeating the request therefore creates no second document.
+1. The recovered document gets a new id, and keeps the original's remaining TTL. The original id
+   stays deleted: clients may have observed the delete, and a deleted document must never reappear.
+2. Repeating the request creates no second document, because the new id is derived from an
+   idempotency key that contains the original id. Clients cannot use that key.
 """
 
 from typing import Final

@@ -222,9 +222,10 @@ def backup(node: Node) -> BackupInfo:
 
 
 def conflicts(node: Node) -> dict[str, Any]:
-    """Report the conflicts in which one idempotency key was used for different contents.
+    """Report the cases in which clients used one idempotency key for different contents.
 
-    The response has the number of conflicts that this node has recorded, and lists the newest.
+    The response has the number of such conflicts that this node has recorded, and a list of the
+    newest conflicts.
     """
     recorded = node.replica.conflicts
     return {
@@ -357,7 +358,7 @@ def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
 
 
 def regions(node: Node) -> nodes.RegionsView:
-    """Report the state of replication with each other region, and the regions declared gone."""
+    """Report the replication state with each other region, and the regions declared lost."""
     region_states = node.replica.region_states
     others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     return nodes.RegionsView(

@@ -101,7 +101,11 @@ class TraceEndpoints(msgspec.Struct):
     async def _collect_spans(
         self, peers: Sequence[NodeId], fields: Fields
     ) -> tuple[list[Span], list[NodeId]]:
-        """Return the matching spans of this process and its peers, and the unresponsive peers."""
+        """Collect spans from this process and from ``peers``.
+
+        ``fields`` is the body of the TRACES RPC, which selects spans by trace ids or by a document
+        id. Returns the spans, and the peers that did not respond.
+        """
         responses = await self.requester.send_all(peers, Op.TRACES, fields)
         unresponsive = [peer for peer, response in responses if isinstance(response, Lost)]
         spans = spans_for_request(self.tracer, fields)
@@ -115,7 +119,7 @@ class TraceEndpoints(msgspec.Struct):
 
 
 def require_document_id(text: str) -> DocumentId:
-    """Parse a document id. Raises Malformed."""
+    """Parse a document id. Raises Malformed if the text is not a UUID with hyphens."""
     document_id = parse_document_id(text)
     if document_id is None:
         raise Malformed("a document id must be a UUID with hyphens")

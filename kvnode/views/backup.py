@@ -1,13 +1,16 @@
-"""The messages of backup and restore, and the JSON line that stores a record in a backup.
+"""The messages that backup and restore exchange with nodes, and the format of a backed-up record.
 
-Backup messages use MessagePack, because they consist mostly of digests and encoded lines. Responses
-are paginated: each has one page of records and the position at which to continue.
+A backup stores each record as one line of JSON (``Line``). The fields have the meanings given in
+``kvnode.record``. Fields that do not apply are omitted. For example, a document that was never
+deleted has no ``deleted_at_ms``.
 
-The fields of a ``Line`` have the meanings given in ``kvnode.record``. Absent parts are omitted: a
-document that was never deleted has no ``deleted_at_ms``, and a tombstone may have no ``content``.
+The requests that read data for a backup use MessagePack, and so do their responses, because they
+consist mostly of digests and encoded records. Each response has one page of records, and the
+position at which the next page starts.
 
-A backup also holds token revocations and tenant quotas, as key-value pairs (``Entry``). If a key
-has two values, the greater one wins. Only nodes interpret the pairs (``kvnode.replica.access``).
+A backup also holds token revocations and tenant quotas, as key-value pairs (``Entry``). Only nodes
+interpret these pairs (``kvnode.replica.access``). If two pairs have the same key, the greater value
+wins.
 """
 
 import base64
@@ -38,7 +41,10 @@ Entry = tuple[bytes, bytes]
 
 
 class Line(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One document's record in a backup. If an id has several lines, the last one applies."""
+    """One document's record, as a line of JSON in a backup file.
+
+    If a backup has several lines for one document id, the last line applies.
+    """
 
     #: The id under which the document is stored; see ``kvnode.topology.ids``, rule 4.
     id: str
@@ -70,16 +76,20 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def record_version(self) -> int:
-        """The record format version that this line needs. Releases before 0.2.0 support only 1."""
+        """The oldest record format version that can represent this record: 1 or 2.
+
+        Releases before 0.2.0 support only version 1.
+        """
         is_large = len(self.data) > V1_CONTENT_BYTES_MAX
         return 2 if self.attributes or self.erased or is_large else 1
 
     @property
     def removable_at_ms(self) -> int:
-        """The time from which this record may be removed.
+        """The Unix time from which this record may be removed.
 
-        That is the expiry time of a live document, or the purge time of a deleted one. It is 0 for
-        a live document without a TTL, and for an erased document.
+        For a live document, this is its expiry time. For a deleted document, it is the time at
+        which its tombstone may be purged. The value is 0 if a live document has no TTL, or if the
+        document was erased.
         """
         if self.deleted_at_ms is None:
             return self.expires_at_ms
@@ -166,8 +176,9 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
     leaves: bytes = b""
     #: The family, number and digest of each bucket whose time has not passed.
     buckets: list[tuple[int, int, int]] = []
-    #: For each family, the first bucket whose time has not passed.
+    #: The first time bucket of documents with a TTL whose time has not passed.
     first_expiring_bucket: int = 0
+    #: The first time bucket of tombstones whose purge time has not passed.
     first_deleted_bucket: int = 0
 
 
@@ -243,7 +254,7 @@ class Rows(msgspec.Struct, frozen=True):
 def backup_entry(complete_to_ms: int) -> Entry:
     """Encode the time of the latest backup as a key-value pair, for the nodes to store.
 
-    The backup contains all writes made before the time ``complete_to_ms``.
+    That backup contains all writes made before the Unix time ``complete_to_ms``.
     """
     return BACKUP_TIME_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
@@ -282,7 +293,7 @@ class RestoreResult(msgspec.Struct):
     is_disk_full: bool = msgspec.field(default=False, name="is_full")
 
     def add(self, other: "RestoreResult") -> None:
-        """Add another batch's counts to this result, except for the count ``failed``."""
+        """Add another batch's document counts to this result. Failed documents are not added."""
         self.restored += other.restored
         self.already_present += other.already_present
         self.deletions += other.deletions

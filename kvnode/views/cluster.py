@@ -2,13 +2,14 @@
 
 Rules
 -----
-1. A watermark is the time up to which another region's writes have arrived
+1. A *watermark* is the time up to which another region's writes have arrived
    (``kvnode.replica.watermarks``). Each node reports a watermark that is valid for its whole
-   region, so the latest report is used. A node that has just started reports an earlier watermark.
-2. A write for another region waits in the queue (outbox) of the node that coordinated it. The count
-   of queued writes is the sum over the responding nodes; the other nodes' queues are unknown.
-3. A region is cut off from another if none of its responding nodes reaches a node there. It counts
-   as cut off from the time at which its last node lost the connection.
+   region. The reports can differ: for example, a node that has just started has an earlier
+   watermark. This module uses the most advanced one.
+2. A write for another region waits in a queue (the *outbox*) on the node that coordinated it. The
+   count of queued writes includes only the nodes that responded.
+3. Region A is *cut off* from region B if none of A's responding nodes can reach a node in B. That
+   state starts when the last of A's nodes loses its connection.
 """
 
 from collections.abc import Mapping, Sequence
@@ -49,7 +50,7 @@ class NodeState(Enum):
 
 
 class NodeView(msgspec.Struct, frozen=True):
-    """The state of one node, as a command or the console has determined it."""
+    """One node's state and status report, as seen by the ``stele`` command or the web console."""
 
     node: NodeSettings
     state: NodeState

@@ -7,14 +7,16 @@ no single node can see, and combines them with the findings that nodes report ab
 Rules
 -----
 1. A node whose database was lost or corrupt *fences* its partitions: it does not serve them until
-   it has rebuilt them from another replica. If no unfenced replica is up, it waits indefinitely.
+   it has rebuilt them from another replica. If all other replicas are down or fenced too, the node
+   waits indefinitely, so that case gets its own finding.
 2. A problem of an entire region is reported once, not for each of its nodes. Nodes that are cut off
    from the same peers also share one finding.
 3. A node counts as running if it responds to the status request, or if a peer is connected to it.
-4. Network problems are listed first, because they cause pending hints, late repairs and lost
-   quorums.
-5. Each host has its own cluster file, and some settings work only if all nodes agree: a node
-   without the identity provider rejects its users. Machine-specific limits may differ.
+4. Network problems are listed first, because they cause other problems: pending hinted handoffs,
+   late repairs and lost quorums.
+5. The nodes' settings are compared, because each host has its own cluster file and some settings
+   must be equal everywhere. For example, a node without the identity provider's settings rejects
+   that provider's users. Machine-specific limits may differ.
 """
 
 from collections import Counter
@@ -135,10 +137,11 @@ def diagnose(
 def diagnose_subset(
     views: Sequence[NodeView], extra_findings: Sequence[Finding] = ()
 ) -> list[Finding]:
-    """Diagnose a selection of a cluster's nodes, and return the findings, most severe first.
+    """Diagnose some of a cluster's nodes, and return the findings, most severe first.
 
-    Problems between nodes can be diagnosed only from the responses of all nodes, so this function
-    reports each node's own warnings instead. ``extra_findings`` are added to the result.
+    The result has the problems that each node reports, and ``extra_findings``. Unlike ``diagnose``,
+    this function does not analyse problems between nodes, because that needs responses from all
+    nodes.
     """
     findings = list(extra_findings)
     for view in views:
@@ -174,10 +177,10 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
 def _suspected_peer_findings(
     views: Sequence[NodeView], others: Sequence[Finding]
 ) -> Iterator[Finding]:
-    """Report the nodes that their peers consider failed or unreachable.
+    """Yield a finding for each node that its peers consider failed or unreachable.
 
-    ``others`` holds the findings collected so far. If they already show a degraded cluster, this
-    function reports only the suspected nodes that were not queried (are not in ``views``).
+    ``others`` holds the findings collected so far. If they already show that the cluster is
+    degraded, the nodes in ``views`` are skipped. Nodes that were not queried are always reported.
     """
     queried, is_explained = {view.node.id for view in views}, _has_member_problem(views, others)
     suspecting: dict[str, list[str]] = {}
@@ -195,8 +198,8 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
     """Yield each node's findings. Nodes that are down come first, as they cause other problems.
 
     Args:
-        stuck: Nodes that already have a finding about rebuilding their partitions. If that is a
-            node's only reason for not being ready, it gets no "not ready" finding as well.
+        stuck: The ids of the nodes that were already reported as rebuilding their partitions. Such
+            a node gets a "not ready" finding only if it has several reasons for not being ready.
     """
     reported_regions = {*gone_regions(views), *unreachable_regions(views)}
     order = [*reversed(NodeState)]
@@ -266,7 +269,7 @@ def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report each region in which losing one zone would leave some documents without a quorum.
 
-    A region with a single zone does not use zones, and is not reported.
+    Regions with only one zone are skipped, because they are not meant to survive its loss.
     """
     outside = {view.node.id for view in views if view.state is NodeState.NOT_MEMBER}
     nodes = {node.id: node for node in (*settings.node, *(view.node for view in views))}
@@ -301,8 +304,8 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report failed RPC handshakes between nodes.
 
-    Either side of a handshake may be at fault. Each failure is attributed to the side that is
-    involved in more failures.
+    Either node of a failed handshake may be at fault. The finding blames the node that has more
+    failed handshakes in total.
     """
     pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
@@ -320,7 +323,7 @@ def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def _disconnected_peers(status: NodeStatus) -> dict[str, float]:
-    """Return, for each disconnected peer of a node, the seconds since the disconnection."""
+    """Map each peer that a node is disconnected from to the seconds since the disconnection."""
     if status.disconnected_s_by_peer is not UNSET:
         return status.disconnected_s_by_peer
     # An older release reports only its own region, and no durations.
@@ -384,9 +387,9 @@ def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def _disconnected_groups(disconnected: _DisconnectedPeers) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield pairs of node groups that cannot reach each other.
+    """Yield pairs of node groups, where no node of one group can reach a node of the other.
 
-    A group is paired with itself if its own nodes cannot reach each other.
+    If the nodes within one group cannot reach each other, the pair contains that group twice.
     """
     by_peers: dict[frozenset[str], list[str]] = {}
     for node, others in disconnected.items():
@@ -570,7 +573,7 @@ def settings_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[
 
 
 def _comparable_settings(tables: SettingsTables) -> dict[tuple[str, str], str]:
-    """Flatten a node's settings into the values that must be equal on all nodes."""
+    """Return the settings that must be equal on all nodes, keyed by TOML table and key."""
     values = {
         (table, key): repr(value)
         for table, settings in tables.items()

@@ -36,7 +36,10 @@ def expiry_warning(
 
 
 def certificate_findings(name: str, warnings: Iterable[CertificateWarning]) -> Iterator[Finding]:
-    """Convert certificate warnings into findings about ``name``, a node or an operator file."""
+    """Convert certificate warnings into findings.
+
+    ``name`` identifies the certificates' holder: a node, or an operator's credentials file.
+    """
     for warning in warnings:
         severity = Severity.CRITICAL if warning.has_expired else Severity.WARNING
         yield make_finding(

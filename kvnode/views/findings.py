@@ -76,11 +76,11 @@ def make_finding(
 def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Merge similar findings about different nodes, to shorten the output for people.
 
-    Findings with the same code and severity are merged if their values are equal, or if there are
-    more than LISTED_NAMES_MAX of them.
+    Only findings with the same code and severity are merged. They must also have equal details,
+    unless there are more than LISTED_NAMES_MAX of them.
 
-    A node without a database loses its "down" finding. That finding would advise starting the node,
-    which cannot start without a database.
+    The "down" finding of a node without a database is dropped. It would advise starting the node,
+    but the node cannot start without a database.
     """
     findings = list(findings)
     without_database = {
@@ -117,9 +117,10 @@ def _distinct_values(values: Iterable[object]) -> object:
 
 
 def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
-    """Format a finding as a message.
+    """Format a finding as a message for people.
 
-    Suggested commands address the default cluster unless ``style`` is given.
+    ``style`` rewrites the commands in the advice for a particular cluster. Without it, the commands
+    address the default cluster.
     """
     try:
         message = _render(finding)

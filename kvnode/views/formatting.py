@@ -25,9 +25,9 @@ def format_count(count: int, noun: str) -> str:
 
 
 def duration(duration_s: float) -> str:
-    """Format a duration such as ``90 s`` or ``3 h``.
+    """Format a duration, such as ``90 s`` or ``3 h``.
 
-    A larger unit is used only if the number is then at least 2.
+    The unit is the largest one that gives a number of at least 2, or else seconds.
     """
     for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
         if duration_s >= 2 * unit_s:

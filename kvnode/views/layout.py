@@ -163,8 +163,10 @@ def to_region_layout(layout: Layout) -> RegionLayout:
 def plan_change(before: Layout, first: Layout) -> PlanView:
     """Compute how many replicas a layout change would move, in total and for each node.
 
-    A change passes through several layouts. ``first`` is the first of them, and ``before`` is the
-    current layout.
+    Args:
+        before: The current layout.
+        first: The first intermediate layout of the change. It contains the final assignment of
+            partitions as its ``target``.
     """
     gained: Counter[NodeId] = Counter()
     lost: Counter[NodeId] = Counter()
@@ -188,10 +190,11 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
 
 
 def uneven_load_note(view: PlanView) -> str:
-    """Return a note if the planned new nodes would take no load off some zones, or else "".
+    """Return a note if the planned new nodes would reduce the load only in their own zones.
 
     This happens if the number of zones equals the replication factor. Each zone then has one copy
-    of every document, so a new node takes over data only from the nodes of its own zone.
+    of every document, so a new node takes over data only from the nodes of its own zone. Returns ""
+    in all other cases, and if every zone gets a new node.
     """
     staying = [member for member in view.nodes if not member.leaving]
     joining = [member for member in staying if member.joining]
@@ -219,7 +222,7 @@ def uneven_load_note(view: PlanView) -> str:
 
 
 def max_copies_per_zone(zone_count: int, copies: int) -> int:
-    """Return how many of a document's copies are in the fullest zone, given an even spread."""
+    """Return the most replicas of one document that share a zone, if they are spread evenly."""
     return -(-copies // zone_count)
 
 

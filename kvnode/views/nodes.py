@@ -26,7 +26,7 @@ DEGRADED_HEADER: Final = "x-envoy-degraded"
 
 
 class DrainState(Enum):
-    """Whether a running node serves clients, or how far it has been taken out of service."""
+    """A running node's progress in being drained, that is, taken out of service."""
 
     SERVING = "serving"
     DRAINING = "draining"
@@ -46,7 +46,7 @@ class Readiness(msgspec.Struct):
 
 
 class RingShare(msgspec.Struct):
-    """How many of its region's partitions a node stores, and the layout's version (epoch)."""
+    """The number of partitions in a node's region and on the node, and the layout's version."""
 
     epoch: int
     partitions: int
@@ -478,7 +478,7 @@ class Address(msgspec.Struct, frozen=True):
 
 
 class Revocation(msgspec.Struct):
-    """Revokes every token with this name that was issued at or before the time ``until``."""
+    """A revocation of all tokens named ``name`` that were issued up to the time ``until``."""
 
     name: str
     until: str

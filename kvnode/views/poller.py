@@ -5,10 +5,11 @@ the responses. The caller sends the requests: the console uses aiohttp, and comm
 
 Rules
 -----
-1. Each request names the last event received from the node, so no event arrives twice.
+1. Each request has the id of the last log event received from the node, so no event arrives twice.
 2. In a cluster with more than LARGE_CLUSTER_NODES nodes, requests ask for shortened responses
    (``kvnode.admin.reports``).
-3. A rate needs two consecutive responses. After a failed poll, measuring starts again.
+3. Request rates are computed from two consecutive responses. After a failed poll, a node has no
+   rates until it has responded twice again.
 4. Until a node has been polled, its state is taken from its peers' recent reports.
 """
 
@@ -59,10 +60,10 @@ class PolledNode(msgspec.Struct):
         return self.interval_traffic.to_rates(self.interval_s) if self.interval_traffic else None
 
     def record(self, snapshot: Snapshot, now_s: float) -> None:
-        """Store a node's response.
+        """Store a node's response to a poll.
 
-        This also notes the newest log event and history interval, so that the next poll requests
-        only newer ones.
+        This also saves the positions reached in the node's log and traffic history, so that the
+        next poll requests only newer entries.
         """
         if self.snapshot is not None:
             self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
@@ -89,7 +90,10 @@ class Poller:
 
     @property
     def is_large(self) -> bool:
-        """Whether the cluster is so large that nodes are asked for shortened responses."""
+        """Whether the cluster has more than LARGE_CLUSTER_NODES nodes.
+
+        In such a cluster, the poller requests shortened responses.
+        """
         return len(self.nodes) > LARGE_CLUSTER_NODES
 
     def set_nodes(self, nodes: Sequence[NodeSettings]) -> None:
@@ -122,8 +126,8 @@ class Poller:
     def request_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
         """Return the path and query of the next request to a node.
 
-        ``with_history`` also requests the node's traffic history. In a large cluster, this applies
-        only to a sample of the nodes.
+        If ``with_history`` is set, the request also asks for the node's traffic history. In a large
+        cluster, only a sample of the nodes is asked for it.
         """
         query = {"after": polled.last_event_id}
         if with_history and polled.is_sampled:

@@ -44,10 +44,10 @@ class Traffic(msgspec.Struct, frozen=True):
     buckets: dict[str, float] = {}
 
     def since(self, before: "Traffic") -> "Traffic":
-        """Return the difference between these counts and the earlier counts ``before``.
+        """Return these counts minus the earlier counts ``before``.
 
-        If the process has restarted in between, its counters were reset, so these counts are
-        returned unchanged.
+        A restart resets the counters to 0. If the process has restarted since ``before``, nothing
+        is subtracted.
         """
         if self.requests < before.requests:
             return self

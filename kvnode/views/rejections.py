@@ -12,7 +12,10 @@ from typing import Final
 
 
 class Rejection(StrEnum):
-    """Why a connection was rejected. The lower-case names are on the wire: never change them."""
+    """The reason code of a rejected connection.
+
+    Nodes send each member's name in lower case, so the members must never be renamed.
+    """
 
     SECRET = auto()
     CLUSTER_ID = auto()
@@ -105,7 +108,10 @@ REMEDIES: Final[Mapping[Rejection, str]] = {
 
 
 def classify(reason: str, code: object = None) -> Rejection:
-    """Return the ``Rejection`` for ``code``, or infer it from ``reason`` if the code is unknown."""
+    """Convert a peer's rejection code to a ``Rejection``.
+
+    If ``code`` is missing or unknown, the result is inferred from the English text ``reason``.
+    """
     with suppress(ValueError):
         return Rejection(str(code))
     for suffix, rejection in _CODE_BY_REASON_SUFFIX.items():

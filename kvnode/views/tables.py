@@ -52,7 +52,8 @@ def table_of_top_rows(
 def replicas(document: OwnersView) -> Table:
     """Tabulate what each node stores for a document.
 
-    A node that is not a replica is listed only if it has a record or a remark.
+    The document's replicas are always listed. Another node is listed only if it has a record for
+    the document, or something else to show, such as a hint or a failure to respond.
     """
     return Table(
         _REPLICA_COLUMNS,

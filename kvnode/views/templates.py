@@ -1,8 +1,8 @@
 """The types and formatters that ``kvnode.views.catalog`` uses to define the text of findings.
 
-Findings about many nodes may be merged into one, and each value then becomes a list of the nodes'
-distinct values. Every formatter therefore accepts either one value or a list. A list of numbers is
-printed as a range.
+Every formatter accepts either one value or a list of values. Lists occur when the findings of many
+nodes are merged into one finding, which then has the distinct values of all these nodes. A list of
+numbers is printed as a range.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -143,7 +143,7 @@ def ports(numbers: Counts) -> str:
 
 
 def count(counts: Counts, noun: str) -> str:
-    """Format ``1 write``, ``2 writes`` or ``2 to 9 writes``."""
+    """Format a count or a range of counts with a noun: ``1 write`` or ``2 to 9 writes``."""
     if isinstance(counts, Sequence):
         return f"{min(counts):,} to {format_count(max(counts), noun)}"
     return format_count(counts, noun)

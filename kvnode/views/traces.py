@@ -25,7 +25,8 @@ class SpanView(msgspec.Struct):
 class TraceView(msgspec.Struct, omit_defaults=True):
     """A request trace, limited to the spans that the responding node knows about.
 
-    A name that starts with ``rpc.`` means that the trace started on another node.
+    If the trace started on another node, its first known span is an incoming RPC. ``name`` then
+    starts with ``rpc.``.
     """
 
     #: 32 hexadecimal digits.
@@ -65,8 +66,8 @@ def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:
 def _merge_parts(parts: Sequence[TraceView]) -> TraceView:
     """Merge several nodes' views of one trace.
 
-    The name and timing come from the view with the longest duration. A view that starts with an
-    incoming RPC is used for that only if there is no other.
+    The name and timing come from the longest view whose root span is not an incoming RPC. If all
+    root spans are incoming RPCs, they come from the longest view.
     """
     longest = max(parts, key=lambda part: (not part.name.startswith("rpc."), part.duration_us))
     spans = {span.span_id: span for part in parts for span in part.spans}

@@ -1,15 +1,17 @@
-"""The last hour of traffic and replication lag, for the console's plots.
+"""Records the last hour of traffic and replication lag, for the console's plots.
 
-History is recorded in *steps*: intervals of STEP_S seconds, each with the requests served during it
-and the replication lag at its end.
+History is recorded in *steps*. A step is an interval of STEP_S seconds. It has the counts of the
+requests served during that interval, and the replication lag at its end.
 
 Rules
 -----
-1. Each node records its own history in steps of STEP_S, even while no page is open, so a newly
-   opened page has full plots.
+1. Each node records its own history even while no console page is open, so that a newly opened page
+   has full plots.
 2. Steps end at multiples of STEP_S on the wall clock, so the same step covers about the same time
-   on all nodes. A node that was delayed reports a longer step, so its rates are not inflated.
-3. In a large cluster only some nodes report, and their rates are extrapolated to all nodes.
+   on all nodes. If a node ends a step late, it reports the step's real duration, so that its
+   request rates are not overstated.
+3. In a large cluster, only a sample of the nodes reports its history. The sample's rates are
+   extrapolated to all nodes.
 """
 
 import asyncio
@@ -90,15 +92,18 @@ class ClusterHistory:
     def points(self) -> list[PlotPoint]:
         """The points to plot, oldest first.
 
-        Each completed interval of STEP_S seconds has one point. After the last such interval, each
-        poll has one point.
+        There is one point for each completed interval of STEP_S seconds. The time since the last
+        completed interval is covered by one point per poll.
         """
         complete_s = max(self._point_by_step, default=0) * STEP_S
         later = (point for point in self._live_points if point.at_s > complete_s)
         return [*self._point_by_step.values(), *later]
 
     def add_steps(self, node: NodeSettings, steps: Iterable[HistoryStep]) -> None:
-        """Store the history intervals that a node reported, for ``update_points`` to plot."""
+        """Store the traffic and lag that a node reported for some time intervals.
+
+        The next call of ``update_points`` converts them into plot points.
+        """
         for step in steps:
             self._steps.setdefault(step.number, {})[node.id] = node.region, step
             self._point_by_step.pop(step.number, None)
@@ -111,9 +116,10 @@ class ClusterHistory:
         self._live_points.append(point)
 
     async def update_points(self, wall_s: float, node_count: int) -> None:
-        """Compute plot points for newly reported intervals, and drop those older than an hour.
+        """Convert newly reported traffic and lag into plot points, and drop the expired points.
 
-        The first call processes a whole hour, so it yields to the event loop after each interval.
+        Points expire after an hour. The first call has a whole hour of history to convert, so this
+        method yields to the event loop between points.
         """
         oldest = round(wall_s / STEP_S) - STEPS_KEPT
         self._steps = {

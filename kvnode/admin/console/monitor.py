@@ -139,8 +139,8 @@ class ClusterMonitor:
     def _members(self) -> list[NodeSettings]:
         """Return the nodes of all regions, each with the address at which to poll it.
 
-        An address change that was recorded at run time takes precedence. Otherwise the cluster
-        file's address is preferred to the layout's.
+        A node's address comes from the first of these sources that has one: an address change
+        recorded at run time, the cluster file, the layout.
         """
         from_cluster_file = {node.id: node for node in self._settings.node}
         members = [member for layout in self._rings.layouts.values() for member in layout.members]

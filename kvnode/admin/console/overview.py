@@ -28,7 +28,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
 
     @property
     def problem(self) -> str:
-        """Why the node is not ready, or its warnings. Empty if it is healthy."""
+        """The reason why the node is not ready, or else its warnings. Empty if it is healthy."""
         if self.view.problem:
             return describe(self.view.problem).symptom
         return ", ".join(self.snapshot.status.warnings) if self.snapshot else ""

@@ -333,8 +333,11 @@ def snapshot(
 ) -> dict[str, Any]:
     """Build this node's status snapshot, which consoles poll at ``/ui/glance``.
 
-    The snapshot includes the log events that are newer than the event with the id ``after``. It has
-    more fields than the ``Snapshot`` type, because the consoles of older releases need them.
+    ``after`` is the id of the last log event that the console has received. The snapshot includes
+    only newer events.
+
+    The result has more fields than the ``Snapshot`` type, because the consoles of older releases
+    need them.
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
     stored, (position, _) = node.tracer.store.traces(), events.resume_position(after)

@@ -1,7 +1,7 @@
 """Renders the HTML of each section of the console page, and escapes all text from nodes.
 
-The page replaces a section whenever its HTML changes. After that, it can restore keyboard focus
-only to a link, so sections must not contain other controls such as buttons or inputs.
+Sections may contain links, but no buttons, inputs or other controls. The page replaces a section
+whenever its HTML changes, and can then restore the keyboard focus only to a link.
 """
 
 import math
@@ -100,10 +100,10 @@ def render_findings(findings: Sequence[Finding], style: CommandStyle | None = No
 
 
 def render_nodes(overview: Overview) -> str:
-    """Render a tile for each node, grouped by region.
+    """Render a status tile for each node, grouped by region.
 
-    A large cluster gets a compact list of all nodes instead, grouped by zone. Only unhealthy nodes
-    get a tile then, up to ROWS_MAX per region.
+    In a large cluster, only unhealthy nodes get a tile, up to ROWS_MAX per region. All nodes are
+    then shown in a compact list, grouped by zone.
     """
     is_large, html = sum(map(len, overview.regions.values())) > LARGE_CLUSTER_NODES, ""
     for region, nodes in overview.regions.items():
@@ -195,7 +195,7 @@ def render_partitions(overview: Overview) -> str:
 def render_antientropy(overview: Overview) -> str:
     """Render the anti-entropy table, with one row per node.
 
-    A row names the peer with which the node has gone the longest without a complete repair.
+    Each row shows the peer whose last complete repair with that node is the oldest.
     """
     rows = []
     for name, snapshot in overview.snapshots.items():
@@ -308,9 +308,10 @@ def _placeholder(text: str) -> str:
 
 
 def _table(table: Table, if_empty: str = "") -> str:
-    """Render a table without its empty columns, or the text ``if_empty`` if it has no rows.
+    """Render a table as HTML, omitting empty columns. Render ``if_empty`` if it has no rows.
 
-    Each cell also names its column, because narrow screens stack the cells.
+    Each cell carries its column's heading, because narrow screens show a row's cells one below the
+    other.
     """
     if if_empty and not table.rows:
         return _placeholder(if_empty)

@@ -1,8 +1,11 @@
 """Typed constructors for Prometheus metric families.
 
-The argument ``by`` names a metric's labels. Without labels, the value is a number. With one label,
-it is a mapping with string keys, and with several labels a mapping with tuple keys. The overloads
-let mypy check this.
+Each constructor takes the metric's label names in ``by``. The type of ``value`` depends on the
+number of labels, and the overloads let mypy check it:
+
+- no label: a number
+- one label: a mapping from the label's value to a number
+- several labels: a mapping from a tuple of label values to a number
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

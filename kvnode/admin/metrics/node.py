@@ -383,14 +383,15 @@ def limit_peer_series(
     aggregate: Callable[[Iterable[float]], float],
     weight: Callable[[float], float] = abs,
 ) -> dict[str, float]:
-    """Limit the number of series in a per-peer metric.
+    """Limit the number of Prometheus series in a metric that has one value per peer.
 
-    With more than PEERS_MAX peers, only the highest-ranked ones keep their own series. The others
-    are combined under the label OTHER_PEERS.
+    With more than PEERS_MAX peers, only the peers with the highest weights keep their own series.
+    The remaining peers share one series with the label OTHER_PEERS.
 
     Args:
-        aggregate: Combines the values of the other peers.
-        weight: Ranks a value. A peer with weight 0 gets no series of its own.
+        aggregate: Combines the values of the remaining peers into one value.
+        weight: Computes a peer's weight from its value. A peer with weight 0 is always among the
+            remaining peers.
     """
     if len(values) <= PEERS_MAX:
         return {str(peer): value for peer, value in values.items()}

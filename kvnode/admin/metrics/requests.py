@@ -1,4 +1,4 @@
-"""Counts and durations of HTTP requests and coordinator calls. These run on the request path."""
+"""Counts and times HTTP requests and coordinator calls. This code runs on the request path."""
 
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence

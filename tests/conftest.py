@@ -20,13 +20,13 @@ os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PAT
 # 50 ms longer to start. The tests know only authorities of their own.
 os.environ |= {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": os.devnull}
 
-# The same examples in every run: a failure is the change's, not the day's. New ground is covered by
-# ``pytest --hypothesis-profile=explore`` now and then.
+# Use the same examples in every run, so that only a code change can cause a new failure. Run
+# ``pytest --hypothesis-profile=explore`` now and then to try new examples.
 settings.register_profile("repeatable", derandomize=True, deadline=None, max_examples=60)
 settings.register_profile("explore", deadline=None, max_examples=1000)
 settings.load_profile("repeatable")
 
-#: Beyond so many workers, the tests with real processes are the last to end.
+#: With more workers than this, the tests with real processes finish last.
 _COMPUTING_MAX = 8
 
 
@@ -44,7 +44,7 @@ def pytest_collection(session):
         first = len(files) * int(worker[2:]) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         for file in files[first:] + files[:first]:
             place = file.relative_to(session.config.rootpath).with_suffix("")
-            # What is wrong with it is told when its tests are collected.
+            # Any import error is reported when the module's tests are collected.
             with suppress(Exception, pytest.skip.Exception):
                 import_module(".".join(place.parts))
 

@@ -1,4 +1,4 @@
-"""The cluster's files: whose they are, and how settings get into them."""
+"""The Secret with the cluster's files: its ownership, and how settings get into it."""
 
 import base64
 import tomllib

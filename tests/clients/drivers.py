@@ -151,7 +151,7 @@ def _token_function(tokens):
     remaining = list(tokens)
 
     async def next_token():
-        # Long enough for any deadline that a test waits for, and yet its thread ends.
+        # Longer than any deadline that a test waits for, but finite, so that the thread ends.
         return remaining.pop(0) if remaining else await asyncio.sleep(2)
 
     return next_token

@@ -580,7 +580,7 @@ def test_bulk_requests_are_split_by_bytes(client, proxy):
 def test_gets_that_overflow_a_bulk_response_are_resent_without_using_the_retry_budget(
     client, proxy
 ):
-    """30 rounds are more than the retry budget allows."""
+    """The call takes 30 rounds, which is more than the retry budget allows."""
     texts = [f"text {number}" for number in range(30)]
     ids = [item["id"] for item in client.create_many([{"content": text} for text in texts])]
     proxy.script += [fail_operations(None, *["response-full"] * left) for left in range(29, 0, -1)]
@@ -723,7 +723,7 @@ def test_routing_skips_failed_replica_and_ignores_malformed_header(driver, new_p
 
 @needs_node
 def test_javascript_client_rejects_non_object_options_and_honours_an_abort_signal(proxy):
-    """Python has neither: ``create(text, 60)`` is its own TypeError, and tasks are cancelled."""
+    """In Python, ``create(text, 60)`` is a plain TypeError, and callers cancel tasks instead."""
     with closing(JavaScriptDriver()) as node:
         node.connect(proxy.url)
         created = node.create("text")

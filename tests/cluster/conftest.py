@@ -19,9 +19,8 @@ from tests.support.collector import CAN_EXPORT, Collector
 QUICK = '[storage]\nballast_bytes = 0\nfsync = "os"\n[gossip]\ninterval_s = 0.2\n'
 #: Nothing is traced unless a test asks for it, however slow the machine is.
 UNTRACED = "[trace]\nsample_ratio = 0\nslow_ms = 60000\n"
-#: Of two regions. Nothing but a node's log of its writes brings anything to the other region soon.
-#: Within a region, a write that was on its way to a node when that was killed is brought by the
-#: next comparison.
+#: Settings for two regions. Only the outbox delivers writes to the other region quickly. Within a
+#: region, the next anti-entropy repair delivers a write that was in flight to a killed node.
 REGIONS = """
 [antientropy]
 interval_s = 10
@@ -74,7 +73,7 @@ def routing(cluster, python=sys.executable):
         except OSError:
             return False
 
-    # Far from the checkout, whose packages Python would find first.
+    # Run outside the checkout, whose packages Python would otherwise find first.
     with subprocess.Popen(command, cwd=cluster.directory, stderr=subprocess.DEVNULL) as process:
         try:
             wait_until(is_ready)

@@ -38,7 +38,7 @@ TWO_REGIONS = (
     ],
 )
 def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd, regions, plan):
-    """Real processes behind proxies, and clients who find all as they were told."""
+    """Real processes run behind proxies, and clients verify every acknowledged operation."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "faults.toml").write_text(as_text(plan))
     duration_s = 1.0 + max(fault.at_s + fault.lasts_s for fault in plan)
@@ -53,7 +53,7 @@ def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd
     "name", [pytest.param(name, marks=[long] * (name != "hints-delivered")) for name in SCENARIOS]
 )
 def test_failure_scenario_passes(name, tmp_path):
-    """Its docstring says what is done and what must be seen; it raises what was not."""
+    """Each scenario's docstring has its steps and expected result. It raises on any deviation."""
     scenario, config = SCENARIOS[name]
     with closing(Stage(tmp_path, config=config)) as stage:
         stage.up()
@@ -62,7 +62,7 @@ def test_failure_scenario_passes(name, tmp_path):
 
 @long
 def test_host_failures_and_upgrades_cause_no_client_errors(capfd):
-    """A secure cluster on hosts of its own is deployed, broken and upgraded by its operator."""
+    """A secure cluster is deployed on separate hosts, broken and upgraded, as by an operator."""
     if reason := missing():
         pytest.skip(f"no test hosts: {reason}")
     assert break_hosts() == 0, capfd.readouterr().out

@@ -1,4 +1,4 @@
-"""``stele`` and the operations listener on real processes: what each shows, and how each ends."""
+"""``stele`` and the operations listener on real processes: their output and exit codes."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from scripts.stage.cluster import call, complete_lines, wait_until
 
 pytestmark = pytest.mark.cluster
 
-#: For a command that starts or ends while others take the processors.
+#: The time limit for a command to start or exit on a busy machine.
 SOON_S = 60
 #: Every view of the operations listener that the API promises in a cluster of one region.
 PATHS = """
@@ -27,28 +27,28 @@ PATHS = """
 
 
 def stele(cluster, *arguments, exit_code=0, content=b""):
-    """What a command prints, and what it says besides."""
+    """Run a command, and return its stdout and stderr."""
     done = cluster.stele(*arguments, exit_code=exit_code, content=content)
     return done.stdout, done.stderr
 
 
 def events(cluster, *options, exit_code=0):
-    """What ``stele events`` prints and says."""
+    """Run ``stele events``, and return its output."""
     return stele(cluster, "events", "--no-follow", *options, exit_code=exit_code)
 
 
 def shown(cluster, *arguments, exit_code=0):
-    """The same for programs."""
+    """Run a command with ``-o json``, and return the parsed output."""
     return json.loads(stele(cluster, *arguments, "-o", "json", exit_code=exit_code)[0])
 
 
 def put(cluster, content, *options):
-    """A new document's id."""
+    """Create a document, and return its id."""
     return stele(cluster, "put", *options, content=content.encode())[0].strip()
 
 
 def test_every_documented_admin_route_is_served(cluster):
-    """A page that names what is not there costs an operator's trust when it matters most."""
+    """A documented route that does not exist would mislead an operator during an incident."""
     answers = {path: call("GET", cluster.ops_url("a1") + path).status for path in PATHS.split()}
     assert answers == dict.fromkeys(answers, 200)
     document = put(cluster, "x")
@@ -57,7 +57,7 @@ def test_every_documented_admin_route_is_served(cluster):
 
 
 def test_status_and_metrics_report_whether_native_core_is_used(cluster):
-    """To whoever compares their speed."""
+    """Anyone who compares the speed of nodes needs to know this."""
     version, metrics = (
         call("GET", cluster.ops_url("a1") + path) for path in ("/version", "/metrics")
     )
@@ -68,7 +68,7 @@ def test_status_and_metrics_report_whether_native_core_is_used(cluster):
 
 
 def test_put_get_owners_and_rm_commands_work_on_one_document(cluster):
-    """The content as it is on standard output, everything else beside it."""
+    """The raw content goes to stdout, and everything else to stderr."""
     text = "Grüße,\n\tnaïve\n"
     document = put(cluster, text, "--consistency", "all", "--ttl", "60")
     assert stele(cluster, "get", document) == (text, "")
@@ -90,9 +90,9 @@ def test_put_get_owners_and_rm_commands_work_on_one_document(cluster):
 
 
 def test_trace_command_falls_back_to_events_and_replicas_if_no_trace_was_sampled(cluster):
-    """Few requests are traced: `stele trace ID` of a new document had nothing to say.
+    """Regression: few requests are traced, so `stele trace ID` showed nothing for a new document.
 
-    What it says to paste leaves a trace.
+    The ``curl`` command that it suggests does produce a trace.
     """
     document = put(cluster, "untraced", "--consistency", "all")
     table, said = stele(cluster, "trace", document)
@@ -117,7 +117,7 @@ def test_clocks_command_reports_synchronized_clocks_as_ok(cluster):
 
 
 def test_repair_reports_its_result_as_json(cluster):
-    """Its progress is beside, on standard error."""
+    """Progress goes to stderr."""
     out, said = stele(cluster, "repair", "a1", "-o", "json")
     repaired = json.loads(out)
     assert repaired["silent"] == []
@@ -127,7 +127,7 @@ def test_repair_reports_its_result_as_json(cluster):
 
 @pytest.mark.parametrize("key", ["a b", "corp/ann#2", '%41+"\\'])
 def test_get_and_rm_commands_accept_a_key_instead_of_an_id(cluster, key):
-    """Which is a name of any printable characters."""
+    """A key may consist of any printable characters."""
     document = put(cluster, "named", "--key", key)
     again = json.loads(stele(cluster, "put", "--key", key, "-o", "json", content=b"named")[0])
     assert (again["id"], again["replayed"], again["key"]) == (document, True, key)
@@ -138,7 +138,7 @@ def test_get_and_rm_commands_accept_a_key_instead_of_an_id(cluster, key):
 
 
 def test_events_are_merged_by_time_and_survive_log_rotation(cluster):
-    """A log that logrotate has copied and cut off begins anew at its start."""
+    """After logrotate has copied and truncated a log, it is read again from the start."""
     for name in ("a1", "a2", "a3"):
         os.truncate(cluster.var.log_file(name), 0)
     document = put(cluster, "told")
@@ -155,7 +155,7 @@ def test_events_are_merged_by_time_and_survive_log_rotation(cluster):
 
 
 def test_live_commands_exit_on_keypress_and_restore_the_terminal(cluster):
-    """With exit code 0, whatever was being waited for; a terminal without echo is of no use."""
+    """They exit with code 0, whatever they were waiting for, and turn echo back on."""
     live = {
         "top": (b"deletes", b"q"),
         "status --watch": (b"3 of 3 nodes are ready", b"\x03"),
@@ -189,7 +189,10 @@ def test_live_commands_exit_on_keypress_and_restore_the_terminal(cluster):
 
 
 def test_live_commands_flush_to_a_pipe_and_exit_when_it_closes(cluster):
-    """`stele events | head -1` exited with 1, and the live tables said nothing in a pipe."""
+    """Regression: `stele events | head -1` exited with 1.
+
+    Live tables also printed nothing to a pipe.
+    """
     with ExitStack() as opened:
         started = []
         for command in ("status --watch", "top", "events", "logs --follow"):
@@ -204,7 +207,7 @@ def test_live_commands_flush_to_a_pipe_and_exit_when_it_closes(cluster):
 
 
 def test_commands_report_a_down_node_and_a_down_cluster(cluster):
-    """Within seconds, and with another exit code; and so is a cluster that is down."""
+    """Both are reported within seconds, with a nonzero exit code."""
     documents = [put(cluster, f"text {number}") for number in range(3)]
     assert shown(cluster, "ring")["regions"]["a"]["under_replicated"] == 0
     assert stele(cluster, "hints")[0] == "no hints are pending\n"
@@ -233,7 +236,7 @@ def test_commands_report_a_down_node_and_a_down_cluster(cluster):
 
 
 def wait_until_held(cluster):
-    """Hints for a3, of all that hold some."""
+    """Wait until a1 or a2 holds hints for a3, and return each holder's entry for a3."""
 
     def held():
         views = [cluster.view(node, "hints")["targets"] for node in ("a1", "a2")]

@@ -1,4 +1,4 @@
-"""The console in a real browser, over two regions of real processes: what is seen and done."""
+"""The console in a real browser, against two regions of real processes."""
 
 import random
 import re
@@ -24,33 +24,33 @@ expect.set_options(timeout=SEEN_WITHIN_MS)
 
 @pytest.fixture(scope="module")
 def browser():
-    """One for all tests; each has a profile of its own."""
+    """One browser for all tests. Each test has its own profile."""
     with chromium() as started:
         yield started
 
 
 @pytest.fixture
 def complaints():
-    """What pages have said to their consoles: nothing, if all is well."""
+    """The messages that pages logged to the browser console. There should be none."""
     return []
 
 
 @pytest.fixture
 def asked():
-    """The addresses that the page has asked for something."""
+    """The addresses to which the page has sent requests."""
     return []
 
 
 @pytest.fixture
 def page(browser, two, complaints, asked):
-    """The console of a1 on a desk."""
+    """The console of a1 in a desktop-sized window."""
     with browser.new_context() as context:
         context.on("request", lambda request: asked.append(request.url))
         yield open_page(context, f"{two.ops_url('a1')}/ui", complaints)
 
 
 def create(page, content):
-    """As an operator would. Returns the id."""
+    """Create a document through the page, and return its id."""
     page.get_by_label("Content").fill(content)
     page.get_by_role("button", name="Create").click()
     expect(page.locator("#answer")).to_have_text("Created.")
@@ -58,15 +58,16 @@ def create(page, content):
 
 
 def press(page, name, answer):
-    """One of the buttons for a document."""
+    """Press one of the buttons for a document."""
     page.get_by_role("button", name=name).click()
     expect(page.locator("#answer")).to_contain_text(answer)
 
 
 def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, asked):
-    """All of it on one page; what it holds is shown as text, whatever it is.
+    """Everything happens on one page, and any content is shown as plain text.
 
-    No font, script or picture comes from elsewhere: an operator's machine may have no way out.
+    No font, script or image comes from another host, because an operator's machine may have no
+    internet access.
     """
     document_id = create(page, "<b>written</b> & read")
     press(page, "Read", "Read.")
@@ -75,13 +76,13 @@ def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, as
     inspected = page.locator("#inspected")
     expect(inspected).to_contain_text("created, ")
     expect(inspected.locator("tbody tr").nth(3)).to_be_in_viewport()
-    # In both regions, once it has come to the other one.
+    # Wait until the document has reached the other region too.
     copies = f"{two.ops_url('a1')}/admin/owners/{document_id}"
     wait_until(lambda: all(one["record"] for one in call("GET", copies).json["replicas"]))
     press(page, "Inspect", "Queried all nodes.")
     expect(inspected.locator("tbody tr").filter(has_text="created")).to_have_count(6)
 
-    # The button stands beside Read, and nothing brings a document back.
+    # The button is next to Read, and a delete can't be undone.
     questions = []
     page.once("dialog", lambda dialog: (questions.append(dialog.message), dialog.dismiss()))
     page.get_by_role("button", name="Delete").click()
@@ -90,7 +91,7 @@ def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, as
     page.once("dialog", lambda dialog: dialog.accept())
     press(page, "Delete", "Deleted")
     urls = [f"{two.http_url(node)}/documents/{document_id}" for node in two.regions["a"]]
-    # One node's word was enough to delete it.
+    # The delete was acknowledged by a single node, so wait for the others.
     wait_until(lambda: all(call("GET", url).status == 410 for url in urls))
     press(page, "Inspect", "Queried all nodes.")
     expect(inspected).to_contain_text("purged after")
@@ -102,8 +103,8 @@ def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, as
 
     deadline_s = time.monotonic() + SEEN_WITHIN_MS / 1000
     reads = page.locator("#throughput .reads b")
-    # Also those of the other region. The rate is that of the last second: a look after the last
-    # read may find 0 again.
+    # This includes the other region's reads. The rate covers the last second, so it may be 0 again
+    # after the last read.
     while not re.search("[1-9]", reads.inner_text()):
         assert time.monotonic() < deadline_s
         for _ in range(20):
@@ -148,7 +149,7 @@ def test_uploads_and_downloads_binary_content_up_to_the_configured_limit(
 
 
 def test_ignores_a_late_response_to_an_earlier_click(page):
-    """Otherwise a document that was deleted seems not to be."""
+    """Otherwise a deleted document could appear to still exist."""
     create(page, "looked for, and deleted meanwhile")
     late: list[Route] = []
     page.route("**/ui/inspect/*", late.append)
@@ -158,14 +159,18 @@ def test_ignores_a_late_response_to_an_earlier_click(page):
     with page.expect_response("**/ui/inspect/*") as answered:
         late[0].continue_()
     answered.value.finished()
-    # The page has had its turn once a later request of its own is answered.
+    # The page has handled the response once a later request of its own has completed.
     page.evaluate("fetch('/livez').then((answer) => answer.text())")
     expect(page.locator("#answer")).to_contain_text("Deleted")
     expect(page.locator("#inspected")).to_be_hidden()
 
 
 def test_shows_a_killed_node_and_fails_over_to_another_console(browser, page, two, complaints):
-    """They froze. Where somebody is typing it says where to go, and comes back with its node."""
+    """Regression: the consoles of a killed node froze.
+
+    A page on which somebody is typing stays, names another console, and recovers when its node
+    does.
+    """
     expect(page.locator("#verdict")).to_have_text("All 6 nodes are healthy")
     with browser.new_context() as context:
         free, used = (open_page(context, f"{two.ops_url('b3')}/ui", []) for _ in range(2))
@@ -191,9 +196,9 @@ def test_shows_a_killed_node_and_fails_over_to_another_console(browser, page, tw
 
 
 def test_console_is_accessible_by_keyboard_on_mobile_in_both_themes(page):
-    """The focus is seen, and stays where it is while the page changes under it.
+    """The focus is visible, and stays in place while the page updates.
 
-    Nothing is wider than the screen; text stands out from what is behind it (WCAG AA).
+    Nothing is wider than the screen, and text has enough contrast (WCAG AA).
     """
     page.keyboard.press("Tab")
     expect(page.get_by_role("link", name="Skip to the cluster")).to_be_focused()
@@ -220,7 +225,7 @@ def test_console_is_accessible_by_keyboard_on_mobile_in_both_themes(page):
     assert page.evaluate(_LIGHTNESS, "body") > 0.5
 
 
-#: Of colours as a canvas paints them, for a style may spell them in many ways.
+#: Compares colours as a canvas paints them, because CSS can spell them in many ways.
 _PAINTED = """
   const painted = (colour) => {
     const canvas = new OffscreenCanvas(1, 1).getContext("2d");

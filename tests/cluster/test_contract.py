@@ -42,7 +42,7 @@ def url(request, shared):
 
 @pytest.fixture
 def client(url):
-    """Without a session, so that each result is the server's and not what the client recalls."""
+    """A client without a session, so that each result comes from the server."""
     patient = stele.Retrying(try_timeout_s=60)
     with stele.Client(url, session=False, deadline_s=60, retrying=patient) as opened:
         yield opened
@@ -242,7 +242,7 @@ def test_key_in_body_is_equivalent_to_key_in_header(url, key):
 
 
 class Testing:
-    """The stand-in, with the default lifecycle. Time passes by ``advance``."""
+    """The test server, with the default lifecycle. ``advance`` moves its clock."""
 
     __test__ = False
     retention_s = 30 * DAY_S

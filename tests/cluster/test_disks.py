@@ -1,4 +1,4 @@
-"""Disks that are damaged or full, and too few open files: no wrong byte, nothing to repair."""
+"""Corrupt disks, full disks and too few file descriptors cause no wrong data or manual repair."""
 
 import os
 import shutil
@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 
 def create(cluster, node, count, query=""):
-    """Documents by id, each acknowledged."""
+    """Create documents, and return them by id."""
     documents = {}
     for number in range(count):
         content = f"{node} {number} " * 50
@@ -34,13 +34,13 @@ def create(cluster, node, count, query=""):
 
 
 def start(cluster, node):
-    """Ready and connected to all on return, so that ?w=all can be asked for."""
+    """Start a node, and wait until it is ready and connected to all, so that ?w=all works."""
     cluster.start(node)
     cluster.wait_connected()
 
 
 def check_readable(cluster, documents):
-    """Through every node, with its bytes."""
+    """Check that every node returns the right content for each document."""
     for document_id, content in documents.items():
         for node in cluster.nodes:
             url = f"{cluster.http_url(node)}/documents/{document_id}"
@@ -51,7 +51,7 @@ def check_readable(cluster, documents):
 
 
 def _answered(url, answers):
-    # A node whose compaction meets the damage starts anew, and can't be reached for a moment.
+    # A node whose compaction hits the corruption restarts, and is briefly unreachable.
     with suppress(URLError, ConnectionError):
         answers.append(call("GET", url))
     return bool(answers)
@@ -67,14 +67,14 @@ def _largest(directory, pattern):
     return max(directory.glob(pattern), key=lambda path: path.stat().st_size)
 
 
-#: What is done to the directory of a node that was killed, so that LevelDB refuses to open it.
+#: Ways to corrupt a killed node's directory so that LevelDB refuses to open it.
 DAMAGES: dict[str, Callable[[Path], object]] = {
     "log": lambda path: _flip(_largest(path, "*.log"), 0.5),
     "manifest": lambda path: _flip(_largest(path, "MANIFEST-*"), 0.5),
     "current": lambda path: (path / "CURRENT").write_bytes(b"MANI"),
     "missing table": lambda path: _largest(path, "*.ldb").unlink(),
 }
-#: With these it opens the database, and what fails is a read, or the next compaction.
+#: With these, LevelDB opens the database, but a read or the next compaction fails.
 DAMAGES_READ: dict[str, Callable[[Path], object]] = {
     "table": lambda path: _flip(_largest(path, "*.ldb"), 0.3),
     "index of a table": lambda path: _flip(_largest(path, "*.ldb"), 0.998),
@@ -89,7 +89,7 @@ DAMAGES_READ: dict[str, Callable[[Path], object]] = {
     ],
 )
 def test_node_with_corrupt_files_recovers_without_data_loss(cluster, damages):
-    """One file type after the other, of the same node: nobody has to repair anything."""
+    """Each file type of one node is corrupted in turn. No manual repair is needed."""
     documents = create(cluster, "a1", 30, "?w=all")
     directory = cluster.var.node_directory("a3")
     for name in damages:
@@ -109,7 +109,7 @@ def test_node_with_corrupt_files_recovers_without_data_loss(cluster, damages):
 
 @pytest.mark.long
 def test_node_is_rebuilt_after_crashing_on_an_unreadable_table(cluster):
-    """A page that the disk can't give ends it by SIGBUS; so does one behind a table's end."""
+    """An unreadable page kills the node with SIGBUS, and so does a page past the end of a table."""
     documents = create(cluster, "a1", 30, "?w=all")
     directory = cluster.var.node_directory("a3")
     cluster.kill("a3")
@@ -151,7 +151,7 @@ def _is_low(cluster, node):
 
 
 def test_node_with_a_full_disk_rejects_creates_but_accepts_deletes_until_space_is_freed(small):
-    """The whole life of it, on one process: low, full to the last byte, freed."""
+    """One process goes through all stages: low on space, completely full, and freed."""
     documents = create(small, "a1", 30, "?w=all")
     pid = small.running()["a3"]
     url = f"{small.http_url('a3')}/documents"
@@ -206,9 +206,10 @@ def test_node_with_a_full_disk_and_no_ballast_file_serves_reads_across_restarts(
 
 
 def test_idle_connections_do_not_exhaust_file_descriptors(make_cluster):
-    """They once took all of them, and the node ended with the next one that LevelDB wanted.
+    """Regression: idle connections took all descriptors, and the node died when LevelDB needed one.
 
-    That takes a write buffer of 64 MiB. What every operator sees at once is that it answers nobody.
+    Reproducing that needs a write buffer of 64 MiB, so the test checks the earlier symptom: a node
+    that responds to nobody.
     """
     cluster, limit = make_cluster(nodes=1, config=QUICK), 320
     limited = ["prlimit", f"--nofile=64:{limit}", *cluster.command("up", *cluster.up_options)]

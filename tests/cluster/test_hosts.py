@@ -1,4 +1,4 @@
-"""A secure cluster on three hosts, which are addresses of loopback, and those who use it."""
+"""A secure cluster on three hosts, simulated by loopback addresses, and its clients."""
 
 import json
 import shutil
@@ -39,7 +39,7 @@ WITHIN_S = 60
 
 
 class Hosts:
-    """The hosts, each with its file and its disk, and an operator beside them."""
+    """The hosts, each with its node file and its disk, and an operator's directory."""
 
     def __init__(self, root):
         self.root, self.prod = root, root / "prod"
@@ -59,7 +59,7 @@ class Hosts:
         return self.var.settings().node
 
     def stele(self, *typed, exit_code=0, content=b""):
-        """What a command prints."""
+        """Run a command, and return its output."""
         code, out, err = type_stele(["--cluster", "prod", *typed], self.root, content)
         assert exit_code in (None, code), f"{typed}\n{out}{err}"
         return out
@@ -71,12 +71,12 @@ class Hosts:
             )
 
     def start(self, name):
-        """Run a host's part, as systemd does."""
+        """Start a host's node, as systemd does."""
         file = self.prod / f"{name}.stele"
         self.run(name, "cluster", "run", file, "--directory", self.disk(name))
 
     def lose(self, name):
-        """Take a host away, with its disk."""
+        """Destroy a host and its disk."""
         self.running[name].kill()
         self.running.pop(name).wait()
         shutil.rmtree(self.disk(name))
@@ -88,7 +88,8 @@ class Hosts:
         """Wait until ``status`` would find nothing wrong."""
         nodes = self.nodes
         for node in nodes:
-            # One after the other, for questions to those that run would slow down the others.
+            # Wait for one node at a time, because polling the running ones would slow down the
+            # others.
             wait_until(partial(self._answers, node))
 
         def is_healthy():
@@ -104,17 +105,17 @@ class Hosts:
             return False
 
     def token(self, *scopes, tenant=""):
-        """A token for an hour."""
+        """Issue a token that is valid for an hour."""
         now_s = int(time.time())
         grant = Grant("shop", tenant, frozenset(scopes), now_s, now_s + 3600)
         return Signer(bytes.fromhex(self.signing.secret), self.nodes[0].cluster_id).sign(grant)
 
     def connection(self, host, port):
-        """To a listener that clients may see. It checks the host's name, as they do."""
+        """Connect to a client-facing listener, and verify the host name as clients do."""
         return closing(HTTPSConnection(host, port, context=self.trust, timeout=30))
 
     def close(self):
-        """Stop all processes, and see that they end well."""
+        """Stop all processes, and check that they exit cleanly."""
         try:
             for process in self.running.values():
                 process.send_signal(signal.SIGTERM)
@@ -127,7 +128,7 @@ class Hosts:
 
 
 def ask(connection, method, path, body=None, *, bearer=""):
-    """Status and body of an answer."""
+    """Send a request, and return the status and body of the response."""
     headers = {"Content-Type": "application/json"}
     headers |= {"Authorization": f"Bearer {bearer}"} if bearer else {}
     connection.request(method, path, json.dumps(body) if body else None, headers)
@@ -147,7 +148,7 @@ def hosts(tmp_path_factory):
 
 
 def test_commands_work_against_a_remote_cluster(hosts):
-    """With the same commands as on one host, and nothing but the directory of the cluster."""
+    """The commands are the same as on one host, and need only the cluster directory."""
     document = hosts.stele("put", content=b"hello").strip()
     assert hosts.stele("get", document) == "hello"
     assert '"deleted": true' in hosts.stele("rm", document, "-o", "json")
@@ -159,7 +160,7 @@ def test_commands_work_against_a_remote_cluster(hosts):
 
 
 def test_application_tokens_can_be_issued_and_revoked(hosts):
-    """A script takes the token from standard output, where there is nothing else."""
+    """The token is the only output on stdout, so that scripts can capture it."""
     token = hosts.stele("token", "new", "till", "--allow", "create,read", "--days", "1")
     assert (token.count("\n"), token.count(".")) == (1, 2)
     hosts.stele("token", "revoke", "till")
@@ -170,7 +171,7 @@ def test_application_tokens_can_be_issued_and_revoked(hosts):
 
 
 def test_document_is_readable_via_every_node_and_a_document_service(hosts):
-    """Over HTTPS and with a token; without one, nothing."""
+    """Reads use HTTPS and a token. Without a token they are rejected."""
     authority = Authority(hosts.signing.certificate, hosts.signing.key)
     cluster_id, now_s = hosts.nodes[0].cluster_id, time.time()
     own = authority.credentials("service", cluster_id, "web", ["127.0.0.1"], now_s=now_s)
@@ -201,7 +202,7 @@ def test_document_is_readable_via_every_node_and_a_document_service(hosts):
 
 
 def test_load_and_put_commands_store_documents_for_the_given_tenant(hosts, tmp_path):
-    """Others don't see what a tenant has; an operator names it."""
+    """Other tenants can't see the documents. An operator must name the tenant."""
     (tmp_path / "docs.jsonl").write_text('{"content": "one"}\n{"content": "two"}\n')
     load = ("load", str(tmp_path / "docs.jsonl"), "--tenant", "shop", "-o", "json")
     assert json.loads(hosts.stele(*load))["read_back"] == 2
@@ -211,7 +212,7 @@ def test_load_and_put_commands_store_documents_for_the_given_tenant(hosts, tmp_p
 
 
 def test_certificate_renewal_keeps_connections_open(hosts):
-    """By a command, which renews the operator's own too, or with a file and SIGHUP."""
+    """Renewal works by a command, which also renews the operator's certificate, or by SIGHUP."""
     node, file = hosts.nodes[1], hosts.prod / "a2.stele"
     operators = (hosts.prod / "operator.stele").read_text()
     before = file.read_text()
@@ -242,7 +243,10 @@ def test_certificate_renewal_keeps_connections_open(hosts):
 
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium here")
 def test_operator_can_sign_in_to_and_out_of_the_console(hosts):
-    """On a phone. The console shows all nodes, though their certificates are strange to it."""
+    """This uses a phone's screen.
+
+    All nodes are shown, though the browser distrusts their certificates.
+    """
     console = f"https://{hosts.nodes[0].host}:{hosts.nodes[0].ops_port}/ui"
     size: Any = {"width": 390, "height": 780}
     said: list[str] = []
@@ -274,7 +278,7 @@ def test_operator_can_sign_in_to_and_out_of_the_console(hosts):
 
 
 def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_path):
-    """To a directory, where the second run adds only what is new, and to a stream."""
+    """A second run to the same directory adds only the new data."""
     first, target = hosts.stele("put", "-c", "all", content=b"first").strip(), tmp_path / "backup"
     hosts.stele("backup", str(target))
     second = hosts.stele("put", "-c", "all", content=b"second").strip()
@@ -299,7 +303,7 @@ def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_p
 
 
 def test_add_command_stages_a_new_host_and_forget_command_unstages_it(hosts):
-    """``add`` makes its file; until it runs and is let in, nothing has changed."""
+    """``add`` creates the node file. Nothing changes until the node runs and joins the layout."""
     add = ("add", "a4=127.0.1.4", "--no-wait", "-o", "json")
     made = json.loads(hosts.stele(*add))
     assert json.loads(hosts.stele(*add)) == made, "it was interrupted, and is typed again"
@@ -311,7 +315,7 @@ def test_add_command_stages_a_new_host_and_forget_command_unstages_it(hosts):
 
 
 def test_lost_host_can_be_replaced_by_one_at_another_address(hosts):
-    """Its empty disk is recognised, and the others find it where it is now."""
+    """The new host's empty disk is detected, and the other nodes find its new address."""
     document = hosts.stele("put", "-c", "all", content=b"kept").strip()
     hosts.lose("a2")
     hosts.stele("replace", "a2=127.0.1.22", "--no-wait")

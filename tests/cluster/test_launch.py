@@ -1,4 +1,4 @@
-"""Starting and stopping: each way of going wrong gets one sentence, and leaves nothing running."""
+"""Starting and stopping. Each failure prints one sentence, and leaves nothing running."""
 
 import json
 import os
@@ -28,7 +28,7 @@ def new(make_cluster):
 
 
 def _refusal(done):
-    """What the command said on standard error, which is one sentence."""
+    """Return the command's error message, which must be a single sentence."""
     assert re.fullmatch(r"stele: [^\n]+\n", done.stderr), done.stderr
     return done.stderr
 
@@ -39,7 +39,7 @@ def _curl(line):
 
 
 def test_stele_up_waits_until_nodes_are_ready_and_prints_working_examples(new):
-    """The first minute of everyone who tries this; and `clean` is the last."""
+    """This is every new user's first minute. The test ends with `clean`."""
     printed = new.up().stdout
     assert new.http_url("a1") in printed
     assert f"{0 if NO_CORE_WARNING else 1} of 1 nodes run the native core" in printed
@@ -55,7 +55,7 @@ def test_stele_up_waits_until_nodes_are_ready_and_prints_working_examples(new):
 
 
 def test_new_cluster_defaults_to_two_regions(make_cluster):
-    """Each has a ring of its own."""
+    """Each region has its own ring."""
     cluster = make_cluster(nodes=1, regions=2, config=QUICK)
     options = cluster.up_options
     at = options.index("--regions")
@@ -83,7 +83,7 @@ def test_second_stele_up_reports_the_running_cluster_and_changes_nothing(single)
 
 
 def test_documents_survive_stele_down_and_stele_up(single):
-    """After a reboot the pid in a file may be anyone's, who is left alone: here this test's own."""
+    """After a reboot a pid file may name an unrelated process, which must be left alone."""
     created = call("POST", f"{single.http_url('a1')}/documents?w=all", {"content": "kept"})
     single.stele("down")
     assert (single.running(), single.var.names_with_pid_file()) == ({}, [])
@@ -96,7 +96,7 @@ def test_documents_survive_stele_down_and_stele_up(single):
 
 
 def test_status_prints_a_working_command_to_start_a_down_node(cluster):
-    """Exit code 0, 1 or 3, for scripts; the command to type, for people."""
+    """Scripts get exit code 0, 1 or 3, and people get the command to type."""
     assert "ok: 3 of 3 nodes are ready" in cluster.stele("status").stdout
     cluster.kill("a2")
     wait_until(lambda: "a2" in cluster.stele("status", exit_code=1).stdout.split("degraded")[1])
@@ -105,7 +105,7 @@ def test_status_prints_a_working_command_to_start_a_down_node(cluster):
     cluster.stele("stop", "a3")
     degraded = cluster.stele("status", exit_code=1).stdout
     assert "a2, a3: each is down; start it with `stele start a2 a3`" in degraded
-    # On a busy machine it does not wait until they are ready.
+    # On a busy machine, the command may return before the nodes are ready.
     cluster.stele("start", "a2", "a3", exit_code=None)
     wait_until(lambda: cluster.stele("status", exit_code=None).returncode == 0)
     cluster.stele("down")
@@ -113,7 +113,7 @@ def test_status_prints_a_working_command_to_start_a_down_node(cluster):
 
 
 def test_stele_up_reports_a_busy_port_before_creating_any_file(make_cluster):
-    """So the same command with another PORT_BASE just works."""
+    """The same command then works with another PORT_BASE."""
     cluster = make_cluster(nodes=2)
     for listener in (100, 1100, 2100):
         port = cluster.port_base + listener + 2
@@ -125,7 +125,7 @@ def test_stele_up_reports_a_busy_port_before_creating_any_file(make_cluster):
 
 
 def test_stele_up_shows_a_nodes_startup_error_and_stops_the_other_nodes(make_cluster):
-    """Here its disk is missing, then another node's is in its place: no node starts on that."""
+    """First the node's disk is missing, then it has another node's disk. Neither may start."""
     cluster = make_cluster(nodes=2, config=QUICK)
     cluster.up()
     cluster.stele("down")
@@ -140,14 +140,14 @@ def test_stele_up_shows_a_nodes_startup_error_and_stops_the_other_nodes(make_clu
     shutil.copytree(cluster.var.node_directory("a1"), directory)
     refused = _refusal(cluster.up(exit_code=1))
     assert "a2 exited during startup: the database has node 'a1'" in refused
-    # With the whole disk, only a new cluster and a backup help.
+    # If the whole disk is lost, the only remedy is a new cluster and a backup.
     directory.parent.rename(cluster.directory / "all")
     assert "`stele up --var NEW --like var`" in _refusal(cluster.up(exit_code=1))
     assert cluster.running() == {}
 
 
 def test_invalid_cluster_file_starts_no_node(single):
-    """And ``down`` still works on what runs."""
+    """``down`` still stops the nodes that are running."""
     text = single.var.cluster_file.read_text()
     single.var.cluster_file.write_text(text.replace("copies = 1", "copies = 0"))
     refused = _refusal(single.stele("status", exit_code=2))
@@ -161,7 +161,7 @@ def test_invalid_cluster_file_starts_no_node(single):
 
 
 def test_stele_up_rejects_a_different_topology_for_an_existing_cluster(single):
-    """NODES=5 must not be taken silently as 1; what a cluster is made of is fixed."""
+    """NODES=5 must not silently start one node. An existing cluster's topology is fixed."""
     single.stele("down")
     (single.directory / "other.toml").write_text("[gossip]\ninterval_s = 9\n")
     for words in ("--nodes 5", "--port-base 9000", "--regions 2", "--config other.toml"):
@@ -173,7 +173,7 @@ def test_stele_up_rejects_a_different_topology_for_an_existing_cluster(single):
 
 
 def test_commands_run_from_a_copy_of_the_cluster_directory_do_not_stop_or_start_nodes(single):
-    """A directory with the cluster's file, as an operator keeps it, has no process to stop."""
+    """An operator's copy of the cluster directory has no processes to stop."""
     other = single.directory / "other dir"
     other.mkdir()
     for file in (single.var.cluster_file, single.var.secret_file):
@@ -189,7 +189,7 @@ def test_commands_run_from_a_copy_of_the_cluster_directory_do_not_stop_or_start_
 
 
 def test_commands_reject_another_cluster_that_listens_on_the_same_ports(make_cluster, new):
-    """Only one of the two runs, and answers for itself alone: both are named."""
+    """Only one of the two clusters runs. The error names both cluster ids."""
     other = make_cluster(nodes=1, config=QUICK)
     other.port_base = new.port_base
     other.up()
@@ -214,7 +214,7 @@ def test_commands_reject_another_cluster_that_listens_on_the_same_ports(make_clu
 def test_interrupted_first_stele_up_stops_all_nodes_and_can_be_repeated(
     make_cluster,
 ):
-    """At any moment: while databases are made, and while nodes start."""
+    """The interrupt comes while databases are created, or while nodes start."""
     cluster = make_cluster(nodes=2, config=QUICK)
     for moment in (cluster.var.root / "nodes", cluster.var.pid_file("a1")):
         with subprocess.Popen(
@@ -232,7 +232,7 @@ def test_interrupted_first_stele_up_stops_all_nodes_and_can_be_repeated(
             said
             == "stele: interrupted; the processes that this command had started were stopped.\n"
         )
-        # One that had just been started ends at once.
+        # A node that had just been started exits at once.
         wait_until(lambda: cluster.running() == {})
     cluster.up()
     assert len(cluster.running()) == 2
@@ -246,7 +246,7 @@ def _kill_supervisor(cluster):
 
 
 def test_supervisor_restarts_a_crashed_node(single):
-    """Whoever keeps it running may end, too: it goes on, and the next command takes it over."""
+    """If the supervisor itself dies, the node keeps running, and the next command adopts it."""
     crashed = single.running()["a1"]
     os.kill(crashed, signal.SIGKILL)
     wait_until(lambda: single.running().get("a1", crashed) != crashed)
@@ -269,7 +269,7 @@ def test_supervisor_restarts_a_crashed_node(single):
 
 
 def test_cluster_runs_in_foreground_and_stops_on_sigterm(single):
-    """All commands work beside it; a signal ends it with its nodes."""
+    """All commands work meanwhile. A signal stops the foreground process and its nodes."""
     single.stele("down")
     command = [sys.executable, "-m", "cluster", "run", "var"]
     with subprocess.Popen(command, cwd=single.directory) as running, ExitStack() as cleanup:

@@ -21,10 +21,10 @@ request_timeout_ms = 500
 
 @pytest.mark.long
 def test_a_node_joins_and_another_leaves_and_no_client_notices(make_cluster):
-    """Two commands for the operator.
+    """The operator needs two commands.
 
-    Every acknowledged document is there, none that was deleted is back, and the edge, the status
-    and the doctor know the nodes that there are now.
+    No acknowledged document is lost, and none is resurrected. The load balancer, ``status`` and
+    ``doctor`` all know the new set of nodes.
     """
     has_edge = find_envoy() is not None
     cluster = make_cluster(config=CONFIG, edge=has_edge)

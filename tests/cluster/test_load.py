@@ -1,4 +1,4 @@
-"""Loading files into real nodes: nothing lost, nothing doubled, everything said."""
+"""Loading files into real nodes: nothing is lost or duplicated, and every error is reported."""
 
 import json
 import re
@@ -22,7 +22,7 @@ COUNT = 6_000
 
 @pytest.fixture
 def fortunes(tmp_path):
-    """Texts enough for a load of a second or two."""
+    """Enough texts for a load that takes a second or two."""
     path = tmp_path / "fortunes"
     path.write_text("".join(f"Saying {n}\n\t-- é{'x' * 500}\n%\n" for n in range(COUNT)))
     return path
@@ -34,7 +34,7 @@ def _command(cluster, *arguments):
 
 
 def _load(cluster, *arguments, exit_code=0):
-    """What the summary counts, and everything that was printed."""
+    """Run a load, and return the counts of its summary and its full output."""
     done = cluster.stele("load", *map(str, arguments), exit_code=exit_code)
     return _counts(done.stdout), done.stdout + done.stderr
 
@@ -58,7 +58,7 @@ def _documents(path):
 
 
 def test_interrupted_load_continues_when_the_command_is_run_again(single, fortunes):
-    """What was stored before is met again by its key."""
+    """Documents that were already stored are recognised by their keys."""
     texts = _documents(fortunes)
 
     with subprocess.Popen(
@@ -83,7 +83,7 @@ def test_interrupted_load_continues_when_the_command_is_run_again(single, fortun
 
 
 def test_load_reports_invalid_lines_and_loads_the_rest(single, tmp_path):
-    """Refused here or by the cluster, the reader sees one list."""
+    """Lines rejected by the command and by the cluster appear in one list."""
     directory = tmp_path / "input"
     directory.mkdir()
     (directory / "fortunes").write_bytes(

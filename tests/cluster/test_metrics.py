@@ -1,4 +1,4 @@
-"""What Prometheus reads from a node: every name that is promised, and numbers that move."""
+"""A node exports every documented metric, and the values follow its activity."""
 
 import re
 
@@ -8,7 +8,7 @@ from scripts.stage.cluster import call, wait_until
 
 pytestmark = pytest.mark.cluster
 
-#: What docs and dashboards of others rely on.
+#: The metrics that the docs and users' dashboards rely on.
 PROMISED = """
     http_server_request_duration_seconds stele_coordinator_requests_total
     stele_coordinator_duration_seconds stele_replica_rpc_duration_seconds stele_build_info
@@ -25,7 +25,7 @@ PROMISED = """
 
 
 def exposed(cluster, node):
-    """As Prometheus gets it."""
+    """Return a node's metrics as the text that Prometheus scrapes."""
     return call("GET", f"{cluster.ops_url(node)}/metrics").body.decode()
 
 
@@ -36,10 +36,10 @@ def metrics(cluster, node):
 
 
 def test_node_exports_documented_metrics_that_track_activity(two):
-    """Documents are created and deleted; a node goes away. An id would make a series of each."""
+    """Documents are created and deleted, and a node stops. No label may hold a document id."""
     cluster = two
     call("GET", f"{cluster.http_url('a3')}/documents/01936f5e-7b7c-7000-8000-0000000000ff")
-    # Those of the peers' clocks come with the first gossip.
+    # The metrics of the peers' clocks appear after the first gossip round.
     wait_until(lambda: any("clock_skew" in name for name in metrics(cluster, "a3")))
     before, text = metrics(cluster, "a3"), exposed(cluster, "a3")
     names = re.findall("^# TYPE ([a-z_]+) ", text, re.MULTILINE)

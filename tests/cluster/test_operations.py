@@ -22,12 +22,12 @@ interval_s = 600
 
 @pytest.fixture
 def cluster(shared):
-    """Three nodes that keep no hints, and compare when they are told to."""
+    """Three nodes that keep no hints, and repair only on request."""
     return shared(config=CONFIG)
 
 
 def doctor(cluster):
-    """What it finds."""
+    """Run ``stele doctor``, and return its findings."""
     done = cluster.stele("doctor", "-o", "json", exit_code=None)
     findings: list[dict[str, str]] = json.loads(done.stdout)["findings"]
     assert done.returncode == any(one["severity"] != "note" for one in findings)
@@ -35,7 +35,10 @@ def doctor(cluster):
 
 
 def found(cluster, severities):
-    """The findings, once they are as grave as these: a busy node may have others for a moment."""
+    """Wait for findings with these severities, and return them.
+
+    A busy node may briefly have others.
+    """
     findings: list[dict[str, str]] = []
 
     def are_these():
@@ -47,12 +50,12 @@ def found(cluster, severities):
 
 
 def count(cluster, node):
-    """A node's documents."""
+    """Return the number of documents on a node."""
     return int(cluster.status(node)["documents_estimate"])
 
 
 def create(cluster, contents):
-    """On whichever nodes are up."""
+    """Create documents on whichever nodes are up."""
     for number in range(contents):
         body = {"content": f"content {number}"}
         answer = call("POST", f"{cluster.http_url('a1')}/documents", body)
@@ -60,7 +63,7 @@ def create(cluster, contents):
 
 
 def test_doctor_reports_the_right_findings_as_a_node_is_stopped_repaired_and_replaced(cluster):
-    """The doctor names what is to be done, and what it names works."""
+    """The doctor recommends an action, and that action works."""
     create(cluster, 3)
     wait_until(lambda: count(cluster, "a3") == 3)
     found(cluster, [])
@@ -90,14 +93,13 @@ def test_doctor_reports_the_right_findings_as_a_node_is_stopped_repaired_and_rep
 
 
 def test_destructive_commands_require_confirmation(cluster):
-    """And with it, nothing where nothing is fenced."""
+    """With confirmation, ``trust`` is harmless on a node that is not fenced."""
     refused = cluster.stele("trust", "a2", exit_code=1)
     assert "may come back" in refused.stderr
     assert "files of a2 are now accepted" in cluster.stele("trust", "a2", "--yes").stdout
 
 
 def test_repair_reports_a_down_node_and_continues(cluster):
-    """And goes on with the rest."""
     cluster.stele("stop", "a3")
     done = cluster.stele("repair", "a3", "a1", "--no-wait", exit_code=1)
     assert "a3 does not respond" in done.stdout

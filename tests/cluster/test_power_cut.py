@@ -1,4 +1,4 @@
-"""The power goes for all nodes at once, in the middle of a write: real processes, real files."""
+"""All nodes lose power in the middle of a write, with real processes and real files."""
 
 import re
 import shlex
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 
 
 def cut_power(cluster):
-    """Each log has grown by a batch of which hardly anything has arrived."""
+    """Append a batch to each log of which only a few bytes reached the disk."""
     for node in cluster.nodes:
         cluster.kill(node)
     for node in cluster.nodes:
@@ -31,9 +31,9 @@ def check_gone(cluster, deleted):
 
 @pytest.mark.long
 def test_power_loss_on_all_nodes_loses_no_document(make_cluster):
-    """Also where an older version has taken the unfinished write for damage.
+    """This also holds if an older version has mistaken the torn write for corruption.
 
-    It put all databases aside, and nobody was left to rebuild them from.
+    That version moved all databases aside, and no node was left to rebuild them from.
     """
     cluster = make_cluster()
     cluster.up()

@@ -1,4 +1,4 @@
-"""Prometheus over two regions of real processes, with what stands in deploy/prometheus."""
+"""Prometheus against two regions of real processes, with the files in deploy/prometheus."""
 
 import json
 import shutil
@@ -24,12 +24,12 @@ if shutil.which("prometheus") is None:
 
 pytestmark = pytest.mark.cluster
 
-#: All that promtool finds. Alerts use the name of this gauge, so it stays.
+#: The only complaint of promtool. Alerts use the name of this gauge, so it stays.
 KEPT: Final = 'stele_orphans_total non-counter metrics should not have "_total" suffix'
 
 
 class Prometheus:
-    """A process of its own, and its HTTP API."""
+    """A Prometheus process, and its HTTP API."""
 
     def __init__(self, directory, cluster):
         shutil.copytree(DIRECTORY, directory, dirs_exist_ok=True)
@@ -50,13 +50,13 @@ class Prometheus:
         )
 
     def stop(self):
-        """End it."""
+        """Stop the process."""
         self._process.kill()
         self._process.wait()
         self._log.close()
 
     def query(self, expression):
-        """What an expression comes to now; nothing while Prometheus is starting."""
+        """Evaluate an expression now. The result is empty while Prometheus is starting."""
         query = urllib.parse.urlencode({"query": expression})
         try:
             answer = call("GET", f"http://{self._address}/api/v1/query?{query}")
@@ -79,7 +79,7 @@ def _use(cluster):
 
 @pytest.fixture(scope="module")
 def started():
-    """Nothing before the first test."""
+    """Holds the Prometheus process once a test has started it, and stops it afterwards."""
     made: list[Prometheus] = []
     yield made
     for one in made:
@@ -88,7 +88,7 @@ def started():
 
 @pytest.fixture(autouse=True)
 def starting(started, two, tmp_path_factory):
-    """It looks at the nodes while the first tests run."""
+    """Start Prometheus early, so that it scrapes the nodes while the first tests run."""
     if not started:
         started.append(Prometheus(tmp_path_factory.mktemp("prometheus"), two))
     return started[0]
@@ -96,14 +96,14 @@ def starting(started, two, tmp_path_factory):
 
 @pytest.fixture
 def prometheus(starting, two):
-    """It has seen all nodes several times, so that it knows rates."""
+    """Prometheus, once it has scraped all nodes often enough to compute rates."""
     wait_until(lambda: len(starting.query('sum_over_time(up{job="stele"}[1m]) >= 3')) == 6)
     _use(two)
     return starting
 
 
 def test_metrics_pass_promtool_check(two):
-    """Names, help texts and types, as promtool judges."""
+    """The check covers names, help texts and types."""
     text = exposed(two, "a1")
     done = subprocess.run(
         ["promtool", "check", "metrics"],
@@ -117,11 +117,12 @@ def test_metrics_pass_promtool_check(two):
 
 
 def test_rules_and_dashboard_use_only_exported_metrics(two):
-    """A misspelt name is no error in Prometheus: it is silence."""
+    """Prometheus reports no error for a misspelt name. The query just returns nothing."""
     families = text_string_to_metric_families(exposed(two, "a1"))
     suffixes = ("", "_total", "_count", "_bucket")
     known = {f"{one.name}{suffix}" for one in families for suffix in suffixes}
-    # Secure nodes tell when certificates end, and `stele prometheus backup` the age of a backup.
+    # Only secure nodes export certificate expiry, and only `stele prometheus backup` exports the
+    # age of a backup.
     others = ("certificate_expires", "backup_complete")
     known |= {*recorded(), *(f"stele_{name}_timestamp_seconds" for name in others)}
     asked = {name for text in [*expressions(), *dashboard_expressions()] for name in names_in(text)}
@@ -130,7 +131,7 @@ def test_rules_and_dashboard_use_only_exported_metrics(two):
 
 
 def test_every_dashboard_query_returns_data(prometheus):
-    """And shows something, except where there is nothing to show in a healthy cluster."""
+    """Panels that are empty in a healthy cluster are exempt."""
     rests = (
         "stele_trouble",
         "stele_purge_vetoed_seconds",
@@ -153,6 +154,6 @@ def test_every_dashboard_query_returns_data(prometheus):
 
 
 def test_scrape_targets_list_all_nodes(two, tmp_path):
-    """Also from a cluster file alone, as on another machine."""
+    """This also works with only a cluster file, as on another machine."""
     printed = two.stele("prometheus", "targets", "--file", str(two.var.cluster_file)).stdout
     assert [one["labels"]["node"] for one in json.loads(printed)] == two.nodes

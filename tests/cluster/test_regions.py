@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 
 
 def create(cluster, node, content):
-    """On all nodes of its region, so that none of them denies it. Returns its id."""
+    """Create a document on all nodes of its region, so that none returns 404. Returns its id."""
     answer = call("POST", f"{cluster.http_url(node)}/documents?w=all", {"content": content})
     assert answer.status == 201, answer
     document_id: str = answer.json["id"]
@@ -22,12 +22,12 @@ def create(cluster, node, content):
 
 
 def read(cluster, node, document_id):
-    """At the least quorum."""
+    """Read at the lowest consistency level."""
     return call("GET", f"{cluster.http_url(node)}/documents/{document_id}")
 
 
 def test_surviving_region_keeps_serving_and_the_failed_region_catches_up_later(two):
-    """Its nodes are killed with what they had acknowledged and not yet told the other region."""
+    """The region's nodes are killed while they hold acknowledged but unshipped writes."""
     known = create(two, "a2", "before")
     two.wait_replicated()
     last_words = create(two, "b1", "told by a node that is killed next")
@@ -59,19 +59,19 @@ def test_surviving_region_keeps_serving_and_the_failed_region_catches_up_later(t
 
 
 def _of_b(cluster, node):
-    """What a node of region a says of region b."""
+    """Return the status of region b, as a node of region a reports it."""
     said: dict[str, Any] = cluster.view(node, "regions")["regions"]["b"]
     return said
 
 
 def _gives_itself_up(cluster, node):
-    """Whether a node of region b has heard that its region is gone."""
+    """Whether a node of region b has learned that its region was declared gone."""
     said: list[str] = cluster.view(node, "regions")["gone"]
     return said == ["b"]
 
 
 def test_region_declared_gone_rejects_requests_until_rebuilt(two):
-    """Wrongly, for it lives: its clients are refused, and nobody waits for it; then it is back."""
+    """A live region is wrongly declared gone. Nobody waits for it until it is declared back."""
     kept = [create(two, node, f"kept, {node}") for node in two.nodes]
     two.wait_replicated()
     refused = two.stele("region", "gone", "b", exit_code=1)
@@ -100,7 +100,7 @@ def test_region_declared_gone_rejects_requests_until_rebuilt(two):
 
 @pytest.mark.long
 def test_session_token_prevents_stale_cross_region_reads(two):
-    """What `make session-reads` measures, for a moment."""
+    """This is a short run of what `make session-reads` measures."""
     blind, knowing = lines(asyncio.run(probe(two, 2.0)))
     assert blind["found at once"] < blind["reads"]
     assert knowing["found at once"] == knowing["reads"] > 0

@@ -20,7 +20,10 @@ _COUNT = 200
 
 
 def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path):
-    """Documents keep their ids. What was deleted since stays so, and can be made anew."""
+    """Documents keep their ids.
+
+    One deleted since stays deleted, but can be recovered as a new one.
+    """
     chance, now_ms = Random(1), int(time.time() * 1000)
     ids = [format_document_id(uuid7(now_ms - 90_000, chance.randbytes(10))) for _ in range(_COUNT)]
     lines = [Line(one, f"document {number}", now_ms) for number, one in enumerate(ids)]
@@ -55,7 +58,7 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
     assert cluster.stele("get", ids[7], exit_code=1).stdout == ""
     assert "is not deleted." in cluster.stele("recover", new, exit_code=1).stderr
 
-    # Other tests have documents here too, some of which are about to end.
+    # Other tests have documents here too, some of which are about to expire.
     ours = {*ids[1:], new} - {ids[7]}
     exported = cluster.stele("export", "all.jsonl", "--with-ids", "-o", "json")
     lines = (cluster.directory / "all.jsonl").read_text().removesuffix("\n").split("\n")

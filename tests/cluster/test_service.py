@@ -28,7 +28,7 @@ def test_nodes_and_document_service_return_the_same_responses(cluster):
             assert [call("GET", f"{each}{document}").status for each in instances] == [410] * 4
             gone = call("POST", f"{instance}/documents", {"content": "été"}, key)
             assert (gone.status, gone.json["code"]) == (410, "deleted")
-        # The router remembers what the nodes don't know of a request, and is asked on demand.
+        # The document service keeps spans that the nodes don't have, and is queried on demand.
         trace_id = "5e" * 16
         headers = {"traceparent": f"00-{trace_id}-00f067aa0ba902b7-01"}
         assert call("POST", f"{router}/documents", {"content": "x"}, headers).status == 201

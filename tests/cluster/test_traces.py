@@ -15,7 +15,7 @@ pytestmark = pytest.mark.cluster
 
 
 def ask(cluster, node, method, path, content="", **headers):
-    """A request that is traced; its answer and its trace."""
+    """Send a traced request, and return its response and its trace."""
     trace_id = uuid.uuid4().hex
     headers["traceparent"] = f"00-{trace_id}-00f067aa0ba902b7-01"
     body = {"content": content} if content else None
@@ -23,14 +23,14 @@ def ask(cluster, node, method, path, content="", **headers):
 
 
 def shown(cluster, wanted):
-    """``stele trace``, by trace."""
+    """Run ``stele trace``, and return the traces by id."""
     view = json.loads(cluster.stele("trace", wanted, "-o", "json").stdout)
     assert view["silent"] == []
     return {trace["trace_id"]: trace for trace in view["traces"]}
 
 
 def test_traces_of_create_read_and_delete_are_found_by_document_id(two):
-    """With all that was asked of replicas for each, on both sides of a region's edge."""
+    """Each trace includes all requests to replicas, in both regions."""
     created, create = ask(two, "a1", "POST", "/documents?w=2", "found by its id")
     document = f"/documents/{created.json['id']}"
     two.wait_replicated()
@@ -59,19 +59,19 @@ def test_traces_of_create_read_and_delete_are_found_by_document_id(two):
     assert read in two.stele("traces", "--slowest").stdout
     assert "no node has trace" in two.stele("trace", "1" * 32, exit_code=1).stderr
     assert "neither a trace id" in two.stele("trace", "x", exit_code=2).stderr
-    # The log says when the other region had it.
+    # The log records when the other region received the write.
     wait_until(lambda: create in str(two.events("a1", "document.replicated")))
 
 
 @pytest.mark.skipif(not CAN_EXPORT, reason="the extra otel is not installed")
 def test_a_collector_gets_every_span(two, collector):
-    """What the nodes remember and what they send is the same: ids, causes, times, attributes."""
+    """The exported spans equal those that the nodes keep: ids, parents, times and attributes."""
     created, create = ask(two, "a2", "POST", "/documents?w=2", "for the collector")
     two.wait_replicated()
     trace: dict[str, Any] = {}
 
     def all_are_sent():
-        # Replicas whose word was not waited for may end their spans later.
+        # Replicas whose response was not awaited may end their spans later.
         trace.update(shown(two, create)[create])
         return len(collector.spans(create)) == len(trace["spans"])
 

@@ -19,9 +19,9 @@ from tests.support.memory import MemoryDisk, MemoryEngine
 
 #: Longest wait for what should come at once; only a failing test ever waits as long.
 PATIENCE_S = 20.0
-#: What serves where the native core was not built.
+#: The fallback binding where the native core was not built.
 PLYVEL = importlib.import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
-#: The bindings to LevelDB that can serve here, by name.
+#: The available LevelDB bindings, by name.
 LIBRARIES = {library.__name__.rpartition(".")[2]: library for library in (leveldb, PLYVEL)}
 
 

@@ -1,4 +1,4 @@
-"""The space of what was removed goes back to the file system, and nothing else goes with it."""
+"""Compaction returns the space of removed data to the file system, and loses nothing else."""
 
 from hashlib import sha256
 from random import Random
@@ -23,7 +23,6 @@ PARTITIONS = 4
 
 
 def test_compaction_preserves_data_and_concurrent_writes(bench):
-    """Also not what is written while it goes on."""
     for number in range(100):
         bench.engine.put(b"%03d" % number, b"v" * 1000)
     bench.settle()
@@ -55,7 +54,7 @@ def documents(clock, ttl_ms):
 
 
 def test_disk_space_of_expired_documents_is_reclaimed(tmp_path):
-    """Half of the documents expire, and with them goes half of the directory."""
+    """Half of the documents expire, and the directory shrinks by half."""
     bench, clock = LevelDBBench(tmp_path), StoppedWallClock()
     # Time really passes. A jump of the wall clock alone would delay the removal.
     clock.elapsed_s = lambda: clock.now_ms / 1000
@@ -90,5 +89,5 @@ async def until_idle(service):
 
 
 def size_bytes(bench):
-    """Of the directory; a log that is not in a table yet counts as well."""
+    """Return the size of the directory, including logs that are not yet in a table."""
     return sum(file.stat().st_size for file in bench.directory.iterdir())

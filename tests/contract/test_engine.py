@@ -1,6 +1,7 @@
-"""What ``Engine`` promises, kept by the engine on disk and by its twin in memory.
+"""The contract of ``Engine``, for both the LevelDB engine and the in-memory engine.
 
-The simulation runs on the twin: where the two differ, it would prove things about another system.
+The simulation uses the in-memory engine. If the two differed, the simulation would prove things
+about another system.
 """
 
 from pathlib import Path
@@ -26,7 +27,7 @@ ALL = b"", b"\xff"
 
 @pytest.mark.parametrize("value", [b"", b"\x00", bytes(range(256)), b"x" * 300_000])
 def test_keys_and_values_may_contain_any_bytes(bench, value):
-    """Zero, the empty value, and one that is larger than any block."""
+    """This covers zero bytes, the empty value, and a value larger than any block."""
     bench.engine.put(b"\x00\xff\x00", value)
     bench.settle()
     bench.reopen()
@@ -35,7 +36,7 @@ def test_keys_and_values_may_contain_any_bytes(bench, value):
 
 
 def test_barrier_callbacks_run_in_order_once_earlier_writes_are_durable(bench):
-    """An acknowledgement is a barrier: never within the call, never early, never overtaking."""
+    """Acknowledgements rely on barriers, so a callback is never synchronous, early or reordered."""
     fired: list[tuple[int, bytes | None]] = []
 
     def barrier(number):
@@ -52,7 +53,7 @@ def test_barrier_callbacks_run_in_order_once_earlier_writes_are_durable(bench):
 
 
 def test_barrier_callback_is_asynchronous_even_without_pending_writes(bench):
-    """Callers need not be ready for an answer within the call."""
+    """Callers need not be prepared for a callback during the call."""
     fired: list[bool] = []
     bench.engine.barrier(lambda: fired.append(True))
     assert fired == []
@@ -62,7 +63,7 @@ def test_barrier_callback_is_asynchronous_even_without_pending_writes(bench):
 
 
 def test_scan_returns_durable_rows_in_key_order_within_range(bench):
-    """The start belongs to it, the stop does not; shorter keys come before what they start."""
+    """The start is inclusive and the stop exclusive. A prefix sorts before its extensions."""
     keys = [b"r", b"r\x00", b"r\x00\x00", b"r\x01", b"r\xff", b"r\xff\xff", b"s"]
     for key in reversed(keys):
         bench.engine.put(key, b"v" + key)
@@ -80,7 +81,7 @@ def test_scan_returns_durable_rows_in_key_order_within_range(bench):
 
 
 def test_engine_applies_backpressure_until_pending_writes_drain(bench):
-    """Callers refuse new writes meanwhile: the queue has an end."""
+    """Callers reject new writes meanwhile, so the queue is bounded."""
     assert not bench.engine.full()
     for number in range(3):
         bench.engine.put(b"%d" % number, bytes(PENDING_BYTES_MAX // 2))
@@ -95,7 +96,7 @@ PAIR = [b"p1", b"p2"]
 
 
 class EngineLife(RuleBasedStateMachine):
-    """Any sequence of calls, ticks, restarts and crashes, beside the history of every key."""
+    """Random calls, ticks, restarts and crashes, checked against the history of every key."""
 
     bench_type: type[MemoryBench | LevelDBBench]
 
@@ -108,8 +109,8 @@ class EngineLife(RuleBasedStateMachine):
         self.forget()
 
     def forget(self):
-        """A new life: what is durable now is where every history starts."""
-        #: Every value that a key has had, the durable one of the start first.
+        """Restart each key's history from the value that is durable now."""
+        #: Every value that a key has had, starting with the one that was durable at startup.
         self.histories: dict[bytes, list[bytes | None]] = {
             key: [self.bench.engine.get(key)] for key in [*KEYS, *PAIR]
         }
@@ -195,13 +196,13 @@ class EngineLife(RuleBasedStateMachine):
 
     @invariant()
     def values_are_durable_and_none_is_older_than_confirmed(self):
-        """One that was put since may be durable before anybody was told."""
+        """A newer value may become durable before it is confirmed."""
         for key, history in self.histories.items():
             assert self.bench.engine.get(key) in history[self.confirmed[key] :]
 
     @invariant()
     def a_scan_shows_whole_batches(self):
-        """It is one moment: the pair is there with one value, or not at all."""
+        """A scan is a snapshot: both keys of the pair have the same value, or neither exists."""
         pairs = self.bench.engine.scan(b"p", b"q", 9)
         assert [key for key, _ in pairs] in ([], PAIR)
         assert len({value for _, value in pairs}) <= 1
@@ -232,7 +233,7 @@ class Commit(Engine):
 
 
 class Committed:
-    """A group commit whose disk a test is: ``begun`` holds the batches that were handed to it."""
+    """A group commit with the test as its disk. ``begun`` lists the batches handed to the disk."""
 
     def __init__(self):
         self.loop = HandCrankedLoop()
@@ -254,7 +255,7 @@ class Committed:
 
 
 def test_writes_made_during_a_commit_are_batched_into_the_next_commit():
-    """Under load the batches grow by themselves."""
+    """So batches grow automatically under load."""
     disk = Committed()
     for key in (b"a", b"b"):
         disk.put(key)
@@ -276,7 +277,7 @@ def test_writes_made_during_a_commit_are_batched_into_the_next_commit():
 
 
 def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
-    """A single stall is none, and an old one says nothing."""
+    """A single stall barely moves the estimate, and old measurements are discarded."""
     disk = Committed()
 
     def write(takes_s):
@@ -295,7 +296,7 @@ def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
 
 
 def test_lone_write_is_committed_without_a_batching_delay():
-    """A pause would be all of its latency. The record of a deletion comes with several keys."""
+    """A delay would dominate its latency. A lone write may have several keys, as a delete does."""
     disk = Committed()
     for key in (b"a", b"b", b"c"):
         for index in range(4):
@@ -308,7 +309,7 @@ def test_lone_write_is_committed_without_a_batching_delay():
 
 
 def test_commit_is_delayed_to_batch_concurrent_writers():
-    """A commit costs much more than a record in it; but enough bytes are worth one at once."""
+    """A commit costs far more than a record in it. A large enough batch is committed at once."""
     disk = Committed()
     for key in (b"a", b"b", b"c", b"d"):
         disk.put(key)

@@ -1,4 +1,4 @@
-"""The engine on a file system that is full: it uses the ballast, then only serves reads."""
+"""On a full file system, the engine uses up the ballast and then serves only reads."""
 
 import asyncio
 import resource
@@ -83,7 +83,7 @@ def disk(tmp_path):
 
 @pytest.mark.usefixtures("library")
 async def test_freeing_the_ballast_file_lets_writes_continue_on_a_full_disk(disk):
-    """Deletes are written from the ballast, and all that was confirmed before is still there."""
+    """Deletes use the ballast's space, and every earlier confirmed write is still there."""
     directory, ballast = disk / "a1", disk / "ballast"
     create_database(directory, {})
     ballast.write_bytes(bytes(6 * MIB))
@@ -193,7 +193,7 @@ async def crashed(tmp_path):
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, is_damaged):
-    """For turning the log into a table, and for replacing a damaged database."""
+    """Startup needs space to turn the log into a table, and to replace a corrupt database."""
     monkeypatch.setattr("kvnode.__main__.record_fatal_signals", lambda _: None)
     directory = disk / "a1"
     create_database(directory, {IDENTITY_KEY: OWN.encode()})
@@ -237,7 +237,7 @@ async def started(directory, incarnation_id):
 
 @needs_core
 async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tmp_path, crashed):
-    """Peers that know a start which the disk has forgotten would have the node rebuilt."""
+    """If peers knew an incarnation that the disk had lost, they would force a rebuild."""
     peer, met = NodeId("a2"), Incarnation(7, b"the peer")
     with file_size_limit(0):
         for expected, incarnation_id in enumerate([b"first id", b"secondid"], OWN.incarnation + 1):

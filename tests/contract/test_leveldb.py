@@ -1,6 +1,6 @@
 """What the LevelDB engine does beyond the contract, with each binding: guards, fsync, open tables.
 
-``test_recovery`` and ``test_power_cut`` show what it makes of damaged and of unfinished files.
+``test_recovery`` and ``test_power_cut`` show how it handles corrupt and torn files.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ FIRST = {b"i": b"identity"}
 
 
 def open_engine(directory, fsync="always", failed=None):
-    """An engine on the running loop; a failure that no test waits for ends the test."""
+    """Open an engine on the running loop. An unexpected engine failure fails the test."""
     loop = asyncio.get_running_loop()
     return LevelDBEngine(directory, loop, fsync=fsync, failed=failed or _fail)
 
@@ -47,7 +47,7 @@ def database(tmp_path):
 
 @pytest.mark.parametrize("is_whole", [True, False])
 async def test_create_never_overwrites_an_existing_or_partial_database(database, is_whole):
-    """``init`` typed once more; LevelDB would delete every table that its new list doesn't name."""
+    """If ``init`` ran twice, LevelDB would delete every table missing from its new manifest."""
     if not is_whole:
         (database / "CURRENT").unlink()
     before = files_of(database)
@@ -57,7 +57,7 @@ async def test_create_never_overwrites_an_existing_or_partial_database(database,
 
 
 async def test_create_at_an_invalid_path_gives_a_clear_error(tmp_path):
-    """A file is in the way."""
+    """A regular file occupies the path."""
     (tmp_path / "file").write_text("")
     with pytest.raises(CannotStart, match="cannot create a database"):
         create_database(tmp_path / "file" / "database", {})
@@ -73,12 +73,12 @@ async def test_database_cannot_be_opened_twice(database):
 
 
 class Disk:
-    """Stands between the engine and its writer: counts batches, and fails when told."""
+    """Sits between the engine and its writer. It counts batches, and fails on demand."""
 
     def __init__(self, engine):
         self._writer, engine._writer = engine._writer, self
         self.error = None
-        #: Of each batch that was tried.
+        #: Whether each attempted batch was synced.
         self.synced = []
         self.has_synced = asyncio.Event()
 
@@ -97,7 +97,7 @@ class Disk:
 
 @pytest.mark.parametrize("kind", [leveldb.IOError, OSError, RuntimeError])
 async def test_failed_write_is_reported_once_and_never_acknowledged(database, kind):
-    """The node must end: what is durable is not known any more, and a retry would lie."""
+    """The node must exit: it no longer knows what is durable, and a retry could falsely succeed."""
     failures, reported, fired = [], asyncio.Event(), []
 
     def failed(error):
@@ -135,7 +135,7 @@ async def test_batches_are_fsynced_as_configured(database, fsync, synced):
 
 
 async def test_idle_engine_syncs_pending_writes_after_fsync_interval(database, monkeypatch):
-    """A power cut loses one interval, also when no further write comes to carry the sync."""
+    """A power cut loses at most one interval, even if no later write triggers the sync."""
     monkeypatch.setattr("kvnode.storage.leveldb.FSYNC_INTERVAL_S", 0.2)
     engine = open_engine(database, "interval")
     disk = Disk(engine)
@@ -143,13 +143,13 @@ async def test_idle_engine_syncs_pending_writes_after_fsync_interval(database, m
     await durable(engine)
     async with asyncio.timeout(PATIENCE_S):
         await disk.has_synced.wait()
-    # On a machine that took longer than the interval to come here, the write itself was due.
+    # On a machine that took longer than the interval to get here, the write itself was synced.
     assert disk.synced in ([False, True], [True])
     await engine.close()
 
 
 def test_more_than_500_table_files_stay_open_at_once():
-    """To open one again costs as much as several reads, in the event loop."""
+    """Reopening a table costs as much as several reads, and blocks the event loop."""
     with memory_directory() as name:
         directory = Path(name)
         create_database(directory, FIRST)

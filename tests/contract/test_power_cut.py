@@ -1,4 +1,4 @@
-"""What a power cut leaves on a disk is mended, whatever it caught LevelDB at; damage is not."""
+"""Files torn by a power cut are repaired, whatever LevelDB was doing. Corruption is not."""
 
 import contextlib
 import os
@@ -30,18 +30,18 @@ from tests.support.torn import (
 )
 from tests.unit.test_parsers import BATCHES, log_of
 
-#: Small, so that a test sees logs change and tables being named.
+#: Small, so that a test sees LevelDB switch logs and add tables.
 BUFFER_BYTES = 1 << 16
 
-#: One of them is longer than a block of LevelDB's log, which holds it in parts then.
+#: One size exceeds a block of LevelDB's log, which then stores the batch in fragments.
 SIZES_BYTES = (0, 10, 300, 3000, 40_000)
 
 
 @pytest.mark.parametrize("begun", [False, True])
 def test_power_loss_loses_at_most_the_batch_in_flight(*, begun):
-    """Pages of the log, the list of tables, CURRENT and a new table arrive, or do not.
+    """Pages of the log, the manifest, CURRENT and a new table may or may not reach the disk.
 
-    That the rows from before are there, and of the batch all or nothing, is checked for each cut.
+    After each cut, the earlier rows must be there, and the batch completely or not at all.
     """
     kept = lost = 0
     for seed in range(60):
@@ -78,7 +78,7 @@ def test_missing_log_page_is_distinguished_from_a_flipped_bit(bits):
 
 
 class Written:
-    """A database that is being written to, and how its files looked on the way."""
+    """A database that is being written to, with snapshots of its files along the way."""
 
     def __init__(self, directory):
         self.directory = directory
@@ -113,14 +113,14 @@ class Written:
 
 
 def started(directory, *, synced=True):
-    """As a node starts: nothing is put aside. Returns what was mended."""
+    """Open the database as a node does, and check that it is kept. Returns the repairs made."""
     done = truncate_torn_writes(directory, synced=synced)
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     return done
 
 
 def check_holds(directory, count):
-    """The first ``count`` batches, and nothing of a later one."""
+    """Check that the database has the first ``count`` batches, and nothing of a later one."""
     with closing(open_database(directory)) as opened:
         assert list(rows_in(opened, b"r")) == [b"r%06d" % number for number in range(count)]
         assert opened.get(b"last") == (b"%d" % (count - 1) if count else None)
@@ -131,7 +131,7 @@ def newest_log(directory):
 
 
 def test_partially_written_manifest_record_is_truncated(tmp_path):
-    """The files that it makes superfluous are still there, and are read once more."""
+    """The files that the record would have made obsolete still exist, and are read again."""
     written = Written(tmp_path / "a1")
     (manifest,) = written.directory.glob("MANIFEST-*")
     size_bytes = manifest.stat().st_size
@@ -180,7 +180,7 @@ def test_zeroed_page_inside_the_log_is_corruption_only_if_fsync_is_on(tmp_path, 
 
 
 def test_recovery_without_fsync_discards_logs_after_a_torn_log(tmp_path):
-    """A write that is there while an earlier one is not could undo what its node relies on."""
+    """Keeping a later write without an earlier one could break the node's invariants."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)
     while newest_log(written.directory) == log:
@@ -203,7 +203,7 @@ def test_recovery_without_fsync_discards_logs_after_a_torn_log(tmp_path):
 
 @pytest.mark.parametrize("is_empty", [True, False])
 def test_recovery_without_fsync_discards_logs_after_a_truncated_log(tmp_path, *, is_empty):
-    """What was appended after its last sync, or all of it, had not been given to the disk."""
+    """Some or all of the data appended since the log's last sync never reached the disk."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)
     synced, count = b"", 0
@@ -222,7 +222,7 @@ def test_recovery_without_fsync_discards_logs_after_a_truncated_log(tmp_path, *,
 
 
 def test_zeros_between_batches_are_detected_as_corruption(tmp_path):
-    """It skips the rest of the block without a word: acknowledged writes would be missing."""
+    """LevelDB silently skips the rest of the block, so acknowledged writes would be missing."""
     written = Written(tmp_path / "a1")
     for _ in range(30):
         written.write(1500)

@@ -1,4 +1,4 @@
-"""A damaged database is recognised and put aside; whatever is not damage is refused as it is."""
+"""A corrupt database is detected and moved aside. Other errors leave the database untouched."""
 
 import asyncio
 import signal
@@ -45,7 +45,7 @@ NOW_MS = 1_767_225_600_000
 
 
 def build(directory, rounds, seed):
-    """A node's database; each round but the last is in a table. Returns its records."""
+    """Build a node's database, with each round but the last in a table. Returns its records."""
     create_database(directory, {IDENTITY_KEY: OWN.encode()})
     random = Random(seed)
     held = {}
@@ -59,7 +59,7 @@ def build(directory, rounds, seed):
 
 
 def check_replaced(directory, before):
-    """The new database says what it is, and of the old one no byte is lost."""
+    """Check that the new database is marked as a replacement, and that the old files are intact."""
     with closing(open_database(directory)) as opened:
         replaced = decode_replacement_marker(opened.get(REPLACEMENT_MARKER_KEY))
         assert decode_identity(opened.get(IDENTITY_KEY)) == OWN
@@ -81,7 +81,7 @@ def check_replaced(directory, before):
 )
 @settings(max_examples=25, deadline=None)
 def test_flipped_bit_never_causes_silent_corruption(rounds, seed, number, place, bit):
-    """Never a wrong byte, and never a document that is missing as if it had not been there."""
+    """No read returns wrong bytes, and no document silently disappears."""
     with memory_directory() as path:
         directory = Path(path) / "a1"
         held = build(directory, rounds, seed)
@@ -137,7 +137,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("name", DAMAGES)
 def test_database_with_a_missing_or_truncated_file_is_replaced(tmp_path, name):
-    """The node is then rebuilt without anybody's help, and nothing is lost to whoever looks why."""
+    """The node is then rebuilt automatically, and the old files are kept for diagnosis."""
     build(tmp_path, [200, 200], 1)
     DAMAGES[name](tmp_path)
     before = files_of(tmp_path)
@@ -152,7 +152,7 @@ def test_database_with_a_missing_or_truncated_file_is_replaced(tmp_path, name):
 
 
 def test_database_with_a_corrupt_identity_record_is_replaced(tmp_path):
-    """Whose it is can't be told any more; a stack trace would tell nobody."""
+    """The database's owner can no longer be determined, and a stack trace would not help."""
     build(tmp_path, [50], 1)
     for table in tmp_path.glob("*.ldb"):
         table.write_bytes(table.read_bytes().replace(b"a1", b"b1"))
@@ -162,7 +162,7 @@ def test_database_with_a_corrupt_identity_record_is_replaced(tmp_path):
 
 
 def test_node_starts_despite_any_flipped_bit_in_the_identity_table():
-    """A place in it may then lead behind the end of the file, which LevelDB calls otherwise."""
+    """An offset may then point past the end of the file, which LevelDB reports as another error."""
     with memory_directory() as name:
         directory = Path(name)
         create_database(directory, {IDENTITY_KEY: OWN.encode()})
@@ -176,7 +176,7 @@ def test_node_starts_despite_any_flipped_bit_in_the_identity_table():
 
 
 def test_new_database_keeps_its_identity_if_the_log_is_lost(tmp_path):
-    """A log may be torn anywhere; without an identity the node would be refused for ever."""
+    """A log may be torn anywhere. Without an identity, the node could never start again."""
     build(tmp_path, [20], 1)
     _largest(tmp_path, "*.log").write_bytes(b"")
     assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
@@ -185,7 +185,7 @@ def test_new_database_keeps_its_identity_if_the_log_is_lost(tmp_path):
 
 
 def test_databases_replaced_in_the_same_second_are_kept_in_separate_directories(tmp_path):
-    """Nothing is ever written over."""
+    """An earlier database is never overwritten."""
     build(tmp_path, [50], 1)
     for name in ("damaged-20260101T000000Z", "damaged-20260101T000000Z-2"):
         (tmp_path / "CURRENT").unlink()
@@ -196,7 +196,7 @@ def test_databases_replaced_in_the_same_second_are_kept_in_separate_directories(
 
 @pytest.mark.parametrize("step", range(9))
 def test_interrupted_database_replacement_resumes_at_the_next_start(tmp_path, monkeypatch, step):
-    """The power goes after any step: the files are in one of two places, and the mark says so."""
+    """Power fails after any step. The files are in one of two places, and a marker records that."""
     build(tmp_path, [200, 200], 1)
     _largest(tmp_path, "*.ldb").unlink()
     before = files_of(tmp_path)
@@ -232,7 +232,7 @@ def test_interrupted_database_replacement_resumes_at_the_next_start(tmp_path, mo
 
 @pytest.mark.parametrize("name", ["missing", "empty", "strangers"])
 def test_directory_without_a_database_is_rejected_and_unchanged(tmp_path, name):
-    """A wrong path or a disk that is not mounted is no damage."""
+    """A wrong path or an unmounted disk is not corruption."""
     directory = tmp_path / name
     if name != "missing":
         directory.mkdir()
@@ -250,7 +250,7 @@ def test_directory_without_a_database_is_rejected_and_unchanged(tmp_path, name):
     [Identity("11" * 16, "a1", 256).encode(), Identity("00" * 16, "a2", 256).encode(), b"\x91\x63"],
 )
 def test_database_of_another_node_or_version_is_not_replaced(tmp_path, identity):
-    """They are whole: ``kvnode.storage.identity`` refuses them."""
+    """Such a database is intact, and ``kvnode.storage.identity`` rejects it."""
     create_database(tmp_path, {IDENTITY_KEY: identity})
     assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
 
@@ -293,7 +293,7 @@ def test_database_locked_by_another_process_is_not_replaced(tmp_path):
     ],
 )
 def test_transient_io_errors_are_not_treated_as_corruption(tmp_path, monkeypatch, said):
-    """The files may be whole: a full disk, wrong rights, a disk that fails."""
+    """The files may be intact despite a full disk, wrong permissions or a failing disk."""
     build(tmp_path, [50], 1)
 
     def refuse(*_, **__):
@@ -318,7 +318,7 @@ def _damage_tables(directory):
 async def test_database_is_replaced_at_the_next_start_after_compaction_finds_corruption(
     tmp_path,
 ):
-    """LevelDB takes no write any more then; opened again, it would run into it again."""
+    """LevelDB then rejects all writes, and would hit the same corruption after reopening."""
     build(tmp_path, [200, 200, 200], 1)
     _damage_tables(tmp_path)
     failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -338,7 +338,7 @@ async def test_database_is_replaced_at_the_next_start_after_compaction_finds_cor
 
 
 def test_corruption_is_reported_even_if_marker_cannot_be_written(tmp_path):
-    """The disk may be full or gone; an error of the file must not pass for one of a port."""
+    """The disk may be full or gone. That file error must not be mistaken for a port error."""
 
     async def start():
         raise CorruptBlock("a row is damaged")
@@ -347,9 +347,9 @@ def test_corruption_is_reported_even_if_marker_cannot_be_written(tmp_path):
         asyncio.run(_start(SimpleNamespace(start=start), tmp_path / "gone", Mock()))
 
 
-# Tables that the disk can't give: an end by SIGBUS is understood by the next start
+# Unreadable tables: the next start recognises a crash by SIGBUS
 
-#: Any read of it is an input/output error: nothing is at the address 0.
+#: Any read of this file is an I/O error, because nothing is mapped at address 0.
 UNREADABLE = Path("/proc/self/mem")
 #: Opens a database with one table, cuts that short, and reads.
 READS_WHAT_IS_GONE = """
@@ -369,7 +369,7 @@ for number in range(300):
 
 
 def test_crash_by_sigbus_is_recorded_and_the_truncated_table_file_is_identified(tmp_path):
-    """Else each start would end like the last one, and no log say why."""
+    """Otherwise every start would crash the same way, and no log would say why."""
     build(tmp_path, [300, 1], 1)
     assert (last_fatal_signal(tmp_path), describe_unreadable_table(tmp_path)) == ("", None)
 
@@ -383,7 +383,7 @@ def test_crash_by_sigbus_is_recorded_and_the_truncated_table_file_is_identified(
 
 
 def test_sigsegv_is_recorded_as_a_crash_cause_but_sigkill_is_not(tmp_path):
-    """Whoever kills a node with 100 GB must not wait for them to be read."""
+    """Killing a node with 100 GB must not make its next start read all that data."""
     program = (
         "import os, sys, pathlib; from kvnode.storage.recovery.mapped import record_fatal_signals;"
         "record_fatal_signals(pathlib.Path(sys.argv[1])); os.kill(os.getpid(), int(sys.argv[2]))"
@@ -395,7 +395,7 @@ def test_sigsegv_is_recorded_as_a_crash_cause_but_sigkill_is_not(tmp_path):
 
 
 def test_io_error_counts_as_corruption_only_if_the_table_is_still_unreadable(tmp_path):
-    """A cable may have been loose, on all nodes of a shelf at once."""
+    """A loose cable may have caused the error, on all nodes of a shelf at once."""
     build(tmp_path, [300, 1], 1)
     table = next(tmp_path.glob("*.ldb"))
     error = leveldb.IOError(f"IO error: {table}: Input/output error".encode())
@@ -409,7 +409,7 @@ def test_io_error_counts_as_corruption_only_if_the_table_is_still_unreadable(tmp
 
 
 def test_partially_written_table_is_not_corruption(tmp_path):
-    """Compactions read most, so the signal often ends a process that has written half a table."""
+    """Compactions do most of the reading, so the signal often arrives with a table half written."""
     build(tmp_path, [300, 1], 1)
     (tmp_path / "000099.ldb").write_bytes(bytes(5000))
     assert describe_unreadable_table(tmp_path) is None

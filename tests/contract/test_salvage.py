@@ -1,4 +1,4 @@
-"""Reading past damage: no old version, no wrong byte, and each missing key is in a gap."""
+"""Reading past corruption returns no old or wrong value, and reports missing keys as gaps."""
 
 import asyncio
 from contextlib import suppress
@@ -32,7 +32,7 @@ def bench(bench):
 
 
 def test_salvage_returns_the_same_rows_as_scan_on_an_intact_database(bench):
-    """Callers need not know beforehand which of the two they need."""
+    """So callers need not know in advance whether to scan or to salvage."""
     for limit in range(8):
         found = bench.engine.scan(b"k1", b"k5", limit)
         assert bench.engine.salvage(b"k1", b"k5", limit) == Salvage(found, [])
@@ -40,7 +40,7 @@ def test_salvage_returns_the_same_rows_as_scan_on_an_intact_database(bench):
 
 
 def test_salvage_reports_corrupt_range_and_reads_past_it(bench):
-    """A scrub has to see the rest, a node has to serve it."""
+    """A scrub must see the remaining rows, and a node must serve them."""
     bench.damage(b"k2")
     with pytest.raises(CorruptRecord):
         bench.engine.get(b"k2")
@@ -57,7 +57,7 @@ def test_salvage_reports_corrupt_range_and_reads_past_it(bench):
 
 
 def test_key_in_a_corrupt_block_can_be_overwritten(bench):
-    """The copy of a peer heals it."""
+    """This is how a peer's copy repairs the key."""
     bench.damage(b"k2")
     bench.engine.put(b"k2", b"healed")
     bench.settle()
@@ -66,7 +66,7 @@ def test_key_in_a_corrupt_block_can_be_overwritten(bench):
 
 @pytest.mark.parametrize("damaged", [b"k0", b"k5"])
 def test_corrupt_first_or_last_block_is_reported_as_a_gap(bench, damaged):
-    """The first block of a range, and the last one, which a plain iterator takes for the end."""
+    """A plain iterator would mistake a corrupt last block for the end of the range."""
     bench.damage(damaged)
     pairs, gaps = bench.engine.salvage(b"k", b"l", 9)
     assert pairs == [pair for pair in LARGE.items() if pair[0] != damaged]
@@ -74,7 +74,7 @@ def test_corrupt_first_or_last_block_is_reported_as_a_gap(bench, damaged):
 
 
 def _built(directory, rounds):
-    """A database in which each round of changes is a table of its own; what it holds."""
+    """Build a database with one table per round of changes, and return its contents."""
     create_database(directory, {})
     held: dict[bytes, bytes] = {}
     for changes in rounds:
@@ -87,7 +87,7 @@ def _built(directory, rounds):
 
 
 def _paged(engine, limit):
-    """The whole range, page by page, as every caller reads it."""
+    """Read the whole range page by page, as every caller does."""
     whole = Salvage([], [])
     start = b""
     for _ in range(PAGES_MAX):
@@ -118,7 +118,7 @@ rounds = st.lists(
 )
 @settings(max_examples=30, deadline=None)
 def test_corruption_never_exposes_an_older_value(rounds, bits, limit):
-    """The tables below still hold what was overwritten or deleted in the damaged one."""
+    """Older tables still hold the values that the corrupt table overwrote or deleted."""
     with memory_directory() as path:
         directory = Path(path)
         held = _built(directory, rounds)

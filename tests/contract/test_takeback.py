@@ -1,4 +1,4 @@
-"""A database that was set aside for an unfinished write is taken back, whatever interrupts that."""
+"""A database that was moved aside for a torn write is recovered, despite any interruption."""
 
 import errno
 import os
@@ -32,7 +32,7 @@ def put(directory, key):
 
 @pytest.fixture
 def aside(tmp_path):
-    """As a node of 0.1.0 did after a power cut. Returns where the files are."""
+    """Move a database aside, as release 0.1.0 did after a power cut. Returns its directory."""
     build(tmp_path, [30, 30], 1)
     put(tmp_path, BEFORE)
     (log,) = tmp_path.glob("*.log")
@@ -44,7 +44,7 @@ def aside(tmp_path):
 
 
 def check_taken_back(aside, before):
-    """It holds what both held; every file that was set aside is as it was."""
+    """Check that the database has the data of both, and that the old files are unchanged."""
     directory = aside.parent
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     with closing(open_database(directory)) as opened:
@@ -59,7 +59,7 @@ def check_taken_back(aside, before):
 
 @pytest.mark.parametrize("links", [True, False])
 def test_recovering_a_replaced_database_keeps_newer_writes(aside, monkeypatch, *, links):
-    """Also where the file system has no hard links."""
+    """This also works on a file system without hard links."""
     before = files_of(aside)
     if not links:
         monkeypatch.setattr(os, "link", _failing(PermissionError()))
@@ -76,7 +76,7 @@ def _failing(error):
 
 @pytest.mark.parametrize("step", ["truncate_torn_batches", "merge_databases", "sync_directory"])
 def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step):
-    """A copy that is left would fill the disk."""
+    """A leftover copy would fill the disk, so it must be removed."""
     before = files_of(aside)
     with monkeypatch.context() as patched:
         patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
@@ -90,7 +90,7 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
 
 
 def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):
-    """Before it is full, if that can be known."""
+    """If the shortage can be predicted, recovery fails before it fills the disk."""
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with monkeypatch.context() as patched:
         finished = LevelDBEngine.finished
@@ -107,7 +107,7 @@ def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):
 
 
 def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
-    """It would serve wrong answers, or foreign ones."""
+    """The node would serve wrong data, or another node's."""
     directory = aside.parent
     foreign = ClusterSettings(cluster_id="1" * 32, node=(A1,))
     with pytest.raises(CannotStart, match="the database has cluster id"):
@@ -124,7 +124,7 @@ def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
 
 @pytest.mark.parametrize("state", ["complete", "moving-in"])
 def test_unfinished_database_recovery_by_an_older_release_blocks_startup(tmp_path, state):
-    """It moved files in a way that only it can finish."""
+    """The older release moved files in a way that only that release can finish."""
     build(tmp_path, [3], 1)
     (tmp_path / f"taking-back.{state}").mkdir()
     with pytest.raises(CannotStart, match="start the node with that release"):

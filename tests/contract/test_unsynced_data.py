@@ -31,7 +31,7 @@ def shim(tmp_path_factory):
 
 
 def with_some_sectors(synced, unsynced, chance):
-    """The file if each changed sector has reached the disk or not, at random."""
+    """Return the file with a random subset of its changed sectors written."""
     synced, share = synced.ljust(len(unsynced), b"\0"), chance.choice([0.5, 0.9, 1])
     return b"".join(
         (unsynced if chance.random() < share else synced)[start : start + SECTOR_BYTES]

@@ -16,7 +16,7 @@ from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings
 from kvnode.views.nodes import DEGRADED_HEADER
 from scripts.stage.cluster import claim_edge_ports, edge_ports
 
-#: Longer than any balancer waits.
+#: Longer than any load balancer waits.
 _HANGS_S = 20.0
 
 
@@ -44,13 +44,13 @@ class FakeNode:
         #: Whether it may be sent requests though it is not ready.
         self.serves = False
         self.behaviour = "serves"
-        #: By method, and whether there was a key.
+        #: Request counts by method and by whether there was a key.
         self.received = Counter()
         self.released = threading.Event()
-        #: All that were ever made.
+        #: All connections that were ever accepted.
         self.connections = []
         self._taken = socket.socket()
-        # One listener is both that for clients and that for operations.
+        # One listener serves as both the client port and the operations port.
         self._server = _Server(("127.0.0.1", 0), _handler(self))
         if tls:
             self._server.socket = tls.wrap_socket(self._server.socket, server_side=True)
@@ -68,7 +68,7 @@ class FakeNode:
         self._server.shutdown()
         self.behaviour = "breaks"
         self._server.socket.close()
-        # Nobody else may listen there now: the balancer would take that for the node.
+        # Keep the port reserved, or the load balancer would mistake another listener for the node.
         self._taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._taken.bind(self._server.server_address)
         for connection in self.connections:
@@ -91,7 +91,7 @@ class FakeNode:
 def _handler(node):
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
-        # Nodes send an answer as a whole. Of half a one, the edge can't ask another node.
+        # Nodes send a response in one piece. After half a response, the load balancer can't retry.
         wbufsize = -1
 
         def setup(self):

@@ -1,7 +1,7 @@
-"""What clients notice when real nodes fail behind the edge.
+"""What clients notice when real nodes fail behind the load balancer.
 
-Bounds of time are generous, for other tests may run at once. ``test_policy.py`` is exact about
-whom the edge asks next, with nodes that refuse, break and hang to order.
+Time limits are generous, because other tests may run concurrently. ``test_policy.py`` checks
+exactly which node is tried next, using fake nodes that reject, disconnect or hang on demand.
 """
 
 from contextlib import closing
@@ -17,12 +17,12 @@ from tests.edge.fakes import moments
 
 pytestmark = pytest.mark.cluster
 
-#: Six nodes, the edge and the clients must keep up with it on a slow machine.
+#: Six nodes, the load balancer and the clients must sustain this rate on a slow machine.
 PER_SECOND = 50
-#: For a machine that is busy with other tests, on top of what the edge waits for a node.
+#: Extra time for a busy machine, on top of the load balancer's timeout for a node.
 LENIENCE_S = 5.0
-#: What a client is told of a request that was lost with its node. None: HAProxy, which can't repeat
-#: it, closes a connection that has had an answer before, and says nothing.
+#: The statuses that a client gets for a request lost with its node. None: HAProxy can't retry it,
+#: and closes a reused connection without a response.
 LOST = {ENVOY: {502, 503}, HAPROXY: {502, 503, None}}
 
 
@@ -49,7 +49,10 @@ def site(program, tmp_path_factory):
     ],
 )
 def test_node_failure_affects_only_requests_in_flight(site, program, fault, count):
-    """A create without a key may be lost with its node; of a whole region, the next one serves."""
+    """A create without a key may fail with its node.
+
+    If a whole region fails, the next one serves.
+    """
     cluster, balancer = site
     nodes = cluster.regions["a"][:count]
     seen = inject_fault(fault, nodes, cluster, balancer, per_second=PER_SECOND)
@@ -57,7 +60,7 @@ def test_node_failure_affects_only_requests_in_flight(site, program, fault, coun
     if fault == "kill":
         # HAProxy has no other region for the last attempt.
         assert seen.failures(*REPEATABLE) == [] or (program, count) == (HAPROXY, 3)
-        # Each request that the edge still sends to one of them may add a moment.
+        # Each request that the load balancer still sends to a dead node may add an instant.
         assert moments(failures) <= (3 if count == 1 else 10), failures
         assert {one.status for one in failures} <= LOST[program], failures
     else:

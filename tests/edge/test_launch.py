@@ -1,4 +1,4 @@
-"""The edge as one more process of a cluster: started, shown, missed and stopped."""
+"""The load balancer as a process of a cluster: starting, status, failure and stopping."""
 
 import json
 import shutil
@@ -19,7 +19,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory):
-    """One node and an edge."""
+    """One node and a load balancer."""
     cluster = Cluster(tmp_path_factory.mktemp("edge"), nodes=1, config=QUICK, edge=True)
     try:
         cluster.up()
@@ -30,13 +30,13 @@ def started(tmp_path_factory):
 
 @pytest.fixture
 def single(started):
-    """The same, whatever the test before has done to them."""
+    """The ``started`` cluster, restored after whatever the previous test did to it."""
     started.restore_all_nodes()
     return started
 
 
 def test_stopping_node_reports_not_ready_and_serves_while_draining(single):
-    """To whoever asks /readyz, an operator's eyes included."""
+    """/readyz returns 503 with the reason "draining"."""
     leaving = single.start_command("stop", "a1")
     wait_until(lambda: call("GET", f"{single.ops_url('a1')}/readyz").status == 503)
     assert call("GET", f"{single.ops_url('a1')}/readyz").json["reasons"] == ["draining"]
@@ -48,7 +48,7 @@ def test_stopping_node_reports_not_ready_and_serves_while_draining(single):
 
 
 def test_drained_node_is_removed_from_the_load_balancer_until_it_is_undrained(single):
-    """The edge leaves it and comes back; whoever asks the node itself is served all the while."""
+    """Meanwhile the node still serves requests that are sent to it directly."""
     created = call("POST", f"{single.http_url('a1')}/documents", {"content": "x"})
     path = f"/documents/{created.json['id']}"
     assert "a1 drained" in single.stele("drain", "a1").stdout
@@ -62,7 +62,7 @@ def test_drained_node_is_removed_from_the_load_balancer_until_it_is_undrained(si
 
 
 def test_envoy_binary_is_found_if_installed_and_reported_missing_otherwise(monkeypatch):
-    """Any Envoy will do; without one there is none."""
+    """Any installed Envoy binary is accepted."""
     assert find_envoy()
     monkeypatch.setitem(sys.modules, "envoy", None)
     monkeypatch.setattr(shutil, "which", lambda _: None)
@@ -70,7 +70,7 @@ def test_envoy_binary_is_found_if_installed_and_reported_missing_otherwise(monke
 
 
 def test_load_balancer_is_started_monitored_and_stopped_with_the_nodes(single):
-    """From one URL that is printed first to nothing left behind."""
+    """Its URL is printed first, and no process is left behind at the end."""
     assert call("POST", f"{single.edge_url}/documents", {"content": "x"}).status == 201
     status = json.loads(single.stele("status", "-o", "json").stdout)
     assert status["edge"]["rotation"] == ["a1"]

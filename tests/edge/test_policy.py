@@ -1,4 +1,4 @@
-"""What the edge does with a request when nodes fail in the ways that its policy names."""
+"""The load balancer's routing and retry policy, under each kind of node failure."""
 
 import asyncio
 import json
@@ -40,7 +40,7 @@ KEY = {"Idempotency-Key": "k"}
 MANY = 32
 #: For a busy machine.
 LENIENCE_S = 5.0
-#: Method, and headers; whether it may be repeated.
+#: The method and headers of requests that may be retried.
 REPEATABLE = [("GET", {}), ("DELETE", {}), ("PUT", {}), ("POST", KEY)]
 
 
@@ -56,7 +56,7 @@ def running(program, tmp_path_factory):
 
 @pytest.fixture
 def nodes(running):
-    """By name; all serve, and the edge knows, before each test."""
+    """The nodes by name. Before each test all are serving, and the load balancer knows it."""
     balancer, nodes = running
     for node in nodes.values():
         node.behaviour, node.ready, node.serves = "serves", True, False
@@ -71,7 +71,7 @@ def nodes(running):
 
 @pytest.fixture
 def balancer(running, nodes):
-    """In front of ``nodes``."""
+    """The load balancer in front of ``nodes``."""
     return running[0]
 
 
@@ -81,9 +81,9 @@ def send(balancer, method, headers=None, port=None):
 
 
 def created(balancer, headers):
-    """Status of a create whose ``Connection`` header is the test's; 0: the connection was closed.
+    """Send a create with a custom ``Connection`` header. Returns its status, or 0 on a close.
 
-    urllib has a header of its own.
+    urllib can't be used, because it sets that header itself.
     """
     edge = balancer.settings.edge
     with closing(HTTPConnection(edge.host, edge.port, timeout=10)) as client:
@@ -95,7 +95,7 @@ def created(balancer, headers):
 
 
 def answering(balancer, method="GET", headers=None, port=None):
-    """Nodes that answer when it is sent many times."""
+    """Send a request many times, and return the nodes that responded."""
     return {send(balancer, method, headers, port).json["node"] for _ in range(MANY)}
 
 
@@ -105,7 +105,7 @@ def behave(nodes, behaviour, *names):
 
 
 def leave(balancer, nodes, *names):
-    """Nodes say that they are not ready, and the edge has heard so."""
+    """Make nodes report that they are not ready, and wait until the load balancer knows."""
     for name in names:
         nodes[name].ready = False
     balancer.wait_for([name for name in nodes if name not in names])
@@ -117,7 +117,7 @@ def sent(nodes):
 
 
 def problem(answer):
-    """Checked against the API's catalogue."""
+    """Return the problem in a response, after checking it against the API's catalogue."""
     headers = {name.lower(): value for name, value in answer.headers.items()}
     assert (headers["content-type"], headers["cache-control"]) == (MEDIA_TYPE, "no-store")
     raw = msgspec.json.decode(answer.body)
@@ -129,7 +129,7 @@ def problem(answer):
 
 
 def test_region_header_takes_precedence_over_the_listener_port(balancer, nodes):
-    """The header counts before the port; a region that does not exist is no wish."""
+    """A header that names an unknown region is ignored."""
     everyone, in_a, in_b = (listener.port for listener in listeners(balancer.settings))
     a, b = {"a1", "a2"}, {"b1", "b2"}
     assert [answering(balancer, port=port) for port in (everyone, in_a, in_b)] == [a, a, b]
@@ -138,9 +138,9 @@ def test_region_header_takes_precedence_over_the_listener_port(balancer, nodes):
 
 
 def test_fails_over_to_next_region_only_when_no_local_node_is_ready(balancer, nodes):
-    """And when its own nodes are back, so are its clients.
+    """Traffic returns to the local region when its nodes are back.
 
-    A node that drains is sent nothing more within the time that it serves on.
+    Requests to a draining node stop before its drain period ends.
     """
     nodes["a1"].ready, said_s = False, time.monotonic()
     balancer.wait_for(["a2", "b1", "b2"])
@@ -156,7 +156,10 @@ def test_fails_over_to_next_region_only_when_no_local_node_is_ready(balancer, no
 
 
 def test_degraded_nodes_get_requests_if_no_node_is_ready(balancer, nodes):
-    """The store takes creates with one node of many; nodes that drain or were given up stay out."""
+    """The store accepts creates with a single node.
+
+    Draining nodes and gone regions stay excluded.
+    """
     nodes["a2"].serves = nodes["b2"].serves = True
     leave(balancer, nodes, "a1", "a2", "b1")
     assert answering(balancer, "POST") == {"b2"}
@@ -173,9 +176,10 @@ def test_degraded_nodes_get_requests_if_no_node_is_ready(balancer, nodes):
 
 @pytest.mark.parametrize("behaviour", ["refuses", "breaks", "hangs"])
 def test_idempotent_requests_are_retried_on_another_node(balancer, nodes, behaviour):
-    """The client sees one answer, and no error; with half of a region out, also of the next one.
+    """The client sees one response and no error.
 
-    Envoy asks a second node as well, HAProxy gives the first one up and asks anew.
+    With half of a region down, the response may come from the next region. Envoy hedges with a
+    second node. HAProxy abandons the first node and retries.
     """
     behave(nodes, behaviour, "a1")
     waits_s = HEDGE_AFTER_S if balancer.name == ENVOY else ATTEMPT_TIMEOUT_S
@@ -187,8 +191,8 @@ def test_idempotent_requests_are_retried_on_another_node(balancer, nodes, behavi
         assert time.monotonic() - sent_s < waits_s + LENIENCE_S
 
 
-#: What a client may send to a balancer, which has ears for more than it is told about. Envoy does
-#: as its own headers say for whom it trusts, which was every private address.
+#: Headers with which a client could steer a load balancer. Envoy obeys its own headers from trusted
+#: clients, which used to mean every private address.
 MEDDLING = {
     "X-Envoy-Retry-On": "5xx,gateway-error,reset,retriable-4xx,retriable-status-codes",
     "X-Envoy-Retry-Grpc-On": "unavailable,internal",
@@ -211,10 +215,10 @@ MEDDLING = {
 )
 @pytest.mark.parametrize("headers", [{}, MEDDLING], ids=["plain", "meddling"])
 def test_a_create_without_a_key_is_never_sent_twice(balancer, nodes, behaviour, status, headers):
-    """A second document would come of it, which nobody knows of.
+    """A retry would create a second document that no client knows about.
 
-    The node's own deadline comes first; only a node that hangs lets the edge's pass. No header of a
-    client changes either.
+    The node's deadline is shorter than the load balancer's, which expires only if the node hangs.
+    No client header changes either rule.
     """
     behave(nodes, behaviour)
     sent_s = time.monotonic()
@@ -227,7 +231,7 @@ def test_a_create_without_a_key_is_never_sent_twice(balancer, nodes, behaviour, 
 
 
 def test_create_is_not_retried_if_the_load_balancer_strips_its_idempotency_key(balancer, nodes):
-    """What a client calls its connection's own a balancer has to drop (RFC 9110, 7.6.1)."""
+    """A balancer must drop the headers that a client lists in Connection (RFC 9110, 7.6.1)."""
     behave(nodes, "breaks")
     created(balancer, KEY | {"Connection": "Idempotency-Key"})
     assert [one for node in nodes.values() for one in node.received.elements()] in (
@@ -237,7 +241,7 @@ def test_create_is_not_retried_if_the_load_balancer_strips_its_idempotency_key(b
 
 
 def test_http10_requests_and_requests_with_an_upgrade_header_are_served(balancer, nodes):
-    """HTTP/1.0 is what `ab` speaks, and nginx; Apache's client for Java offers TLS each time."""
+    """`ab` and nginx use HTTP/1.0. Apache's Java client offers a TLS upgrade on every request."""
     edge = balancer.settings.edge
     with socket.create_connection((edge.host, edge.port), timeout=10) as client:
         client.sendall(b"GET /documents HTTP/1.0\r\n\r\n")
@@ -249,9 +253,9 @@ def test_http10_requests_and_requests_with_an_upgrade_header_are_served(balancer
 
 
 def test_error_responses_do_not_eject_a_node(balancer, nodes):
-    """503 may be all that can be said of a document, while the node serves all others.
+    """A node may return 503 for one document while it serves all others.
 
-    With half of a region out, some requests go to the next one, as above.
+    With half of a region down, some requests go to the next region.
     """
     behave(nodes, "refuses", "a1")
     while nodes["a1"].received.total() < 2 * FAILURES_BEFORE_EJECTION:
@@ -260,16 +264,16 @@ def test_error_responses_do_not_eject_a_node(balancer, nodes):
 
 
 def test_load_balancer_returns_api_errors_when_all_nodes_are_down(balancer, nodes):
-    """A problem of the catalogue, with its outcome; and it is no place to send clients to."""
+    """Errors are catalogued problems with the right outcome, and the balancer reports not ready."""
     leave(balancer, nodes, *nodes)
     wait_until(lambda: call("GET", balancer.url + READY_PATH).status == 503)
     outcomes = [problem(send(balancer, *one)).outcome for one in [("POST", {}), *REPEATABLE]]
-    # Of a write that may be repeated, an attempt before the last one may have reached a node.
+    # For a retryable write, an earlier attempt may have reached a node.
     assert outcomes == ["not_applied", "not_applied", "unknown", "unknown", "unknown"]
 
 
 def test_ready_node_is_ejected_if_its_connections_fail(balancer, nodes):
-    """As when its data listener fails and its operations listener does not."""
+    """This happens when a node's data listener fails but its operations listener does not."""
     if balancer.name != ENVOY:
         pytest.skip("HAProxy takes a node back as soon as it says that it is ready")
     behave(nodes, "breaks", "a1")
@@ -283,7 +287,7 @@ def test_ready_node_is_ejected_if_its_connections_fail(balancer, nodes):
 
 
 def test_region_loss_fails_only_requests_in_flight(program, tmp_path):
-    """All its nodes at once, at 200 requests a second."""
+    """All nodes of the region fail at once, at 200 requests per second."""
     with (
         fake_cluster("a1", "a2", "a3", "b1", "b2", "b3") as (settings, nodes),
         running_balancer(program, settings, tmp_path) as balancer,
@@ -302,7 +306,7 @@ def test_region_loss_fails_only_requests_in_flight(program, tmp_path):
             return await watch(balancer.url, documents, per_second=200, meanwhile=during)
 
         seen = asyncio.run(watched())
-    # Each request that the edge still sends to one of the three may add a moment.
+    # Each request that the load balancer still sends to one of the three may add an instant.
     assert moments(seen.failures(*REPEATABLE_KINDS, "keyless")) <= 10
     if program == ENVOY:  # which sends the last attempt to another region
         assert seen.failures(*REPEATABLE_KINDS) == []
@@ -314,7 +318,7 @@ def certified(authority, name):
 
 
 def _protocol(address, trust, offered):
-    """What the edge chooses of the protocols that a client offers."""
+    """Return the protocol that the load balancer selects from those that a client offers."""
     context = ssl.create_default_context(cadata=trust.get_ca_certs(binary_form=True)[0])
     context.set_alpn_protocols(offered)
     host, port = address.split(":")
@@ -326,7 +330,7 @@ def _protocol(address, trust, offered):
 
 
 def test_load_balancer_terminates_tls_and_verifies_node_certificates(program, tmp_path):
-    """Somebody else at the address of a node gets no request, and so no token of a client."""
+    """An impostor at a node's address gets no request, and so no client's token."""
     ours, theirs = (new_authority("0" * 32, name, now_s=time.time()) for name in ("ours", "theirs"))
     shown = certified(ours, "edge")
     files = {"ca.crt": ours.certificate, "edge 1.crt": shown.certificate, "edge 1.key": shown.key}

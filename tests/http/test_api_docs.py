@@ -1,4 +1,4 @@
-"""The API described by the server itself, for programs and for people."""
+"""The API documentation that the server serves, for programs and for people."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ def operations():
 
 
 async def test_the_openapi_document_is_served(served):
-    """To any method that reads. Whoever opens the address that was printed sees the other page."""
+    """GET and HEAD both work. The root URL redirects to the documentation page."""
     got = await served.call("GET", "/openapi.json")
     head = await served.call("HEAD", "/openapi.json")
     root = await served.call("GET", "/")
@@ -56,7 +56,7 @@ async def test_the_openapi_document_is_served(served):
 
 
 def test_every_openapi_reference_resolves():
-    """A dangling one breaks every generator of clients."""
+    """A dangling reference breaks every client generator."""
     assert references(OPENAPI)
     for reference in references(OPENAPI):
         node = OPENAPI
@@ -65,7 +65,7 @@ def test_every_openapi_reference_resolves():
 
 
 def test_openapi_operations_have_unique_ids_and_error_responses():
-    """Names become functions of generated clients."""
+    """Operation ids become function names in generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
     assert len(set(names)) == len(names) == 14
     assert {path for _, path, _ in operations()} == {
@@ -82,7 +82,7 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
 
 
 def test_every_error_code_is_documented_for_some_operation():
-    """Apart from those of another path, of the edge, and of what never became a request."""
+    """Codes for unknown paths, load balancer errors and unparsable requests are exempt."""
     described = json.dumps(OPENAPI["paths"])
     assert {code for code in CATALOGUE if f"`{code}`" not in described} == {
         *("no-such-page", "not-implemented", "http-version-not-supported"),
@@ -91,7 +91,7 @@ def test_every_error_code_is_documented_for_some_operation():
 
 
 async def test_allowed_methods_match_the_openapi_document(served):
-    """The document and the routes are written apart; here they meet."""
+    """The OpenAPI document and the routes are written separately, so they could diverge."""
     for path in OPENAPI["paths"]:
         target = path.replace("{id}", "01890a5d-ac96-774b-bcce-b302099a8057")
         described = {method.upper() for method, known, _ in operations() if known == path}
@@ -102,7 +102,7 @@ async def test_allowed_methods_match_the_openapi_document(served):
 
 
 async def test_docs_page_loads_no_external_resources(served):
-    """No address but its own in it, and a policy that would stop it from asking."""
+    """The page has no external URL, and its content security policy would block one."""
     page = await served.call("GET", "/docs")
     text = page.body.decode()
     policy = page.headers["content-security-policy"]
@@ -116,7 +116,7 @@ async def test_docs_page_loads_no_external_resources(served):
 
 
 TELEPHONE = {"width": 360, "height": 844}
-#: What ends to the right of the window, or of a box that would have to be scrolled.
+#: Finds elements that overflow the window or a scrollable box to the right.
 OUT_OF_VIEW = """() => [...document.querySelectorAll("body *")]
   .filter((one) => one.getBoundingClientRect().right > document.documentElement.clientWidth + 1)
   .map((one) => one.tagName + " " + one.textContent.trim().slice(0, 40))"""
@@ -125,9 +125,9 @@ OUT_OF_VIEW = """() => [...document.querySelectorAll("body *")]
 @one_loop
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
 async def test_docs_pages_work_on_mobile_and_hide_the_token():
-    """Nothing is out of view at its width, and what was asked for is, by its id or its key.
+    """Nothing overflows a phone's screen, and each response is scrolled into view.
 
-    The command beside an answer takes the token from a variable.
+    The command shown beside a response takes the token from a variable.
     """
     header = bearer()
     token = header["Authorization"].removeprefix("Bearer ")
@@ -173,7 +173,7 @@ async def test_docs_pages_work_on_mobile_and_hide_the_token():
 
 
 async def test_docs_page_lists_every_error_code(served):
-    """With a link to its explanation. That of a plain cluster leaves out those of tokens."""
+    """Each code links to its explanation. A cluster without authentication omits token errors."""
     plain = (await served.call("GET", "/docs")).body.decode()
     async with serving(book=AccessRegistry()) as secure:
         text = (await secure.call("GET", "/docs")).body.decode()
@@ -187,7 +187,7 @@ async def test_docs_page_lists_every_error_code(served):
 
 
 async def test_url_of_each_error_type_serves_an_explanation(served):
-    """For a person as a page, for a terminal as text."""
+    """Browsers get an HTML page, and terminals get plain text."""
     for code, kind in CATALOGUE.items():
         page = await served.call("GET", f"/problems/{code}", Accept="text/html,*/*;q=0.8")
         text = await served.call("GET", f"/problems/{code}")
@@ -200,7 +200,7 @@ async def test_url_of_each_error_type_serves_an_explanation(served):
 
 
 def test_problem_catalogue_matches_the_store_error_classes():
-    """It has all but what stops a node from starting, and what replicas tell only each other."""
+    """The catalogue omits only startup errors, and errors that are internal to replicas."""
     known = [one for one in vars(errors).values() if isinstance(one, type)]
     by_code = {one.code: one for one in known if issubclass(one, StoreError)}
     assert by_code.keys() - CATALOGUE.keys() == {

@@ -1,4 +1,4 @@
-"""A secure cluster serves whoever has a token, and nobody else; and which web pages it lets in."""
+"""Token authentication in a secure cluster, and CORS."""
 
 import asyncio
 from functools import partial
@@ -78,14 +78,14 @@ WRONG = {
 
 
 def test_invalid_token_cases_cover_every_rejection_reason():
-    """Only tokens of other issuers can be for another audience."""
+    """Only tokens of other issuers can have the wrong audience."""
     assert WRONG.keys() == set(Reason) - {Reason.OTHER_AUDIENCE}
 
 
 @one_loop
 @pytest.mark.parametrize("reason", WRONG)
 async def test_invalid_token_is_rejected_with_its_reason(secure, book, reason):
-    """The answer says why, for people and for programs, and never repeats the token."""
+    """The response gives the reason for people and for programs, and never repeats the token."""
     assert secure.authenticator is not None
     book.revoke("stolen", NOW_S, 5)
     token = WRONG[reason]()
@@ -112,7 +112,7 @@ async def test_invalid_token_is_rejected_with_its_reason(secure, book, reason):
 @one_loop
 @pytest.mark.parametrize("value", ["", "Basic c2hvcDpzZWNyZXQ=", "Bearer"])
 async def test_missing_token_gets_a_bearer_challenge(secure, value):
-    """Not that its token is wrong, for it has none (RFC 6750, section 3.1)."""
+    """The challenge reports no invalid token, because none was sent (RFC 6750, section 3.1)."""
     headers = {"Authorization": value} if value else {}
     answer = await secure.call("GET", TARGET, **headers)
     assert (answer.status, answer.problem.code) == (401, "unauthorized")
@@ -144,7 +144,7 @@ async def test_valid_token_allows_create_read_and_delete(secure):
 
 
 async def test_each_http_method_requires_its_token_scope(secure):
-    """The refusal names the one that is missing."""
+    """The error names the missing scope."""
     for method, target, scope in [
         ("POST", "/documents", Scope.CREATE),
         ("GET", TARGET, Scope.READ),
@@ -208,7 +208,7 @@ async def test_metrics_limit_the_number_of_tenant_labels(secure, monkeypatch):
 
 
 async def test_signature_verification_is_cached(secure, book, monkeypatch):
-    """Also when others are revoked, but not when an issuer has other keys."""
+    """The cache survives the revocation of other tokens, but not a change of an issuer's keys."""
     checked = []
     verify = tokenchecks.Verifier.verify
     monkeypatch.setattr(
@@ -250,7 +250,7 @@ async def test_cached_token_is_rejected_after_expiry_or_revocation(secure, book)
 
 
 async def test_verification_of_invalid_tokens_is_rate_limited(secure, book, monkeypatch):
-    """Known tokens are served meanwhile; new ones are asked to come again."""
+    """Cached tokens are still served. Requests with new tokens are told to retry."""
     monkeypatch.setattr(tokenchecks, "INVALID_TOKENS_PER_ADDRESS_PER_S", 3)
     known, new = bearer(), bearer(name="new")
     assert (await secure.call("GET", TARGET, **known)).status == 404
@@ -269,7 +269,7 @@ async def test_verification_of_invalid_tokens_is_rate_limited(secure, book, monk
 
 
 async def test_unavailable_issuer_keys_give_503_instead_of_401(secure, monkeypatch):
-    """The keys of an identity provider may be away; then clients come again by themselves."""
+    """An identity provider may be unreachable, and clients retry a 503 automatically."""
 
     def verify(*_):
         raise Unverifiable("its keys are away")
@@ -280,7 +280,7 @@ async def test_unavailable_issuer_keys_give_503_instead_of_401(secure, monkeypat
 
 
 async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
-    """And of what it says only what it, or another one, has seen itself. The log has that."""
+    """The log has the last address in the header that is not itself a trusted proxy."""
     for proxies in ((), ("10.0.0.9", "10.1.0.0/16", "127.0.0.1")):
         async with serving(
             book=AccessRegistry(), http=HttpSettings(trusted_proxies=proxies)
@@ -346,7 +346,7 @@ async def test_quota_change_applies_even_while_an_earlier_request_is_in_flight(s
 
 
 async def test_quota_limits_request_and_response_bytes(secure, book):
-    """The content alone is not the whole body, and the answer to HEAD has none."""
+    """The quota counts whole bodies, not only content. A response to HEAD has no body."""
     book.set_quota("", Quota(bytes_per_s=100), NOW_S)
     now_s = secure.clock.monotonic_s()
     secure.clock.monotonic_s = lambda: now_s
@@ -400,7 +400,7 @@ def listed(answer, name):
 
 
 async def test_cors_allows_configured_origin_to_use_a_token(shared):
-    """A browser asks without the token, and then shows the page what it needs."""
+    """A browser sends the preflight without the token, then lets the page read the response."""
     for method, target in (("POST", "/documents"), ("DELETE", TARGET), ("GET", "/documents?key=a")):
         asked = await preflight(shared, target, method, APP)
         assert asked.status == 204
@@ -420,7 +420,10 @@ async def test_cors_allows_configured_origin_to_use_a_token(shared):
 
 
 async def test_error_responses_have_cors_headers(shared):
-    """Also the one that comes before the request is looked at. A page would see no status."""
+    """This includes errors sent before the request is processed.
+
+    Otherwise a page sees no status.
+    """
     shared.listener.in_flight += 1
     busy = await shared.call("GET", TARGET, Origin=APP, **bearer())
     shared.listener.in_flight -= 1
@@ -455,7 +458,7 @@ async def test_cors_wildcard_allows_any_origin():
 
 
 async def test_cors_is_disabled_by_default(served):
-    """Whoever can open a page in somebody's browser would reach the cluster in his network."""
+    """Otherwise any web page could reach a cluster in its visitor's network."""
     for answer in (
         await preflight(served, "/documents", "POST", APP),
         await served.call("GET", TARGET, Origin=APP),

@@ -1,7 +1,7 @@
-"""Every way to send a bad request gets its code at once, as a problem page, and leaves nothing.
+"""Every kind of bad request gets its problem code at once, and has no effect.
 
-MARKER stands wherever an input has room for it. What can't be read is never repeated; of what is
-refused, the sentence that says why may name the part at fault, and nothing else may.
+Inputs contain MARKER wherever it fits. Unparsable input is never echoed. For a rejected request,
+only the error's detail may quote the offending part.
 """
 
 import gzip
@@ -33,7 +33,7 @@ def create(body, **headers):
     return request("POST", "/documents", body, **headers)
 
 
-#: By status, what the parser can't make sense of. The connection ends after the answer.
+#: Unparsable requests, by status. The connection closes after the response.
 UNREADABLE = {
     400: [
         f"GET {TARGET} HTTP/1.1\r\nX: MARKER\r\n\r\n".encode(),
@@ -77,7 +77,7 @@ UNREADABLE = {
     505: [get().replace(b"1.1", version) for version in (b"9.9", b"2.0", b"0.9", b"1.2")],
 }
 
-#: By code, what is read but refused. The next request on the same connection is served.
+#: Parsable but rejected requests, by code. The next request on the connection is served.
 REFUSED = {
     "method-not-allowed": [
         *[request(method, TARGET, BODY) for method in ("TRACE", "PUT", "PROPFIND", "POST")],
@@ -150,9 +150,10 @@ REFUSED = {
 @pytest.mark.parametrize("in_pieces", [False, True])
 @pytest.mark.parametrize("status", UNREADABLE)
 async def test_malformed_request_gets_one_error_and_connection_closes(served, status, in_pieces):
-    """Where the next request would start is not known, so nothing behind it may be served.
+    """The start of the next request is unknown, so nothing after the error may be served.
 
-    Of what comes byte by byte the code may be vaguer, as the line is not whole yet.
+    If input arrives byte by byte, the code may be less specific, because the line is still
+    incomplete.
     """
     for raw in UNREADABLE[status]:
         async with await served.connect() as wire:
@@ -172,7 +173,7 @@ async def test_malformed_request_gets_one_error_and_connection_closes(served, st
 
 
 async def send_in_pieces(wire, raw):
-    """One byte a write at first, then, to end some day, in larger pieces."""
+    """Send one byte per write at first, then larger pieces so that the test finishes."""
     for start in range(min(len(raw), 64)):
         wire.send(raw[start : start + 1])
         await wire.drain()
@@ -207,7 +208,7 @@ async def test_rejected_request_returns_problem_json_and_has_no_effect(served, c
     ids=["announced", "huge", "sent all the same", "in chunks without an end"],
 )
 async def test_oversized_body_is_rejected_before_it_arrives(served, raw):
-    """Closing while input is unread would make the kernel reset the connection and lose it."""
+    """Closing with unread input would reset the connection and lose the response."""
     async with await served.connect() as wire:
         response = await wire.ask(raw)
         assert (response.status, response.problem.code) == (413, "body-too-large")
@@ -301,7 +302,7 @@ async def test_arbitrary_bytes_get_only_documented_statuses(served, stream, cuts
     ids=["target", "header"],
 )
 async def test_oversized_request_error_has_cors_headers(allowed, target, long, status):
-    """Origin comes after the line that is too long."""
+    """The Origin header comes after the line that is too long."""
     async with serving(http=HttpSettings(cors_origins=(allowed,))) as served:
         response = await served.call("GET", target, X_Long=long, Origin="https://shop.example")
     assert response.problem.status == status

@@ -1,4 +1,4 @@
-"""Strict JSON: what is taken, what is malformed (400) and what is mistyped (422); and answers."""
+"""Strict JSON: valid, malformed (400) and mistyped (422) request bodies, and response bodies."""
 
 import json
 import math
@@ -31,11 +31,11 @@ READER = BodyReader()
 
 
 class Malformed(Exception):
-    """Not JSON, by the slow reference below."""
+    """Raised by the slow reference parser for input that is not JSON."""
 
 
 def reference(body):
-    """JSON as strictly as it can be read, written for clarity alone."""
+    """Parse JSON as strictly as possible. This is written for clarity, not speed."""
 
     def unique(pairs):
         for key, _ in pairs:
@@ -154,12 +154,12 @@ def test_parser_agrees_with_reference_on_mutated_bodies(data):
 
 @given(st.text(st.characters(exclude_categories=["Cs"])), st.booleans())
 def test_any_text_content_is_parsed_unchanged(content, ascii_only):
-    """However it is escaped; the count of its quotation marks must never look like a second key."""
+    """However content is escaped, its quotation marks must not be counted as a duplicate key."""
     body = json.dumps({"content": content, "ttl_seconds": 5}, ensure_ascii=ascii_only).encode()
     assert verdict(body) == (content, 5)
 
 
-#: What is malformed, wherever it stands.
+#: Fragments that are malformed wherever they appear.
 MALFORMED = [
     b"", b" \n", b'{"content":"x', b'{"content":"a"}x', b'{"content":"a"}{"content":"b"}',
     b'/*x*/{"content":"a"}', b'{"content":"\xc0\xaf"}', b'\xef\xbb\xbf{"content":"a"}',
@@ -172,7 +172,7 @@ MALFORMED = [
 @one_loop
 @pytest.mark.parametrize("target", ["/documents", "/documents/_bulk"])
 async def test_malformed_json_is_a_bad_request(served, target):
-    """400: it can't be said what was meant. The refusal says what JSON has to be."""
+    """The status is 400, and the error states what valid JSON must look like."""
     async with await served.connect() as wire:
         for body in MALFORMED:
             problem = (await wire.ask(request("POST", target, body))).problem
@@ -183,7 +183,7 @@ async def test_malformed_json_is_a_bad_request(served, target):
 
 @pytest.mark.parametrize(("opens", "closes"), [(b"[", b"]"), (b'{"a":1,"b":', b"}")])
 def test_json_depth_limit_is_independent_of_python_version(opens, closes):
-    """Each Python gives up at another depth, and some at none that a body can have."""
+    """Python versions have different recursion limits, and in some no body can reach the limit."""
     codes = [
         verdict(opens * (depth - 1) + b"[]" + closes * (depth - 1))
         for depth in (JSON_DEPTH_MAX, JSON_DEPTH_MAX + 1, 10 * JSON_DEPTH_MAX)
@@ -201,7 +201,7 @@ def test_json_depth_limit_is_independent_of_python_version(opens, closes):
     ],
 )
 def test_error_explains_the_problem_without_leaking_content(body, cause):
-    """As text that can be printed. What may be a document's content is not told."""
+    """The message is printable text, and omits anything that may be document content."""
     with pytest.raises(RequestRefused) as refused:
         READER.decode_create(body)
     assert cause in refused.value.detail
@@ -216,7 +216,7 @@ def test_error_explains_the_problem_without_leaking_content(body, cause):
     ids=["ascii", "two bytes", "three bytes", "astral", "empty", "NUL", "quotes", "backslashes"],
 )
 async def test_accepts_content_of_2048_bytes(served, content):
-    """In every way that bytes and characters can differ; escaped it still fits a body."""
+    """This covers every way in which bytes and characters differ. Escaped content fits too."""
     for ascii_only in (True, False):
         body = json.dumps({"content": content}, ensure_ascii=ascii_only).encode()
         assert (await served.call("POST", "/documents", body)).status == 201
@@ -230,7 +230,7 @@ READ = b'{"op":"get","id":"x"}'
 
 
 def test_bulk_operations_are_parsed_whatever_the_order_of_their_fields():
-    """The kind of an operation may come last. The published type is what is read."""
+    """The kind of an operation may come last. The parser reads the published type."""
     body = bulk(
         rb'{"content":"\"a\\","op":"create","idempotency_key":"k\"","ttl_seconds":7}',
         b' {"op" : "get", "id":"x"} ',
@@ -258,7 +258,7 @@ def test_bulk_operations_are_parsed_whatever_the_order_of_their_fields():
     ],
 )  # fmt: skip
 def test_invalid_bulk_operation_does_not_affect_the_others(operation):
-    """It is JSON, so where it ends is known and the others can be carried out."""
+    """The body is valid JSON, so the other operations can be parsed and executed."""
     first, second, third = READER.decode_bulk(bulk(READ, operation, b'{"op":"get","id":"y"}'))
     assert second.code == "invalid-document"
     assert (first, third) == (GetOperation(id="x"), GetOperation(id="y"))
@@ -283,7 +283,7 @@ def test_invalid_bulk_operation_does_not_affect_the_others(operation):
     ],
 )
 def test_malformed_json_rejects_the_entire_bulk_request(body, code):
-    """Half of a broken request must not have been carried out."""
+    """No part of a malformed request may be executed."""
     with pytest.raises(RequestRefused) as refused:
         READER.decode_bulk(body)
     assert refused.value.code == code
@@ -301,7 +301,7 @@ def test_huge_invalid_body_is_rejected_quickly(operations):
 
 @given(st.integers(0, 253_402_300_799_999))
 def test_response_timestamps_are_rfc_3339_with_milliseconds(wall_ms):
-    """Up to 9999, the last year that they can have."""
+    """This holds up to the year 9999, the last that the format allows."""
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
     expected = moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
     create = Create(b"", wall_ms, wall_ms or NEVER_MS, bytes(32))

@@ -1,4 +1,4 @@
-"""Many operations in one request: each on its own, the results in order."""
+"""Bulk requests: operations are independent, and their results are in order."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ async def bulk(served, *operations, query="", **headers):
 
 
 def results_of(response):
-    """The results, which must agree with what the answer says of them."""
+    """Return the results, after checking them against the response's summary."""
     assert response.status == 200
     answer = response.json(BulkResponse)
     assert answer.errors == any(result.status >= 400 for result in answer.results)
@@ -108,7 +108,7 @@ async def test_error_result_names_the_problem_without_leaking_content(served):
 
 
 async def test_store_error_is_reported_for_each_operation(served):
-    """Which outcome is unknown matters as much here as alone."""
+    """Knowing which outcome is unknown matters as much as for a single request."""
     served.store.failure = WriteTimeout("1 of 2 in time", acked=1, required=2)
     trace = "4bf92f3577b34da6a3ce929d0e0e4736"
     response = await bulk(
@@ -147,13 +147,13 @@ async def test_oversized_bulk_request_is_rejected_before_reading(served):
 
 
 async def test_rejects_idempotency_key_header_on_bulk_request(served):
-    """It would promise what is not kept: a repeated bulk would create again."""
+    """The header would be misleading, because a repeated bulk request would create duplicates."""
     response = await bulk(served, create("x"), Idempotency_Key="k")
     assert response.problem.code == "invalid-header"
     assert served.store.writes == []
 
 
 async def test_bulk_counts_as_one_request_towards_the_request_limit():
-    """Its operations are bounded on their own, not each by the bound on requests."""
+    """Its operations have their own limit, and don't count towards the request limit."""
     async with serving(http=HttpSettings(requests_max=1)) as served:
         assert len(results_of(await bulk(served, *[create("x")] * 50))) == 50

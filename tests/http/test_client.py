@@ -1,4 +1,4 @@
-"""The client against the real API, also over TLS: both understand each other."""
+"""The client against the real API, with and without TLS."""
 
 import asyncio
 import contextlib
@@ -51,13 +51,13 @@ ROOT = Path(__file__).parents[2]
 ABSENT = "01890a5d-ac96-774b-bcce-b302099a8057"
 
 
-#: For a busy machine. What fails is told at once, for it is not tried again.
+#: Generous for a busy machine. Failures are reported at once, because nothing is retried.
 ONCE = Retrying(try_timeout_s=PATIENCE_S, budget_max=0)
 
 
 @pytest.fixture(autouse=True)
 def _no_rest(monkeypatch):
-    """Each server asks for a second of it with a refusal."""
+    """Skip the one-second pause that a server requests with each rejection."""
     monkeypatch.setattr(Endpoints, "rests", lambda *_: None)
 
 
@@ -93,7 +93,7 @@ async def test_many_documents_are_created_read_and_deleted(client):
 
 
 async def test_a_session_reads_its_own_writes(client_once, served):
-    """Or is told to come again: from a store that has lost them, one by one and in bulk."""
+    """If the store has lost the writes, single and bulk reads fail with a retryable error."""
     client = client_once
     with client.session() as session:
         created = await client.create("text")
@@ -112,7 +112,7 @@ async def test_a_session_reads_its_own_writes(client_once, served):
 
 
 async def test_client_retries_until_the_server_recovers(client, served):
-    """What it refuses for the moment is asked again; it says after how long."""
+    """A temporary rejection is retried after the delay that the server specifies."""
     served.store.failure = StoreUnavailable("nobody is there")
 
     async def recover():
@@ -142,7 +142,7 @@ async def test_truncated_response_is_a_transient_error_with_unknown_outcome():
 
 
 async def test_timeout_before_connecting_reports_the_write_as_not_applied(served):
-    """However long it was tried; what went out on a connection may have been done."""
+    """This holds however long it tried. Only a request that was sent may have been applied."""
     took = asyncio.Event()
 
     async def hang(reader, writer):
@@ -175,7 +175,7 @@ async def test_timeout_before_connecting_reports_the_write_as_not_applied(served
 
 @pytest.mark.parametrize("remembers", [True, False])
 async def test_implicit_session_is_shared_across_threads_and_tasks(served, remembers):
-    """A copy that has less is no answer, unless the client is told not to mind."""
+    """A response older than the session is an error, unless sessions are turned off."""
     error = SessionUnreachable if remembers else NotFound
     with Client([url(served)], retrying=ONCE, session=remembers) as client:
         created = await asyncio.to_thread(client.create, "text", key="a b")
@@ -189,7 +189,7 @@ async def test_implicit_session_is_shared_across_threads_and_tasks(served, remem
 
 
 async def test_client_keeps_working_after_cluster_is_recreated(served):
-    """One that was restored with another secret, or made anew, knows none of its tokens."""
+    """A cluster that was recreated, or restored with another secret, rejects the old tokens."""
     async with AsyncClient([url(served)], retrying=ONCE) as client:
         created = await client.create("text")
         async with serving() as other:
@@ -268,7 +268,7 @@ asyncio.run(main())  # another event loop
 
 @pytest.mark.parametrize("name", PROGRAMS)
 async def test_unclosed_client_exits_without_warnings(served, name):
-    """Python would tell of each thing left open, and of each thread that it waits for."""
+    """Python would warn about each resource left open, and each thread that it waits for."""
     program, printed = PROGRAMS[name]
     names = (
         "import asyncio, logging, os, sys, threading, warnings\nfrom docservice.client import *\n"
@@ -281,7 +281,7 @@ async def test_unclosed_client_exits_without_warnings(served, name):
     )  # fmt: skip
     async with asyncio.timeout(60):
         out, err = await process.communicate()
-    # asyncio's own complaints of a busy machine are not what this is about.
+    # Ignore asyncio's own warnings about a busy machine.
     complaints = [line for line in err.decode().splitlines() if not line.startswith("Executing <")]
     assert (complaints, process.returncode) == ([], 0)
     assert out.decode().strip() == printed
@@ -327,7 +327,7 @@ async def test_conditional_delete_requires_a_matching_checksum(client):
 
 
 async def test_the_example_of_the_readme_works_as_printed(served):
-    """Only the ports are others; what it prints is what the page says it prints."""
+    """Only the ports differ. The output must match the README."""
     program, prints = example_of_readme(lambda _: url(served))
     printed = io.StringIO()
 
@@ -399,7 +399,7 @@ async def test_client_works_over_tls_with_a_token(ca):
 
 
 async def test_client_reloads_its_token_after_revocation(tmp_path):
-    """The request that met the refusal succeeds, and nobody hears of it."""
+    """The rejected request is retried and succeeds, so the caller sees no error."""
     book = AccessRegistry()
     path = tmp_path / "token"
     path.write_text(token(*Scope, name="old"))
@@ -414,7 +414,7 @@ async def test_client_reloads_its_token_after_revocation(tmp_path):
 
 
 async def test_no_request_is_sent_to_an_untrusted_server(ca):
-    """That is said at once if there is no other one, and what helps."""
+    """If there is no other server, the call fails at once, and the error suggests a fix."""
     async with (
         over_tls(signer(ca), days=-0.5) as (_, expired),
         over_tls(authority()) as (_, foreign),
@@ -446,7 +446,7 @@ async def test_wrong_url_scheme_error_suggests_the_right_one(secure, ca):
 
 
 async def test_connections_use_tcp_keepalive(secure):
-    """Otherwise those that a firewall has forgotten would take all tries of a request."""
+    """Otherwise connections that a firewall has dropped would use up all tries of a request."""
     made, make = [], transport.probed_socket
 
     def noted(address):

@@ -1,4 +1,4 @@
-"""One connection from accept to close: order, deadlines, bounds and ways to end.
+"""A connection from accept to close: ordering, deadlines, limits and shutdown.
 
 All of it holds in plain text and over TLS, except that TLS has no half-closed connections.
 """
@@ -47,7 +47,7 @@ def bulk(operation, count):
 
 
 async def large_answer(served):
-    """A request whose answer does not fit into the buffers of a socket."""
+    """Return a request whose response does not fit into the socket buffers."""
     controls = json.dumps({"content": "\1" * 2048}).encode()
     target = (await served.call("POST", "/documents", controls)).headers["location"]
     return bulk({"op": "get", "id": target.rpartition("/")[2]}, 1000)
@@ -63,7 +63,7 @@ async def until_answered(served, count):
 
 
 async def test_pipelined_requests_are_answered_in_order(served):
-    """Many more than wait parsed at once: the rest is held back, not lost."""
+    """Far more requests are sent than are parsed ahead. The rest are held back, not lost."""
     count = 20 * PIPELINED_REQUESTS_MAX
     async with await served.connect() as wire:
         for number in range(count):
@@ -74,7 +74,7 @@ async def test_pipelined_requests_are_answered_in_order(served):
 
 
 async def test_request_body_may_arrive_in_arbitrary_chunks(served):
-    """Cut anywhere, also in the middle of a character; with a length or in chunks."""
+    """The body is split anywhere, even within a character, with Content-Length or chunked."""
     body = json.dumps({"content": "é😀" * 9}, ensure_ascii=False).encode()
     for step in (1, 3, 50):
         pieces = [body[start : start + step] for start in range(0, len(body), step)]
@@ -107,7 +107,7 @@ async def test_body_of_get_or_delete_is_ignored(served):
 
 
 async def test_connection_resumes_reading_after_a_large_body(served):
-    """Whether somebody reads it or not. While it arrives, the socket is not read any further."""
+    """Reading pauses while the body arrives, and resumes whether or not the handler uses it."""
     bulk = b'{"operations":[]}'.ljust(200_000)
     async with await served.connect() as wire:
         for method, target in (("POST", "/documents/_bulk"), ("GET", TARGET)):
@@ -116,7 +116,7 @@ async def test_connection_resumes_reading_after_a_large_body(served):
 
 
 async def test_server_responds_to_a_get_and_closes_without_waiting_for_its_body(served):
-    """The answer is there at once and the connection ends: reading on would help nobody."""
+    """The response is ready at once, so reading the body would be pointless."""
     async with await served.connect() as wire:
         response = await wire.ask(request("GET", TARGET, None, Content_Length="100"))
         assert (response.status, response.headers["connection"]) == (404, "close")
@@ -148,7 +148,7 @@ async def test_keep_alive_follows_http_version_and_connection_header(served, lin
 @pytest.mark.parametrize("protocol", ["websocket", "h2c", "TLS/1.0, x"])
 @pytest.mark.parametrize("apart", [False, True])
 async def test_upgrade_header_is_ignored(served, protocol, apart):
-    """RFC 9110, section 7.8. Some clients make it with each request, and send the body later."""
+    """RFC 9110, section 7.8. Some clients send it with each request, and send the body later."""
     offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": protocol, "HTTP2-Settings": "AAMA"}
     async with await served.connect() as wire:
         for _ in range(2):
@@ -164,7 +164,7 @@ async def test_upgrade_header_is_ignored(served, protocol, apart):
 
 
 async def test_requests_pipelined_after_an_upgrade_header_are_served(served):
-    """Though the parser takes it for another protocol. Bodies have a length, or chunks."""
+    """The parser treats the rest as another protocol. Bodies have a length or are chunked."""
     offer = {"Connection": "Upgrade", "Upgrade": "h2c"}
     head = POST_HEAD + b"Connection: Upgrade\r\nUpgrade: h2c\r\nTransfer-Encoding: chunked\r\n\r\n"
     async with await served.connect() as wire:
@@ -187,7 +187,7 @@ async def test_request_target_may_be_an_absolute_url(served):
 
 @in_plain_text
 async def test_half_closed_client_gets_all_responses(served):
-    """One at a time: a client that pipelines must not occupy the store many times over."""
+    """Requests run one at a time, so that a pipelining client can't monopolise the store."""
     served.store.gate = asyncio.Event()
     async with await served.connect() as wire:
         wire.send(request("DELETE", TARGET) + GET + GET)
@@ -203,7 +203,7 @@ async def test_half_closed_client_gets_all_responses(served):
 
 @pytest.mark.parametrize("resets", [False, True])
 async def test_client_disconnect_does_not_cancel_its_write(served, resets):
-    """What the store was asked to do has begun on other nodes too; it runs to its end."""
+    """The write has already started on other nodes, so it runs to completion."""
     served.store.gate = asyncio.Event()
     async with await served.connect() as wire:
         wire.send(request("POST", "/documents", BODY))
@@ -250,7 +250,7 @@ async def test_incomplete_body_times_out(start):
 
 
 async def test_idle_connection_is_closed_without_a_response(served):
-    """A 408 there could be taken for the answer to a request that is just being sent."""
+    """A 408 could be mistaken for the response to a request that is just being sent."""
     async with await served.connect() as fresh, await served.connect() as used:
         for _ in range(2):
             assert (await used.ask(GET)).status == 404
@@ -261,7 +261,7 @@ async def test_idle_connection_is_closed_without_a_response(served):
 
 
 async def test_connection_does_not_time_out_while_its_request_waits_for_the_store(served):
-    """While a request is being served the client owes nothing; the store has its own deadline."""
+    """The client is not at fault during that time, and the store has its own deadline."""
     served.store.gate = asyncio.Event()
     async with await served.connect() as wire:
         wire.send(request("POST", "/documents", BODY))
@@ -272,7 +272,7 @@ async def test_connection_does_not_time_out_while_its_request_waits_for_the_stor
 
 
 async def test_client_that_does_not_read_its_response_is_disconnected(served):
-    """Else the answers that nobody fetches would fill the memory."""
+    """Otherwise unread responses would fill the memory."""
     bulk = await large_answer(served)
     async with await served.connect() as wire:
         wire.pause()
@@ -284,11 +284,11 @@ async def test_client_that_does_not_read_its_response_is_disconnected(served):
         await until_no_connection(served)
 
 
-# Bounds.
+# Limits.
 
 
 async def test_connections_over_the_limit_get_an_error_response():
-    """Those that have been told make way for the next: there are never many more than the bound."""
+    """Rejected connections are closed to admit the next, so the limit is never far exceeded."""
     settings = HttpSettings(connections_max=1)
     async with serving(http=settings) as served:
         async with AsyncExitStack() as stack:
@@ -310,7 +310,7 @@ async def test_connections_over_the_limit_get_an_error_response():
 
 @in_plain_text
 async def test_burst_of_connections_over_the_limit_gets_503_without_resets():
-    """Clients that were cut off come again together; none may see a reset."""
+    """Disconnected clients reconnect all at once, and none may see a reset."""
     async with serving(http=HttpSettings(connections_max=1)) as served:
         served.capacity.rejection_slots_max = 200
         served.store.gate = asyncio.Event()
@@ -329,7 +329,7 @@ async def test_burst_of_connections_over_the_limit_gets_503_without_resets():
 
 
 async def test_draining_server_closes_keep_alive_connections(monkeypatch):
-    """Programs keep their connections for ever, and don't ask whether a node is ready."""
+    """Programs keep their connections indefinitely, and don't check whether a node is ready."""
     monkeypatch.setattr(connection, "EVICT_AFTER_IDLE_S", 0.05)
     async with serving(http=HttpSettings(header_timeout_s=0.1)) as served:  # for a finer clock
         async with await served.connect() as busy, await served.connect() as idle:
@@ -368,7 +368,7 @@ async def test_requests_over_the_limit_get_429():
 
 
 async def test_header_size_limit_is_enforced_while_headers_arrive(served):
-    """Each line is short enough; all together are not, and are not waited for."""
+    """Each line is short enough, but their total is not. The server does not wait for the end."""
     async with await served.connect() as wire:
         wire.send(GET[:-2])
         for number in range(7):
@@ -383,7 +383,7 @@ async def test_header_size_limit_is_enforced_while_headers_arrive(served):
 
 
 async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections():
-    """A client sees its answer, and that it is the last one on this connection."""
+    """A client gets its response, marked as the last one on the connection."""
     async with serving() as served:
         served.store.gate = asyncio.Event()
         async with (
@@ -408,7 +408,7 @@ async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections(
 
 
 async def test_shutdown_closes_a_connection_once_its_response_is_read(served):
-    """That answer did not say yet that it is the last one."""
+    """The response was written before the shutdown, so it has no ``Connection: close``."""
     async with await served.connect() as wire:
         wire.pause()
         wire.send(await large_answer(served))
@@ -422,7 +422,7 @@ async def test_shutdown_closes_a_connection_once_its_response_is_read(served):
 
 
 async def test_shutdown_aborts_requests_after_the_grace_period():
-    """A store that hangs must not keep the process from ending."""
+    """A hung store must not keep the process from exiting."""
     async with serving() as served:
         served.store.gate = asyncio.Event()
         async with await served.connect() as wire:
@@ -436,7 +436,7 @@ async def test_shutdown_aborts_requests_after_the_grace_period():
 
 @in_plain_text
 async def test_client_disconnect_before_response_logs_no_error(served):
-    """Its machine resets the connection when the answer arrives, and the server can't end it."""
+    """The client resets the connection when the response arrives, so a clean close fails."""
     with socket.create_connection(("127.0.0.1", served.port)) as client:
         client.sendall(request("GET", "/openapi.json", Connection="close"))
     await until_answered(served, 1)

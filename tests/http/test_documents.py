@@ -1,4 +1,4 @@
-"""What clients see of documents: their lives, and how many replicas a request asks for."""
+"""The document API: create, read and delete, and consistency levels."""
 
 import asyncio
 import hashlib
@@ -28,7 +28,8 @@ from tests.support.http import CLUSTER_ID, NOW_MS, RETENTION_S, one_loop, reques
 UNKNOWN = "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
 ETAG = f'"{hashlib.sha256(b"hello").hexdigest()}"'
 
-#: Astral, combining, control, private and unassigned characters alike; only surrogates are none.
+#: Astral, combining, control, private and unassigned characters are all valid. Only surrogates are
+#: not.
 contents = st.text(st.characters(exclude_categories=["Cs"]), max_size=600).filter(
     lambda text: len(text.encode()) <= V1_CONTENT_BYTES_MAX
 )
@@ -52,7 +53,7 @@ async def test_content_comes_back_byte_for_byte(served, content, ascii_only):
 
 
 async def test_create_and_read_responses_have_expected_fields_and_headers(served):
-    """A create gives all but the content. Caches may keep a read, but have to ask again."""
+    """A create returns all fields but the content. Caches may store a read, but must revalidate."""
     served.clock.now_ms = NOW_MS + 12_345
     created = await served.call("POST", "/documents", body("hello", ttl_seconds=60))
     read = await served.call("GET", created.headers["location"])
@@ -73,7 +74,7 @@ async def test_create_and_read_responses_have_expected_fields_and_headers(served
 
 
 async def test_head_returns_the_headers_of_get_without_a_body(served):
-    """Also the length: a client may ask how much there would be."""
+    """This includes Content-Length, so that a client can learn the size."""
     created = await served.call("POST", "/documents", body("hello"))
     async with await served.connect() as wire:
         wire.send(f"HEAD {created.headers['location']} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
@@ -107,7 +108,7 @@ async def test_an_unknown_document_is_not_found_and_nothing_is_written(served):
 
 
 async def test_repeated_idempotency_key_replays_the_first_response(served):
-    """The same 201 and body, with a header that says so, whatever the clock says by now."""
+    """The replay has the same 201 and body at any later time, and a header marks it as a replay."""
     first = await served.call("POST", "/documents", body("once"), Idempotency_Key="order-1")
     served.clock.now_ms = NOW_MS + 60_000
     again = await served.call("POST", "/documents", body("once"), Idempotency_Key='"order-1"')
@@ -119,7 +120,7 @@ async def test_repeated_idempotency_key_replays_the_first_response(served):
 
 
 async def test_every_response_has_a_unique_request_id(served):
-    """Also when the client sends one: two clients' ids may be the same."""
+    """This holds even if the client sends an id, because two clients may send the same one."""
     targets = (UNKNOWN, UNKNOWN, "/docs")
     answers = [await served.call("GET", target, X_Request_Id="mine") for target in targets]
     ids = [answer.headers["x-request-id"] for answer in answers]
@@ -150,7 +151,7 @@ async def test_requests_are_counted_by_route_and_never_by_id(served):
 BODY = b'{"content":"x"}'
 
 
-#: What is asked of the replicas: how many for a read and for a write, and whether others stand in.
+#: What each query requests: the read quorum, the write quorum, and whether fallback nodes count.
 QUERIES = {
     "": (1, 1, True),
     "?": (1, 1, True),
@@ -168,7 +169,7 @@ QUERIES = {
 
 @one_loop
 async def test_consistency_parameters_are_passed_to_the_store():
-    """Names resolve to counts of the cluster's own number of copies; the rest are its defaults."""
+    """Level names resolve against the cluster's replication factor. Other options get defaults."""
     async with serving(replication=ReplicationSettings(copies=5)) as served:
         for query, (read, write, sloppy) in QUERIES.items():
             each_region = "each_quorum" in query
@@ -182,7 +183,7 @@ async def test_consistency_parameters_are_passed_to_the_store():
 
 @one_loop
 async def test_acks_header_reports_replica_and_hint_counts(served):
-    """More may have answered than had to, and a write may be a hint on some of them."""
+    """More replicas may have responded than required, and some may have stored only a hint."""
     served.store.more, served.store.hints = 1, 1
     created = await served.call("POST", "/documents", BODY)
     read = await served.call("GET", created.headers["location"])
@@ -192,7 +193,7 @@ async def test_acks_header_reports_replica_and_hint_counts(served):
 
 
 async def test_rejects_invalid_query_parameters(served):
-    """A client that asked for w=all and was misread must not think that it got it."""
+    """A client whose w=all was misread must not believe that it got that level."""
     queries = [
         "r=0", "r=4", "w=0", "w=4", "w=99999999999999999999", "r=-1", "r=+1", "r=01", "r=all;",
         "r=ALL", "r=", "r", "=", "&", "r=1&", "r=1&r=1", "R=1", "r=%31", "consistency=most",
@@ -216,7 +217,7 @@ async def test_rejects_invalid_query_parameters(served):
 
 
 async def test_timeout_header_sets_the_store_deadline():
-    """In milliseconds from now, capped; the cap is also the default."""
+    """The value is in milliseconds from now, and is capped. The cap is also the default."""
     async with serving(http=HttpSettings(request_timeout_ms=800)) as served:
         for sent, expected_ms in {
             "": 800,
@@ -235,7 +236,7 @@ async def test_timeout_header_sets_the_store_deadline():
 
 
 async def test_rejects_invalid_timeout_header(served):
-    """It decides how an uncertain write ends, so it is not guessed at."""
+    """The timeout determines the outcome of a slow write, so an invalid one is not guessed at."""
     for sent in ("0", "-1", "+1", "1.5", "1e3", "MARKER", "", "0x10", "\xb2"):
         response = await served.call("DELETE", UNKNOWN, Stele_Timeout_Ms=sent)
         assert response.problem.code == "invalid-header"
@@ -244,7 +245,7 @@ async def test_rejects_invalid_timeout_header(served):
 
 
 async def test_store_errors_keep_their_status_outcome_and_retryability(served):
-    """Status, what became of it, and whether to try again come from the error."""
+    """The response takes all three from the store's error."""
     for error, status, acks in [
         (Unavailable("1 of 3 replicas can be reached", acked=1, required=2), 503, (1, 2)),
         (WriteTimeout("1 of 2 acknowledged in time", acked=1, required=2), 504, (1, 2)),

@@ -1,4 +1,4 @@
-"""Headers and query strings as functions; and conditional requests (RFC 9110, section 13)."""
+"""Parsing of headers and query strings, and conditional requests (RFC 9110, section 13)."""
 
 import hashlib
 import string
@@ -37,7 +37,7 @@ def having(*pairs):
 
 
 def attempt(parser, value):
-    """What the parser makes of it, or the refusal; anything else it raises fails the test."""
+    """Return the parser's result or its rejection. Any other exception fails the test."""
     try:
         return parser(value)
     except RequestRefused as refused:
@@ -59,7 +59,7 @@ def test_idempotency_key_may_be_bare_or_quoted(key, quoted):
 
 @given(header_values)
 def test_idempotency_key_is_printable_ascii_or_rejected(value):
-    """What reaches the service fits what ids are made from. A refusal does not repeat it."""
+    """An accepted key is valid input for deriving an id. An error does not repeat the key."""
     key = attempt(parse.idempotency_key, having(("Idempotency-Key", value)))
     if isinstance(key, RequestRefused):
         assert key.code == "invalid-header"
@@ -75,7 +75,7 @@ def test_idempotency_key_is_printable_ascii_or_rejected(value):
      "application/xml;q=0.9,application/json;Q=1.000", "text/html, application/*;q=0.5, */*;q=0"],
 )  # fmt: skip
 def test_accept_header_that_allows_json_is_accepted(accept):
-    """The most specific range decides, and an empty header says nothing."""
+    """The most specific media range decides, and an empty header is ignored."""
     parse.require_json_accepted(having((hdrs.ACCEPT, accept)))
 
 
@@ -143,7 +143,7 @@ TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
     ],
 )
 def test_invalid_traceparent_is_ignored(traceparent, valid):
-    """W3C Trace Context: what is invalid is ignored, and a new trace begun."""
+    """W3C Trace Context requires ignoring an invalid header and starting a new trace."""
     assert parse.trace_id(having(("traceparent", traceparent))) == (TRACE if valid else None)
 
 
@@ -162,7 +162,7 @@ PARAMETERS = {
     ).map("&".join)
 )
 def test_consistency_query_is_rejected_unless_every_parameter_is_understood(query):
-    """Whatever is accepted can be written back, parameter for parameter."""
+    """Every accepted query can be reconstructed from the parsed options."""
     meaning = attempt(parse.parse_consistency, query)
     if isinstance(meaning, RequestRefused):
         assert meaning.code == "invalid-query"
@@ -179,7 +179,7 @@ UNKNOWN = "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
 THEN = "Thu, 01 Jan 2026 00:00:00 GMT"
 BEFORE = "Wed, 31 Dec 2025 23:59:59 GMT"
 
-#: Lists of entity tags that are none.
+#: Malformed lists of entity tags.
 MALFORMED = [ETAG.strip('"'), "", f"{ETAG} x", f"*, {ETAG}", '"open']
 
 #: etagc of RFC 9110: no quote, no space.
@@ -192,7 +192,7 @@ async def create(served):
 
 
 DELETES = [
-    # headers, and the status for a document that is there, was there, was never there
+    # Headers, and the status for a document that exists, was deleted, or never existed.
     ({}, 204, 204, 204),
     ({"If_Match": ETAG}, 204, 204, 412),
     ({"If_Match": f'"other", {ETAG}'}, 204, 204, 412),
@@ -218,7 +218,7 @@ DELETES = [
 
 @one_loop
 async def test_conditional_delete_succeeds_only_if_its_preconditions_hold(served):
-    """And what is refused has written nothing. One that succeeded may be repeated."""
+    """A rejected delete writes nothing. A successful one may be repeated."""
     for headers, there, gone, unknown in DELETES:
         target = await create(served)
         deleted = await served.call("DELETE", target, **headers)
@@ -237,7 +237,7 @@ async def test_conditional_delete_succeeds_only_if_its_preconditions_hold(served
 @one_loop
 @pytest.mark.parametrize("name", ["If_Match", "If_None_Match"])
 async def test_malformed_precondition_deletes_nothing(served, name):
-    """Such as a checksum without its quotation marks. Ignored, it would delete in any case."""
+    """An example is an ETag without quotes. Ignoring it would make the delete unconditional."""
     target = await create(served)
     for value in MALFORMED:
         refused = await served.call("DELETE", target, **{name: value})
@@ -248,7 +248,7 @@ async def test_malformed_precondition_deletes_nothing(served, name):
 
 @pytest.mark.parametrize("level", ["one", "all"])
 async def test_preconditions_are_checked_by_a_strict_quorum_read(served, level):
-    """Or more, if more were asked for. Without a condition nothing is read."""
+    """A higher requested level is honoured. A delete without a precondition reads nothing."""
     target = await create(served)
     asked = []
     read = served.store.read
@@ -265,7 +265,7 @@ async def test_preconditions_are_checked_by_a_strict_quorum_read(served, level):
 
 
 class Differing(MemoryStore):
-    """Of three replicas the one that is asked first has a record of its own."""
+    """Three replicas, of which the one that is queried first has a different record."""
 
     first = None
 
@@ -277,7 +277,7 @@ class Differing(MemoryStore):
 
 
 async def test_conditional_delete_fails_if_only_a_stale_replica_matches_the_etag(served):
-    """It holds the later of two bodies under a key, which the others know to have lost."""
+    """The stale replica holds the later of two bodies under a key. The others know that it lost."""
     target = await create(served)
     document_id = parse_document_id(target.rpartition("/")[2])
     later = hashlib.sha256(b"later")
@@ -293,7 +293,7 @@ async def test_conditional_delete_fails_if_only_a_stale_replica_matches_the_etag
 
 
 async def test_conditional_delete_can_be_repeated_within_a_session(served):
-    """Its first answer may have been lost on the way to the program."""
+    """The first response may have been lost on its way to the program."""
     target = await create(served)
     deleted = await served.call("DELETE", target, If_Match=ETAG)
     token = deleted.headers["stele-session"]
@@ -303,7 +303,7 @@ async def test_conditional_delete_can_be_repeated_within_a_session(served):
 
 @one_loop
 async def test_read_preconditions_are_evaluated_in_rfc_order(served):
-    """RFC 9110, section 13.2.2. What makes no sense is ignored."""
+    """RFC 9110, section 13.2.2. Invalid preconditions are ignored."""
     served.clock.now_ms = NOW_MS + 999  # dates have whole seconds
     target = await create(served)
     has = (ETAG, f"W/{ETAG}", f'"other", {ETAG}', f'W/"other" ,, {ETAG} ,', "*")
@@ -336,7 +336,7 @@ async def test_read_preconditions_are_evaluated_in_rfc_order(served):
 
 @given(st.lists(st.tuples(st.booleans(), tags), min_size=1), tags)
 def test_etag_list_matches_if_it_contains_the_documents_etag(listed, tag):
-    """``tag`` stands for the document's own."""
+    """``tag`` stands for the document's own ETag."""
     own = {tag: HELLO.checksum.hex()}
     items = [f'{"W/" if weak else ""}"{own.get(opaque, opaque)}"' for weak, opaque in listed]
     expected = tag in [opaque for _, opaque in listed]

@@ -16,7 +16,7 @@ from tests.support.http import NOW_MS, RETENTION_S, bearer, one_loop, request, s
 pytestmark = one_loop
 
 NASTY = 'corp/ann#2 a+b %41 "it\'s" ?&=;\\'
-#: Everything that the header takes.
+#: Every key that the header accepts.
 keys = st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), min_size=1, max_size=255)
 
 
@@ -37,14 +37,14 @@ def by_key(key, more=""):
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(key=keys, encode=st.sampled_from([lambda key: quote(key, safe=""), quote_plus]))
 async def test_document_can_be_read_with_any_key_in_the_query_string(served, key, encode):
-    """Whether a space is sent as %20 or, as forms do, as a plus sign; the longest ones too."""
+    """A space may be sent as %20 or as a plus sign. Keys of the maximum length work too."""
     document_id = await create(served, key)
     read = await served.call("GET", f"/documents?key={encode(key)}&consistency=local_quorum")
     assert read.json(Document).id == document_id
 
 
 async def test_requests_by_key_and_by_id_get_the_same_responses(served):
-    """The same answers, and where the document is. Only caches are told to keep none of it."""
+    """A response by key adds Content-Location, and forbids caching."""
     path = f"/documents/{await create(served, NASTY)}"
     etag = (await served.call("GET", path)).headers["etag"]
     own = {"x-request-id", "date", "stele-session", "cache-control", "content-location"}
@@ -61,7 +61,7 @@ async def test_requests_by_key_and_by_id_get_the_same_responses(served):
         ("DELETE", {}),
     ):
         answers = [await served.call(method, target, **headers) for target in (by_key(NASTY), path)]
-        # A refusal names its request, and the number of the next one may have a digit more.
+        # An error includes its request id, and the next id may be one digit longer.
         varying = own | ({"content-length"} if answers[0].status >= 400 else set())
         named, plain = (
             {name: value for name, value in answer.headers.items() if name not in varying}
@@ -75,7 +75,7 @@ async def test_requests_by_key_and_by_id_get_the_same_responses(served):
 
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
 async def test_missing_or_invalid_key_parameter_is_rejected(served, method):
-    """A delete above all: it must not guess."""
+    """This matters most for a delete, which must never guess."""
     async with await served.connect() as wire:
         for target in (
             "/documents", "/documents?r=1", "/documents?key", "/documents?key=a&r=1&key=a",
@@ -91,14 +91,14 @@ async def test_missing_or_invalid_key_parameter_is_rejected(served, method):
 
 @pytest.mark.parametrize("target", ["/documents", "/documents/_bulk"])
 async def test_create_rejects_key_in_the_query(served, target):
-    """In the query it would be ignored, and the create repeated. No refusal quotes a key."""
+    """A key in the query would be ignored, so a retry would duplicate. No error quotes a key."""
     refused = (await served.call("POST", f"{target}?key=mine", b'{"content":"x"}')).problem
     assert (refused.code, "mine" in refused.detail) == ("invalid-query", False)
     assert "Idempotency-Key" in refused.detail
 
 
 async def test_deleted_key_error_reports_when_the_key_is_reusable(served):
-    """To a read and to a create, with a session or without one; then it makes a new document."""
+    """This applies to reads and creates, with or without a session. Later the key works again."""
     first = await create(served, "k")
     deleted = await served.call("DELETE", by_key("k"))
     session = {"Stele_Session": deleted.headers["stele-session"]}
@@ -122,7 +122,7 @@ async def test_deleted_key_error_reports_when_the_key_is_reusable(served):
 
 
 async def test_expired_key_error_reports_when_the_key_is_reusable(served):
-    """It is used for as long as the document is on a disk."""
+    """The key stays in use for as long as the document is on a disk."""
     body = b'{"content":"text","ttl_seconds":1}'
     await served.call("POST", "/documents", body, Idempotency_Key="k")
     served.clock.now_ms = NOW_MS + 1000
@@ -167,7 +167,7 @@ async def test_bulk_request_accepts_keys_and_ids(served):
 
 
 async def test_null_optional_fields_are_treated_as_unset(served):
-    """Programs write optional fields out, and answers do so as well."""
+    """Programs send unset optional fields as null, and so do responses."""
     plain = await served.call("POST", "/documents", b'{"content":"a","ttl_seconds":null}')
     operation = {"op": "create", "content": '"', "ttl_seconds": None, "idempotency_key": None}
     results = results_of(await bulk(served, operation, operation))
@@ -177,7 +177,7 @@ async def test_null_optional_fields_are_treated_as_unset(served):
 
 
 async def test_trace_of_a_request_by_key_is_found_by_document_id(served):
-    """So `stele trace` finds it."""
+    """This lets `stele trace` find it."""
     document_id = await create(served, "k")
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
     await served.call("GET", by_key("k"), traceparent=trace)

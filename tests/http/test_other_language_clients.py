@@ -1,4 +1,4 @@
-"""The JavaScript client in a browser, and generated clients, do what their users expect.
+"""Tests of the JavaScript client in a browser, and of generated clients.
 
 Each program in ``generated/`` uses one of these. Generators and compilers are taken from the path:
 
@@ -23,7 +23,7 @@ from tests.support.http import bearer, one_loop, serving
 pytestmark = one_loop
 
 MODULE = Path(__file__).parents[2] / "deploy/javascript/stele.mjs"
-#: Uses each method, and returns what came of it.
+#: Calls each method, and returns the results.
 USE = r"""
 import { Stele } from "./stele.mjs";
 export async function use(url, token, deadlineMs) {
@@ -44,7 +44,7 @@ USED = [True, True, "é\n", 201, 200, "deleted", "give { id } or { key }"]
 
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
 async def test_browser_client_works_cross_origin_with_a_token():
-    """The browser asks first, and shows the page what the setting allows; else nothing."""
+    """The browser sends a preflight, and exposes responses only to the configured origins."""
     files = {"/": "<!doctype html><title>App</title>", "/use.mjs": USE}
     files["/stele.mjs"] = MODULE.read_text()
     token = bearer()["Authorization"].removeprefix("Bearer ")

@@ -1,4 +1,4 @@
-"""More connections, bytes and answers than there is room for: who is refused, and who is not."""
+"""Overload by connections, request bytes and responses: which clients are rejected."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ def _any_pause_is_idleness(monkeypatch):
 
 @asynccontextmanager
 async def used(served, count):
-    """Connections that have had an answer each, one after the other."""
+    """Open connections that have each completed one request, in order."""
     async with AsyncExitStack() as stack:
         wires = []
         for _ in range(count):
@@ -50,7 +50,7 @@ async def gets(wire):
 
 
 async def test_longest_idle_connection_is_evicted_for_a_new_one():
-    """The longest idle, and it is told so: a request sent just then may be repeated."""
+    """The evicted connection gets a 408, so a request sent at that moment can be retried."""
     async with serving(http=HttpSettings(connections_max=3)) as served:
         async with used(served, 3) as (first, second, third), await served.connect() as new:
             assert (await new.ask(request("POST", "/documents", BODY))).status == 201
@@ -66,7 +66,7 @@ async def test_longest_idle_connection_is_evicted_for_a_new_one():
 
 
 async def test_active_connection_is_never_evicted():
-    """Nor one whose header is arriving; then the newest is refused, and the cause is told."""
+    """A connection whose headers are arriving is also active. The new one is rejected instead."""
     async with serving(http=HttpSettings(connections_max=2)) as served:
         served.store.gate = asyncio.Event()
         async with await served.connect() as busy, await served.connect() as half:
@@ -83,7 +83,7 @@ async def test_active_connection_is_never_evicted():
 
 
 async def test_all_clients_are_served_at_ten_times_the_connection_limit():
-    """Each keeps its connection open for nothing, and comes again when it is told to."""
+    """Each client leaves its connection idle, and retries when it is told to."""
     settings = HttpSettings(connections_max=8, header_timeout_s=0.1)  # that makes the clock finer
     async with serving(http=settings) as served, AsyncExitStack() as stack:
         for _ in range(80):
@@ -94,7 +94,7 @@ async def test_all_clients_are_served_at_ten_times_the_connection_limit():
 
 
 async def test_low_memory_reduces_the_connection_limit():
-    """Those that are there are served on, however many they are."""
+    """Existing connections are still served, however many there are."""
     async with serving() as served, used(served, 2) as (first, _):
         served.capacity.memory_left = lambda: 10 * MIB
         served.capacity.measure_memory()
@@ -110,7 +110,7 @@ async def test_low_memory_reduces_the_connection_limit():
 
 
 async def test_bulk_requests_over_the_memory_limit_are_rejected():
-    """Before their bodies are read; and when the others are done there is room again."""
+    """They are rejected before their bodies are read, and accepted again once memory is free."""
     ask = bulk({"op": "delete", "id": TARGET[11:]}, 100)
     async with serving(http=HttpSettings(memory_bytes_max=MIB // 2)) as served:
         served.store.gate = asyncio.Event()
@@ -128,7 +128,7 @@ async def test_bulk_requests_over_the_memory_limit_are_rejected():
 
 
 async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clients():
-    """2,000 at once; with room for few clients of the kind the next one is refused alone."""
+    """One client pipelines 2,000 requests under a tight memory limit while another is served."""
     count, size = 2_000, PIPELINED_REQUESTS_MAX * 16 * 1024 + 384 * 1024
     async with serving(http=HttpSettings(memory_bytes_max=size)) as served:
         async with await served.connect() as greedy, await served.connect() as other:
@@ -144,7 +144,7 @@ async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clie
 
 @pytest.mark.usefixtures("is_encrypted")
 async def test_client_disconnect_frees_the_memory_buffered_for_its_connection():
-    """Half way through a body, with requests ahead, and with an answer that it does not read."""
+    """The client leaves in mid-body, with pipelined requests, or with an unread response."""
     async with serving(http=HttpSettings(body_timeout_s=PATIENCE_S)) as served:
         ask = await large_answer(served)
         for sent in (ask[:5000], ask, GET * 100 + ask[:-1]):
@@ -160,7 +160,7 @@ async def test_client_disconnect_frees_the_memory_buffered_for_its_connection():
 
 
 async def test_bulk_results_over_the_memory_limit_fail_individually():
-    """What does not fit fails alone, to be asked for again; no other client notices."""
+    """A result that does not fit fails alone and can be retried. No other client is affected."""
     size = 5 * MIB
     async with serving(http=HttpSettings(memory_bytes_max=size)) as served:
         ask = await large_answer(served)
@@ -201,10 +201,10 @@ async def test_bulk_requests_share_one_concurrency_limit(monkeypatch):
 
 
 async def test_client_disconnect_cancels_unstarted_bulk_operations(monkeypatch):
-    """What it has begun is done: other nodes may have it already.
+    """Operations that have started are completed, because other nodes may already have them.
 
-    One that leaves with an answer unread resets the connection. One that has read all only closes
-    it, which looks like a client that has said all and still listens: it is served to the end.
+    A client that leaves with an unread response resets the connection. A client that has read
+    everything only closes it. That looks like a half-close, so it is served to the end.
     """
     monkeypatch.setattr(bulks, "CONCURRENT_OPERATIONS_MAX", 10)
     raw = bulk({"op": "create", "content": "x"}, 100)

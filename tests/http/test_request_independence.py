@@ -64,7 +64,10 @@ class Clients:
         self._etags += re.findall(r"ETag: (\S+)", response)
 
     def next(self):
-        """A cache would be fooled by a request that is nearly the last one, so many are."""
+        """Return the next request.
+
+        Many are nearly the same as the last, which would fool a cache.
+        """
         random = self._random
         if self._last and random.random() < 0.4:
             method, target, body, headers = self._last

@@ -1,4 +1,4 @@
-"""Stele-Session over HTTP: every answer gives it, and no answer is older than it."""
+"""Stele-Session over HTTP: each response carries a token, and respects the token sent."""
 
 import msgspec
 import pytest
@@ -13,7 +13,7 @@ pytestmark = one_loop
 
 TOKENS = SessionTokenCodec(SECRET)
 ABSENT = "00000000-0000-4000-8000-000000000000"
-#: For so long no node can have purged a document, however far clocks differ.
+#: No node can have purged a document within this time, whatever the clock skew.
 LAST_MS = int(RETENTION_S * 1000) + 5_000
 
 
@@ -33,7 +33,7 @@ def known_of(answer, document_id):
 
 
 async def test_every_document_response_carries_an_updated_session_token(served):
-    """Whatever the answer: a client keeps the last token that it got, and needs to know no more."""
+    """So a client only has to keep the last token that it received, whatever the status."""
     document_id, created = await create(served)
     path = f"/documents/{document_id}"
     etag = created.headers["etag"]
@@ -53,7 +53,7 @@ async def test_every_document_response_carries_an_updated_session_token(served):
 
 
 async def test_error_responses_return_the_session_token_unchanged(served):
-    """404, 503 and refusals neither add to a session nor lose it."""
+    """404, 503 and rejections neither add to a session nor lose it."""
     document_id, created = await create(served)
     token = created.headers["stele-session"]
     absent = await served.call("GET", f"/documents/{ABSENT}", Stele_Session=token)
@@ -67,7 +67,7 @@ async def test_error_responses_return_the_session_token_unchanged(served):
 
 
 async def test_session_gets_503_instead_of_404_for_a_document_it_has_seen(served):
-    """Its owners have nothing, though no purge can have taken it: retry, for 404 would be a lie."""
+    """The replicas lack the document, but it can't have been purged. A 404 would be wrong."""
     document_id, created = await create(served)
     path, token = f"/documents/{document_id}", created.headers["stele-session"]
     served.store.records.clear()
@@ -82,7 +82,7 @@ async def test_session_gets_503_instead_of_404_for_a_document_it_has_seen(served
 
 
 async def test_document_deleted_in_session_gets_410_without_a_replica_read(served):
-    """Nor asked for: the token itself is the proof, and costs no replica anything."""
+    """The token itself proves the delete."""
     document_id, _ = await create(served)
     path = f"/documents/{document_id}"
     before = dict(served.store.records)
@@ -101,7 +101,7 @@ async def test_document_deleted_in_session_gets_410_without_a_replica_read(serve
 
 
 async def test_create_is_rejected_if_the_session_has_seen_its_key_deleted(served):
-    """Whatever the replica that is asked has missed. 410 to a create is 410 to later reads too."""
+    """This holds even if the replica missed the delete. Later reads get 410 too."""
     document_id, _ = await create(served, Idempotency_Key="k")
     path, before = f"/documents/{document_id}", dict(served.store.records)
     deleted = await served.call("DELETE", path)
@@ -135,7 +135,10 @@ async def test_bulk_operations_share_one_session(served):
 
 
 async def test_multiple_session_tokens_are_merged(served):
-    """On one line or on several, as a client that works on many connections has them."""
+    """Tokens may be on one header line or on several.
+
+    A client with many connections has several.
+    """
     first, one = await create(served)
     second, other = await create(served)
     tokens = [one.headers["stele-session"], other.headers["stele-session"]]
@@ -147,7 +150,7 @@ async def test_multiple_session_tokens_are_merged(served):
 
 
 async def test_rejects_forged_truncated_or_foreign_session_token(served):
-    """Forged, cut off, of another cluster: 400, and it says what to do; nothing was looked at."""
+    """The response is a 400 that says what to do, and the store is not accessed."""
     document_id, created = await create(served)
     token, asked = created.headers["stele-session"], served.store.arrived
     changed = token[:30] + ("A" if token[30] != "A" else "B") + token[31:]

@@ -1,4 +1,4 @@
-"""The stand-in for tests of other programs, and on it the code of docs/client.md."""
+"""The test server for other programs, and the code of docs/client.md run against it."""
 
 import ast
 import asyncio
@@ -18,7 +18,7 @@ from tests.support.trusted import authority
 
 
 def test_advancing_the_test_server_clock_expires_documents_but_not_tokens():
-    """``tests/cluster/test_contract.py`` compares the stand-in with a cluster."""
+    """``tests/cluster/test_contract.py`` compares the test server with a cluster."""
     with stele.testing.server(secure=True) as url, stele.Client(url, token=url.token) as client:
         created = client.create("text", ttl_seconds=86_400)
         url.advance(86_400)
@@ -33,7 +33,7 @@ def test_advancing_the_test_server_clock_expires_documents_but_not_tokens():
 
 
 async def test_multiple_test_servers_are_independent():
-    """Also for programs with an event loop of their own. Nothing is left of them."""
+    """They also work in programs with their own event loop, and leave nothing behind."""
     before = threading.active_count()
     with stele.testing.server() as one, stele.testing.server() as other:
         async with stele.AsyncClient(one) as client, stele.AsyncClient(other) as elsewhere:
@@ -53,7 +53,7 @@ def test_secure_test_server_requires_a_token():
 
 
 PAGE = (Path(__file__).parents[2] / "docs/client.md").read_text()
-#: The indented parts of the page but for those that a shell takes.
+#: The page's indented code blocks, except for shell commands.
 BLOCKS = [
     textwrap.dedent(block)
     for block in re.findall(r"(?:^    .*\n|^\n(?=\n*    ))+", PAGE, re.MULTILINE)

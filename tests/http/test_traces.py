@@ -1,4 +1,4 @@
-"""Which requests are traced and logged, what they leave, and what their clients hear of it."""
+"""Which requests are traced and logged, what is recorded, and what their clients see of it."""
 
 import asyncio
 import json
@@ -30,7 +30,7 @@ def said(span):
 
 
 async def test_traces_of_create_read_and_delete_are_found_by_document_id(served):
-    """Each with a span for the request and one for the store: the level, and who acknowledged."""
+    """Each has a request span, and a store span with the level and the acknowledgements."""
     created = await served.call("POST", "/documents?w=2", BODY, traceparent=SAMPLED)
     document_id = created.json(dict)["id"]
     for method in ("GET", "DELETE"):
@@ -54,7 +54,7 @@ async def test_traces_of_create_read_and_delete_are_found_by_document_id(served)
 
 @pytest.mark.parametrize("ratio", [0, 1])
 async def test_traceparent_sampled_flag_overrides_the_sample_ratio(ratio):
-    """What is no valid traceparent says nothing."""
+    """An invalid traceparent has no effect."""
     async with serving(trace=TraceSettings(sample_ratio=ratio)) as served:
         for traceparent, traced in (
             (SAMPLED, True),
@@ -73,7 +73,7 @@ async def test_traceparent_sampled_flag_overrides_the_sample_ratio(ratio):
 
 
 async def test_duplicate_traceparent_header_is_ignored(served):
-    """Nobody can say which of the two to believe."""
+    """There is no way to tell which of the two is right."""
     answer = await served.ask(
         b"GET /docs HTTP/1.1\r\nHost: x\r\ntraceparent: %b\r\ntraceparent: %b\r\n\r\n"
         % (SAMPLED.encode(), SAMPLED.encode())
@@ -82,7 +82,7 @@ async def test_duplicate_traceparent_header_is_ignored(served):
 
 
 async def test_new_trace_id_appears_in_error_response_and_log():
-    """So the three can be brought together, whichever a client sends to its operator."""
+    """So the response, the log and the trace can be correlated, whichever a client reports."""
     async with serving(trace=TraceSettings(sample_ratio=1)) as served:
         await served.call("POST", "/documents", BODY)
         refused = await served.call("GET", "/documents/x")
@@ -94,7 +94,7 @@ async def test_new_trace_id_appears_in_error_response_and_log():
 
 
 async def test_failed_unsampled_request_records_a_span(served):
-    """With the trace that the problem names; nobody had asked for one in time."""
+    """The span has the trace id of the error response, although the request was not sampled."""
     served.store.failure = WriteTimeout("1 of 2", acked=1, required=2)
     for headers in ({}, {"traceparent": UNSAMPLED}):
         failed = await served.call("POST", "/documents", BODY, **headers)
@@ -129,7 +129,7 @@ async def test_failed_sampled_request_records_no_duplicate_spans(served):
 
 
 async def test_tracing_is_rate_limited():
-    """Neither what clients ask for nor an outage may cost a node its time."""
+    """Neither clients' requests for traces nor an outage may overload a node."""
     async with serving(trace=TraceSettings(per_s_max=2)) as served:
         served.store.failure = WriteTimeout("1 of 2", acked=1, required=2)
         for _ in range(10):
@@ -154,7 +154,7 @@ async def test_bulk_operations_are_child_spans_of_the_request(served):
 
 
 async def test_span_ends_with_an_error_if_the_client_disconnects_mid_body(served):
-    """A trace without its first part would tell nothing."""
+    """A trace without its root span would be useless."""
     async with await served.connect() as wire:
         wire.send(
             b"POST /documents HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
@@ -191,7 +191,7 @@ async def test_create_and_delete_are_logged_with_document_and_request_ids(served
 
 
 async def test_client_data_never_appears_in_logs_or_traces(served):
-    """Contents, keys and sessions are theirs, and so is what stands where an id should."""
+    """This covers contents, keys, sessions, and any text that a client sends in place of an id."""
     for method, path, body in (
         ("POST", "/documents", BODY),
         ("POST", "/documents", b'{"text":"secret"}'),
@@ -207,7 +207,7 @@ async def test_client_data_never_appears_in_logs_or_traces(served):
 
 
 async def test_replayed_and_rejected_creates_log_no_event(served):
-    """A replay was told when it was new, and a refused create never happened."""
+    """A replayed create was logged the first time, and a rejected create never happened."""
     for _ in range(2):
         await served.call("POST", "/documents", b'{"content":"one"}', Idempotency_Key="k")
         served.clock.now_ms += 1
@@ -217,7 +217,7 @@ async def test_replayed_and_rejected_creates_log_no_event(served):
 
 
 async def test_document_events_are_rate_limited(served):
-    """A bulk load must not fill the disk with its log, nor push members' events out of sight."""
+    """A bulk load must not fill the disk with log lines, or bury membership events."""
     operations = [{"op": "create", "content": f"text {number}"} for number in range(500)]
     bulk = await served.call(
         "POST", "/documents/_bulk", json.dumps({"operations": operations}).encode()
@@ -231,7 +231,7 @@ async def test_document_events_are_rate_limited(served):
 
 @given(st.lists(st.floats(0, 3), max_size=60), st.integers(1, 5))
 def test_suppressed_events_are_counted_in_the_next_logged_event(gaps, per_s):
-    """Nothing is lost from the sum, and no second has more lines than it may."""
+    """The counts add up, and no second has more lines than the limit."""
     sampler, now_s = Sampler(per_s), 0.0
     let_through = []
     counted, waiting = 0, 0
@@ -245,7 +245,7 @@ def test_suppressed_events_are_counted_in_the_next_logged_event(gaps, per_s):
             counted, waiting = counted + left_out + 1, 0
             let_through.append(now_s)
     assert counted + waiting == len(gaps)
-    # Windows begin with a line: any second meets two of them at most.
+    # A window starts with a log line, so any second overlaps at most two windows.
     for first_s in let_through:
         assert sum(first_s <= one < first_s + 1.0 for one in let_through) <= 2 * per_s
 
@@ -254,7 +254,7 @@ SHOP = {"traceparent": SAMPLED, **bearer(tenant="shop")}
 
 
 async def whole_life(served, **headers):
-    """A document's id, and the answers to requests of every kind for it, the failed ones too."""
+    """Return a document's id, and the responses to every kind of request, including errors."""
     created = await served.call(
         "POST", "/documents", BODY, Prefer="return=representation", **headers
     )
@@ -280,7 +280,7 @@ async def whole_life(served, **headers):
 
 
 async def test_internal_storage_id_never_appears_in_responses_logs_or_traces():
-    """Whoever has both ids of one document knows the way to those of other tenants."""
+    """Anyone with both ids of one document could derive the ids of other tenants' documents."""
     async with serving(book=AccessRegistry()) as served:
         document_id, answers = await whole_life(
             served, traceparent=SAMPLED, **bearer(tenant="shop")
@@ -299,7 +299,7 @@ async def test_internal_storage_id_never_appears_in_responses_logs_or_traces():
 
 
 async def test_logs_and_spans_include_the_tenant():
-    """So an operator knows whose id it is."""
+    """So an operator knows which tenant an id belongs to."""
     async with serving(book=AccessRegistry()) as served:
         document_id, _ = await whole_life(served, **SHOP)
         (spans,) = served.traces.traces_of_document(document_id)
@@ -310,7 +310,7 @@ async def test_logs_and_spans_include_the_tenant():
 
 
 async def test_logs_and_spans_omit_the_default_tenant(served):
-    """Its lines and spans are as they were before there were others."""
+    """Its log lines and spans are the same as before tenants were introduced."""
     document_id, _ = await whole_life(served, **SHOP)
     assert list(served.store.records) == [parse_document_id(document_id)]
     assert "tenant" not in repr((served.logged, served.traces.traces_of_document(document_id)))

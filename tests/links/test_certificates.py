@@ -1,4 +1,4 @@
-"""What a process shows to others, and how it takes newer certificates while it runs."""
+"""The certificates that a process presents, and how it reloads them while it runs."""
 
 import asyncio
 import os
@@ -45,7 +45,7 @@ class Files:
         write_credentials_file(self.path, replace(settings, **changed), trust)
 
     def publish(self, own, key=""):
-        """Put files there for clients to see, as a program for public certificates does."""
+        """Write the client-facing certificate files, as a public certificate tool does."""
         self.certificate.write_text(own.certificate)
         self.key.write_text(key or own.key)
 
@@ -65,7 +65,7 @@ def renewed(name="a1", days=300):
 
 
 async def seen(certificates):
-    """What a new connection is shown: whose it is for nodes, and the end of what clients see."""
+    """Return the name and expiry of the certificates that the RPC and HTTP listeners present."""
     found = []
     for context in (
         certificates.contexts.rpc_server_context,
@@ -86,7 +86,7 @@ async def seen(certificates):
 
 
 async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
-    """No restart, and no Sunday without certificates because of a typing error."""
+    """No restart is needed, and a typo can't leave the node without certificates."""
     certificates = files.read().certificates
     first = await seen(certificates)
     certificates.reload_if_changed()
@@ -115,7 +115,7 @@ async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
 
 
 async def test_custom_certificate_is_served_to_clients_while_peers_get_the_node_certificate(files):
-    """They are replaced one after the other; meanwhile the old pair is used, and that is told."""
+    """Certificate and key are replaced in turn. Meanwhile the old pair is used, with a warning."""
     files.publish(credentials("a3"))
     files.change(tls=TlsSettings(certificate="public.crt", key="public.key"))
     certificates = files.read().certificates
@@ -142,7 +142,7 @@ async def test_custom_certificate_is_served_to_clients_while_peers_get_the_node_
 
 
 async def test_text_around_a_pem_certificate_is_ignored(files):
-    """OpenSSL passes over it, and so do the programs that make such files."""
+    """OpenSSL ignores such text, and so do the programs that write these files."""
     files.publish(credentials("a3"))
     for encoding in ("utf-8", "latin-1"):
         comment = "# Zertifikat für api.example\n".encode(encoding)
@@ -153,7 +153,7 @@ async def test_text_around_a_pem_certificate_is_ignored(files):
 
 
 def test_node_with_a_host_name_listens_on_ipv4_and_ipv6(files):
-    """The name may lead to either. Files made by the first release say so in the same way."""
+    """The name may resolve to either family. This also applies to files from the first release."""
     (own,), (node,) = read_trust_bundle(files.path).credentials, read_cluster_file(files.path).node
     for host, listen in (("node1.example", ALL_INTERFACES), ("10.0.0.1", "0.0.0.0")):
         files.change(replace(own, listen="0.0.0.0"), node=(replace(node, host=host),))
@@ -180,7 +180,7 @@ async def test_renewed_certificate_is_saved_to_the_node_file(files):
 
 
 async def test_certificate_that_cannot_be_saved_is_not_used(files, monkeypatch):
-    """The operator hears of it now, and not after a restart months later."""
+    """The operator learns of the problem now, and not after a restart months later."""
     certificates = files.read().certificates
     first = await seen(certificates)
 
@@ -195,7 +195,7 @@ async def test_certificate_that_cannot_be_saved_is_not_used(files, monkeypatch):
 
 
 def test_certificate_expiry_is_reported_a_month_ahead(files):
-    """Also that of the authority, which nobody thinks of after years."""
+    """This includes the certificate authority's expiry, which is easily forgotten after years."""
     files.change(renewed(days=40))
     certificates = files.read().certificates
     now_s = time.time()

@@ -1,4 +1,4 @@
-"""A listener that accepts TLS connections, when there are too many at a time."""
+"""A TLS listener under too many simultaneous connections."""
 
 import asyncio
 import errno
@@ -41,14 +41,14 @@ async def greeting(server):
 
 
 async def test_burst_of_connections_is_queued_and_served(server, monkeypatch):
-    """All clients come back together when a node was restarted. Nobody is sent away."""
+    """All clients reconnect at once after a node restarts. None is rejected."""
     monkeypatch.setattr(listener_module, "EVICTABLE_AFTER_S", 60.0)
     assert await asyncio.gather(*(greeting(server) for _ in range(24))) == [b"hello"] * 24
 
 
 @pytest.mark.parametrize("missing", [None, socket.AF_INET, socket.AF_INET6])
 async def test_listens_on_all_available_address_families(monkeypatch, missing):
-    """Some machines have no IPv6, and some nothing else."""
+    """Some machines have no IPv6, and some have only IPv6."""
     create = socket.create_server
 
     def create_server(address, *, family, backlog):
@@ -67,7 +67,7 @@ async def test_listens_on_all_available_address_families(monkeypatch, missing):
 
 
 async def test_accept_backs_off_when_out_of_file_descriptors(server, monkeypatch):
-    """Accepting again and again would take all of the processor's time."""
+    """Retrying ``accept`` in a tight loop would use all the CPU time."""
     tries = []
 
     async def accept(_):

@@ -1,6 +1,6 @@
-"""Who is refused on the links between nodes, and what each side says about it.
+"""Which peers are rejected on links between nodes, and what each side reports.
 
-Over real sockets, on the event loop of a running node and on asyncio's own.
+The tests use real sockets, on the event loop of a running node and on asyncio's own.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ OURS = authority().certificate
 
 @pytest.fixture
 def link(new_peer):
-    """Has a node dial a2. Both have these contexts; None: they speak plain text."""
+    """Make a node dial a2, each with its given TLS contexts. None means no TLS."""
 
     async def between(first, second, name="a1"):
         acceptor = new_peer("a2", tls=second)
@@ -41,7 +41,7 @@ def showing(own, believing=OURS):
 EXPIRED = credentials("a1", age_days=2)
 FOREIGN = credentials("a1", cluster_id=OTHER_CLUSTER)
 
-#: What a1 has and what a2 has, and what a1 and a2 say about the other one.
+#: The TLS contexts of a1 and a2, and what each reports about the other.
 REFUSED = {
     "the one that calls has expired": (
         showing(EXPIRED), contexts("a2"),
@@ -78,7 +78,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("case", REFUSED)
 async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
-    """Both sides log a cause, and there is something to do about each."""
+    """Both sides log a cause, and each cause has a remedy."""
     first, second, said_by_first, said_by_second = REFUSED[case]
     dialler, acceptor = await link(first, second)
     await dialler.until(lambda: bool(dialler.refusals))
@@ -92,7 +92,7 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
 
 
 async def test_dialling_a_node_under_a_wrong_name_keeps_the_existing_connection_to_it_open(link):
-    """It took the call for a newer link to the caller, and closed the good one."""
+    """Regression: the node treated the call as a newer link, and closed the working one."""
     dialler, acceptor = await link(contexts("a1"), contexts("a2"))
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))
     await acceptor.until(lambda: acceptor.transport.connected(NodeId("a1")))
@@ -107,7 +107,7 @@ async def test_dialling_a_node_under_a_wrong_name_keeps_the_existing_connection_
 
 
 async def test_node_without_a_certificate_is_rejected(new_peer):
-    """It has the authority's, which is no secret."""
+    """The node has only the authority's certificate, which is public."""
     acceptor = new_peer("a2", tls=contexts("a2"))
     context = ssl.create_default_context(cadata=OURS)
     _, writer = await asyncio.open_connection(*await acceptor.listen(), ssl=context)
@@ -126,7 +126,10 @@ async def test_rpc_client_may_authenticate_with_a_node_service_or_operator_certi
 
 
 async def test_stalled_handshakes_are_closed_and_do_not_block_peers(new_peer, monkeypatch):
-    """Neither silence nor half a handshake; and of too many, the oldest goes first."""
+    """This covers silent peers and partial handshakes.
+
+    Over the limit, the oldest is closed first.
+    """
     monkeypatch.setattr(listener, "TLS_HANDSHAKE_TIMEOUT_S", 0.1)
     acceptor = new_peer("a2", tls=contexts("a2"))
     address = await acceptor.listen()
@@ -150,7 +153,7 @@ async def test_stalled_handshakes_are_closed_and_do_not_block_peers(new_peer, mo
 
 
 async def test_renewed_certificate_applies_only_to_new_connections(link):
-    """The others need not hear of it, and no request is lost."""
+    """Peers need no notification, and no request is lost."""
     own = showing(credentials("a2"))
     dialler, _ = await link(contexts("a1"), own)
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))

@@ -1,4 +1,4 @@
-"""Who may use the operations listener of a secure cluster, and how a browser gets in."""
+"""Who may use the operations listener of a secure cluster, and how a browser signs in."""
 
 import asyncio
 import ssl
@@ -105,7 +105,7 @@ async def listening(auth):
 
 
 async def test_readiness_is_public_and_admin_routes_require_an_operator(listening):
-    """A load balancer has no token; a node's certificate opens nothing but the console's data."""
+    """A load balancer has no token. A node's certificate grants only the console's data."""
     for path in ("/livez", "/readyz"):
         assert (await listening.ask(path))[0] == 200
     for path in ("/admin/status", "/admin/events", "/metrics", "/version", "/nowhere"):
@@ -135,7 +135,7 @@ async def test_console_token_for_an_invalid_tenant_is_rejected_with_the_naming_r
 
 
 async def test_metrics_token_grants_no_other_access(listening):
-    """Prometheus keeps it in a file, which others may read."""
+    """Prometheus keeps the token in a file, which others may be able to read."""
     metrics = f"Bearer {token(scopes=frozenset({Scope.METRICS}))}"
     assert (await listening.ask("/metrics", Authorization=metrics))[0] == 200
     status, text = await listening.ask(Authorization=metrics)
@@ -145,7 +145,7 @@ async def test_metrics_token_grants_no_other_access(listening):
     assert (status, text) == (403, "The token lacks the required scope: metrics.\n")
 
 
-#: The header Authorization, the status of the answer, and how it begins. ``Verifier`` has others.
+#: The Authorization header, and the response's status and first words. ``Verifier`` has more cases.
 TOKENS = {
     "an operator's": (f"Bearer {token()}", 200, '{"version"'),
     "none": ("Basic YTpi", 401, "The Authorization header has no bearer token"),
@@ -161,7 +161,7 @@ TOKENS = {
 
 @pytest.mark.parametrize("case", TOKENS)
 async def test_invalid_token_is_rejected_with_its_reason(listening, case):
-    """A certificate does not make up for a wrong token: somebody meant to use it."""
+    """A valid certificate does not override an invalid token, since the caller chose to send it."""
     listening.book.revoke("eve", NOW_S, 5)
     header, status, begins = TOKENS[case]
     for kind in ("", "operator"):
@@ -170,7 +170,7 @@ async def test_invalid_token_is_rejected_with_its_reason(listening, case):
 
 
 async def test_verification_of_invalid_tokens_is_rate_limited(listening, monkeypatch):
-    """Operators who are known are served meanwhile, and so are certificates."""
+    """Cached operator tokens and certificates are still accepted meanwhile."""
     monkeypatch.setattr(tokenchecks, "INVALID_TOKENS_PER_ADDRESS_PER_S", 3)
     now_s = listening.clock.monotonic_s()
     monkeypatch.setattr(listening.clock, "monotonic_s", lambda: now_s)
@@ -223,7 +223,7 @@ async def test_foreign_or_expired_certificate_fails_the_handshake(listening):
 
 
 async def test_plain_http_request_is_told_to_use_https(listening):
-    """A person has typed http://, or a load balancer was not told."""
+    """A person has typed http://, or a load balancer is not configured for TLS."""
     url = f"http://127.0.0.1:{listening.port}/readyz"
     async with aiohttp.ClientSession() as client, client.get(url) as answer:
         assert answer.status == 400
@@ -270,7 +270,7 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
 
 
 async def test_incomplete_sign_in_form_times_out(listening, monkeypatch):
-    """Or strangers could keep load balancers from asking whether the node is ready."""
+    """Otherwise anonymous clients could block the readiness checks of load balancers."""
     monkeypatch.setattr(pages, "SIGN_IN_TIMEOUT_S", 0.05)
     reader, writer = await asyncio.open_connection(
         "127.0.0.1", listening.port, ssl=client_context(OURS)
@@ -283,7 +283,7 @@ async def test_incomplete_sign_in_form_times_out(listening, monkeypatch):
 
 
 async def test_operator_certificate_can_be_revoked(listening):
-    """A laptop was stolen. A token of the same name is another thing."""
+    """This is for a stolen laptop. A token with the same name is not affected."""
     listening.book.revoke("anna", NOW_S, 5)
     assert (await listening.ask(as_="operator"))[0] == 200
     listening.book.revoke(operator_revocation_name("anna"), int(time.time()), 5)
@@ -292,7 +292,7 @@ async def test_operator_certificate_can_be_revoked(listening):
 
 
 async def test_event_stream_closes_when_its_operator_is_revoked(listening, monkeypatch):
-    """What was permitted once is not permitted for ever."""
+    """Authorization at the start of a stream must not last indefinitely."""
     monkeypatch.setattr(listener, "REAUTHENTICATE_INTERVAL_S", 0.05)
     url, headers = f"https://127.0.0.1:{listening.port}", {"Authorization": f"Bearer {token()}"}
     async with (

@@ -1,4 +1,4 @@
-"""A host that was lost comes back, although another one has its node's name by now."""
+"""A lost host comes back after another host has taken over its node's name."""
 
 import time
 
@@ -21,14 +21,14 @@ OLD, NEW = "10.0.0.1", "fd00::1"
 
 
 def at(name, host, age_s=0.0):
-    """What a node's file lets it show that was made for this host, some time ago."""
+    """Return TLS contexts with a certificate for this host, issued ``age_s`` seconds ago."""
     now_s = time.time() - age_s
     own = authority().credentials("node", CLUSTER, name, [host], now_s=now_s, days=1)
     return NodeContexts(authority().certificate, own)
 
 
 def replaced(peer, name):
-    """Tell a node that another one is at NEW by now."""
+    """Tell a node that another node has moved to the address NEW."""
     news = AccessSync(context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry())
     news.set_address(name, Address(NEW, 1, 2, 3))
     return news
@@ -38,7 +38,7 @@ def replaced(peer, name):
 async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement(
     new_peer, monkeypatch, name
 ):
-    """Node a1 dials a2. Node a3 waits to be dialled, and nobody does so at its old address."""
+    """Node a1 dials a2. Node a3 waits to be dialled, which never happens at its old address."""
     monkeypatch.setattr(links, "DIAL_BACK_WAIT_S", 0.01)
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     news = replaced(a2, name)
@@ -56,13 +56,13 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
         [list(one) for one in news._access_registry.page()],
     )
     assert news.reconnecting_replaced_hosts == {name: OLD}
-    # It says nothing of the successor.
+    # The rejection is not counted against the replacement.
     assert a2.transport.handshake_failures == {}
     assert not a2.transport.connected(NodeId(name))
 
 
 async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_replacement(new_peer):
-    """The two took each other's connections."""
+    """Regression: the two hosts kept displacing each other's connections."""
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     a2.answer = echo
     address = await a2.listen()
@@ -77,7 +77,7 @@ async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_re
     assert a2.connection("a1") is link
     assert await successor.ask("a2", b"x").outcome() == [b"x"]
 
-    # Replaced once more, and back at the first host. This node has yet to hear of that.
+    # The node is replaced again, back to the first host. This node does not know that yet.
     await successor.transport.close()
     await former.transport.close()
     back = new_peer("a1", {a2.name: address}, tls=at("a1", OLD, age_s=-60), release="1.0")
@@ -87,7 +87,7 @@ async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_re
 
 
 async def test_duplicate_node_process_is_rejected_while_the_first_is_alive(new_peer):
-    """Each took the other's place, and both were fenced and rebuilt without end."""
+    """Regression: each displaced the other, and both were fenced and rebuilt endlessly."""
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     address = await a2.listen()
     first, second = (

@@ -9,7 +9,7 @@ from tests.native.building import built_core, needs_core, sanitized_environment
 
 @needs_core
 def test_random_call_sequences_cause_no_memory_errors(tmp_path):
-    """Whatever is called in which order, it answers as a dictionary would, or refuses."""
+    """In any order of calls, the core returns what a dictionary would, or raises an exception."""
     environment = sanitized_environment(built_core(tmp_path))
     program = Path(__file__).with_name("any_calls.py")
     for seed in ("1", "2"):
@@ -32,5 +32,4 @@ with pytest.raises(RuntimeError):
 
 @needs_core
 def test_process_survives_failed_memory_or_thread_allocation(tmp_path):
-    """The process goes on."""
     subprocess.run([sys.executable, "-c", SHORT_OF_MEMORY], cwd=tmp_path, check=True)

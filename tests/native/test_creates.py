@@ -19,7 +19,7 @@ KEYS = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1, m
 
 
 def strings(value):
-    """How many strings JSON has, by its value."""
+    """Count the strings in a parsed JSON value."""
     if isinstance(value, dict):
         return len(value) + sum(map(strings, value.values()))
     return sum(map(strings, value)) if isinstance(value, list) else isinstance(value, str)
@@ -34,7 +34,7 @@ def strings(value):
     ascii_only=st.booleans(),
 )
 def test_core_and_python_count_the_same_number_of_strings_in_a_json_body(value, ascii_only):
-    """An object that has the same key twice has more of them than its value."""
+    """An object with a duplicate key has more strings than its parsed value."""
     body = json.dumps(value, ensure_ascii=ascii_only).encode()
     assert core.strings_in(body) == count_json_strings(body) == strings(value)
 

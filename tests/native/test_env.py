@@ -1,4 +1,4 @@
-"""LevelDB's surroundings: see the promises in env_test.cc."""
+"""The core's LevelDB Env. env_test.cc lists its guarantees."""
 
 import subprocess
 from pathlib import Path
@@ -8,6 +8,6 @@ from tests.native.building import CORE, built, needs_core
 
 @needs_core
 def test_leveldb_env_throttles_table_writes_and_file_removal(tmp_path):
-    """Tables in pieces and at a pace, removed files in steps."""
+    """Tables are written in pieces at a limited rate, and files are removed in steps."""
     program = built(tmp_path / "env_test", Path(__file__).with_name("env_test.cc"), CORE / "env.cc")
     subprocess.run([program, tmp_path], check=True)

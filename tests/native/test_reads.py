@@ -34,7 +34,7 @@ IDS = st.binary(min_size=16, max_size=16)
 
 @pytest.fixture(scope="module")
 def database():
-    """One for all examples, which have different ids."""
+    """One database for all examples, which have different ids."""
     with tempfile.TemporaryDirectory() as directory:
         opened = core.DB(directory, create_if_missing=True)
         yield opened

@@ -1,4 +1,4 @@
-"""The core sums up records as Python does."""
+"""The core summarises records as Python does."""
 
 from array import array
 from os import urandom
@@ -27,7 +27,7 @@ def test_core_and_python_compute_identical_merkle_leaves(rows):
 
 
 def test_adversarial_ids_do_not_slow_down_the_presence_filter():
-    """Whoever may delete could hold up all creates otherwise."""
+    """Otherwise any client that may delete could stall all creates."""
     took_s = []
     for end in urandom, bytes:
         ids, presence = [uuid7(number, end(10)) for number in range(1, 20_000)], core.Presence(0)

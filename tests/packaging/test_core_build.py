@@ -1,4 +1,4 @@
-"""What the core's build leaves behind, and what Stele makes of it. The sources are tiny."""
+"""The outputs of the core's build, and how Stele uses them. The test sources are tiny."""
 
 import ctypes
 import os

@@ -1,4 +1,4 @@
-"""Both distributions in fresh environments, far from any checkout, do their main job."""
+"""Both distributions work in fresh environments, away from any checkout."""
 
 import json
 import sys
@@ -48,7 +48,7 @@ print(sorted({"scripts", "tests"} & sys.modules.keys()))
 
 
 class Environment:
-    """A virtual environment of its own, used from a directory that has nothing else."""
+    """A separate virtual environment, used from an otherwise empty directory."""
 
     def __init__(self, directory, python=sys.executable):
         self.directory = directory / "elsewhere"
@@ -57,11 +57,11 @@ class Environment:
         run([python, "-m", "venv", "--without-pip", directory / "venv"], directory)
 
     def pip(self, *arguments):
-        """Install or remove, with the pip of who runs the tests."""
+        """Install or remove packages, using the test runner's pip."""
         run([sys.executable, *PIP, "--python", self.bin / "python", *arguments], self.directory)
 
     def python(self, *arguments):
-        """What a program prints."""
+        """Run Python, and return its output."""
         return run([self.bin / "python", *arguments], self.directory).strip()
 
 
@@ -69,7 +69,7 @@ class InstalledCluster(LocalCluster):
     """A cluster that the installed command runs."""
 
     def command(self, *arguments):
-        """``stele`` itself."""
+        """Return the command line for the installed ``stele``."""
         return [str(self.bin / "stele"), *arguments, "--var", "var"]
 
 
@@ -81,7 +81,7 @@ def tree(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def server(tree, tmp_path_factory):
-    """With ``stele``, from a source distribution."""
+    """An environment with ``stele``, installed from a source distribution."""
     made = Environment(tmp_path_factory.mktemp("server"))
     build = "from setuptools.build_meta import build_sdist; build_sdist('dist')"
     run([sys.executable, "-c", build], tree)
@@ -91,7 +91,7 @@ def server(tree, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def client(tree, tmp_path_factory):
-    """With ``stele-client``, from the repository."""
+    """An environment with ``stele-client``, installed from the repository."""
     made = Environment(tmp_path_factory.mktemp("client"))
     made.pip("install", "--no-compile", f"git+file://{tree}#subdirectory=docservice")
     return made
@@ -120,7 +120,7 @@ def cluster(server, tmp_path):
 
 
 def test_installed_packages_serve_documents(server, client, cluster):
-    """To commands, to the router, and to both installations of the client."""
+    """This covers the commands, the document service, and both installations of the client."""
     texts = cluster.directory / "texts.jsonl"
     texts.write_text('{"content": "from a file"}\n')
     cluster.stele("load", str(texts))
@@ -139,7 +139,7 @@ def test_a_source_distribution_installs_the_core_with_its_notices(server):
 
 
 def test_every_installed_module_can_be_imported(server):
-    """Without a checkout's ``scripts`` and ``tests``."""
+    """No module may need a checkout's ``scripts`` or ``tests``."""
     # Only this module needs an extra.
     assert server.python("-c", IMPORT_ALL, "cluster.backup.s3") == "[]"
     server.pip("install", "--no-compile", "boto3")
@@ -147,7 +147,7 @@ def test_every_installed_module_can_be_imported(server):
 
 
 def test_server_and_client_install_and_uninstall_independently(tree, client, tmp_path):
-    """In one environment, whichever was there first."""
+    """Both are installed in one environment, in either order."""
     wheels = build_wheels(tree, tmp_path)
     where = "import stele, docservice.client as c; print(stele.__file__, c.__file__, sep='\\n')"
 

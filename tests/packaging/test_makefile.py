@@ -1,4 +1,4 @@
-"""What ``make`` does about the Python and the virtual environment that are there."""
+"""How ``make`` handles the existing Python and virtual environment."""
 
 import os
 import shutil
@@ -12,7 +12,7 @@ from scripts.package import ROOT, pythons
 
 @pytest.fixture
 def checkout(tmp_path):
-    """With a virtual environment, as ``make up`` leaves it."""
+    """A checkout with a virtual environment, as ``make up`` leaves it."""
     checkout = tmp_path / "a checkout"
     binaries = checkout / ".venv" / "bin"
     binaries.mkdir(parents=True)
@@ -25,18 +25,18 @@ def checkout(tmp_path):
 
 
 def make(checkout, *typed):
-    """What ``make status`` says and does."""
+    """Run ``make status``, and return the result."""
     command, path = ["make", "-C", checkout, "status", *typed], {"PATH": os.environ["PATH"]}
     return subprocess.run(command, capture_output=True, text=True, check=False, env=path)
 
 
 def makes_anew(checkout, *typed):
-    """Whether it would begin with another virtual environment."""
+    """Whether ``make`` would create a new virtual environment."""
     return "-m venv" in make(checkout, "--dry-run", *typed).stdout
 
 
 def test_broken_virtual_environment_is_recreated(checkout):
-    """Its programs name its path, which changes with the checkout's."""
+    """Its scripts contain its absolute path, which changes when the checkout moves."""
     assert not makes_anew(checkout)
     moved = checkout.rename(checkout.with_name("moved"))
     assert makes_anew(moved)
@@ -49,7 +49,7 @@ def test_broken_virtual_environment_is_recreated(checkout):
 
 
 def test_virtual_environment_is_recreated_when_the_python_variable_changes(checkout, tmp_path):
-    """And the same one changes nothing."""
+    """Setting the variable to the same Python changes nothing."""
     assert not makes_anew(checkout, f"PYTHON={sys.executable}")
     other = tmp_path / "python"
     other.write_text("#!/bin/sh\necho /usr/bin/another\n")
@@ -61,7 +61,7 @@ def test_virtual_environment_is_recreated_when_the_python_variable_changes(check
     ("version", "said"), [((3, 10), "is 3.10."), ((3, 15), "is 3.15."), (None, "is missing.")]
 )
 def test_unsupported_python_error_lists_supported_versions(checkout, tmp_path, version, said):
-    """The same ones as pyproject.toml, and not what pip or a compiler write about the others."""
+    """The versions match pyproject.toml. The user does not get pip or compiler errors instead."""
     shutil.rmtree(checkout / ".venv")
     python = tmp_path / "python"
     if version is not None:  # which says of itself what the case says

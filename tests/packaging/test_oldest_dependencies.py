@@ -1,4 +1,4 @@
-"""Both distributions do their job with the oldest libraries that they admit: ``make oldest``."""
+"""Both distributions work with their oldest supported dependencies: ``make oldest``."""
 
 import tomllib
 
@@ -8,12 +8,12 @@ from packaging.requirements import Requirement
 from scripts.package import PROJECTS, ROOT, build_wheels, copy_tree
 from tests.packaging.test_installed import PROGRAM, Environment, started
 
-#: It downloads them.
+#: These tests download the libraries.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def oldest(project):
-    """Each dependency in the oldest version that pyproject.toml admits."""
+    """Return each dependency at the oldest version that pyproject.toml allows."""
     text = (ROOT / PROJECTS[project] / "pyproject.toml").read_text()
     for line in tomllib.loads(text)["project"]["dependencies"]:
         needed = Requirement(line)
@@ -24,7 +24,7 @@ def oldest(project):
 
 
 def test_cluster_works_with_the_oldest_supported_library_versions(tmp_path):
-    """Somebody's other programs may hold them back, or an index that is rarely renewed."""
+    """A user's other programs, or a rarely updated index, may hold the libraries back."""
     (tmp_path / "tree").mkdir()
     wheels = build_wheels(copy_tree(tmp_path / "tree"), tmp_path)
     environments = {}

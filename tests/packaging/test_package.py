@@ -27,7 +27,7 @@ Requires-Dist: extra; extra == "more"
     ("python", "needed"), [("3.11", "old[fast]>=1.5"), ("3.12", "new>=2.1"), ("3.14", "new>=2.1")]
 )
 def test_dependencies_are_resolved_for_the_target_python(tmp_path, python, needed):
-    """pip, asked for another Python, brings what the one that it runs on would need."""
+    """Even with another target version, pip resolves dependencies for the Python that runs it."""
     wheel = tmp_path / "some_thing-1-py3-none-any.whl"
     with ZipFile(wheel, "w") as made:
         made.writestr("some_thing-1.dist-info/METADATA", METADATA)
@@ -67,7 +67,7 @@ def test_an_installation_is_readable_by_the_service_user_under_any_umask(tmp_pat
 @pytest.mark.cluster
 @pytest.mark.long  # It downloads all that Stele needs.
 def test_installer_installs_and_upgrades_offline(tmp_path):
-    """Also where pip would find nothing, and though both are of the same release."""
+    """This works without a package index, and even if both builds have the same version."""
     wheels, package, target = tmp_path / "wheels", tmp_path / "dist" / "stele.pyz", tmp_path / "opt"
     wheels.mkdir()
     for name in ("1", "2"):

@@ -1,4 +1,4 @@
-"""What the README promises, on each Python that is admitted: ``make pythons``.
+"""The README's instructions work on each supported Python: ``make pythons``.
 
 Between some of them the version of LevelDB changes.
 """
@@ -16,14 +16,14 @@ from scripts.package import copy_tree, pythons, run
 from tests.packaging.test_installed import QUICK, InstalledCluster
 from tests.support.pages import example_of_readme
 
-#: It downloads them, and what Stele needs on each.
+#: These tests download each Python, and Stele's dependencies for it.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def find(version, to):
-    """A Python that is installed, or that micromamba brings into a directory."""
+    """Find an installed Python, or have micromamba install it into a directory."""
     installed = shutil.which(f"python{version}")
-    # It may be a stand-in for one that is not installed.
+    # The executable may be a shim for a version that is not installed.
     if installed and _succeeds(installed, "-c", ""):
         return Path(installed)
     create = ("create", "--yes", "--quiet", "--prefix", str(to), "--channel", "conda-forge")
@@ -38,10 +38,10 @@ def _succeeds(*command):
 
 @pytest.mark.parametrize("version", pythons())
 def test_fresh_clone_serves_documents_on_each_supported_python_version(version, tmp_path):
-    """With ``make up``, and as the README shows.
+    """The test runs ``make up`` and follows the README.
 
-    The documents go to this Python and back: an upgrade of the system changes it, and may be
-    undone.
+    The documents must survive a switch to this Python and back, because a system upgrade changes
+    the Python and may be rolled back.
     """
     python = find(version, tmp_path / "python")
     (tmp_path / "clone").mkdir()

@@ -1,4 +1,4 @@
-"""What the two wheels hold, and what they ask for."""
+"""The contents and dependencies of the two wheels."""
 
 import ast
 import sys
@@ -24,7 +24,7 @@ DATA = {".css", ".html", ".js", ".md", ".service", ".svg", ".typed"}
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory):
-    """In which an earlier release was built, which packaged scripts."""
+    """A source tree with stale build output from an earlier release, which packaged ``scripts``."""
     tree = copy_tree(tmp_path_factory.mktemp("tree"))
     stale = tree / "build" / "lib" / "scripts"
     stale.mkdir(parents=True)
@@ -34,7 +34,7 @@ def tree(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def wheels(tree, tmp_path_factory):
-    """By the distribution's name. The server's is made as where there is no compiler."""
+    """The wheels by distribution name. The server's is built as if there were no compiler."""
     without_compiler = {"CXX": "false", "STELE_OFFLINE": "1"}
     built = build_wheels(tree, tmp_path_factory.mktemp("wheels"), without_compiler)
     opened = {name: ZipFile(path) for name, path in built.items()}
@@ -44,7 +44,7 @@ def wheels(tree, tmp_path_factory):
 
 
 def files(wheel):
-    """All but the metadata."""
+    """Return the files of a wheel, except for its metadata."""
     return {name for name in wheel.namelist() if ".dist-info/" not in name}
 
 
@@ -55,13 +55,13 @@ def metadata(wheel):
 
 
 def requirements(wheel):
-    """Names of the distributions that it asks for, extras included."""
+    """Return the names of the distributions that a wheel requires, including extras."""
     lines = metadata(wheel).get_all("Requires-Dist", [])
     return {canonicalize_name(Requirement(line).name) for line in lines}
 
 
 def imported(wheel):
-    """All that its modules import, wherever the import stands: modules, and names in them."""
+    """Return the modules and names that a wheel's modules import, at any nesting level."""
     nodes = [
         node
         for name in files(wheel)
@@ -74,9 +74,9 @@ def imported(wheel):
 
 
 def test_server_wheel_contains_exactly_the_source_modules_and_pages(wheels):
-    """A package that is left out is missed only where there is no checkout.
+    """A missing package would be noticed only where there is no checkout.
 
-    A top-level ``scripts`` or ``tests`` would hide those of whoever installs it.
+    A top-level ``scripts`` or ``tests`` would shadow the user's own packages.
     """
     expected = {
         path.relative_to(ROOT).as_posix().replace("docservice/stele/", "stele/")
@@ -99,7 +99,7 @@ def test_source_distribution_contains_all_sources_of_the_native_core(tree, tmp_p
 
 
 def test_client_wheel_contains_no_server_files(wheels):
-    """Its folder holds the same modules as the server's wheel; a path file makes them known.
+    """Its folder holds the same modules as the server's wheel, and a path file exposes them.
 
     No file belongs to both: pip would remove it with either of them, and break the other.
     """
@@ -124,26 +124,26 @@ def test_wheels_import_only_bundled_or_declared_packages(name, wheels):
         imports
         for imports in imported(wheels[name])
         if (top := imports.split(".")[0]) not in own | sys.stdlib_module_names
-        # What only another Python needs is not installed, and known by its name alone.
+        # A dependency that only another Python needs is not installed, so only its name is known.
         and not asked_for & {canonicalize_name(one) for one in providers.get(top, [imports])}
     }
     assert missing == set()
 
 
 def test_server_and_client_wheels_have_the_same_version(wheels):
-    """The one that the package tells."""
+    """Both equal ``stele.__version__``."""
     versions = {metadata(wheel)["Version"] for wheel in wheels.values()}
     assert versions == {stele.__version__}
 
 
 def test_build_leaves_the_git_tree_clean(tree, wheels):
-    """Nobody wants to commit it by mistake."""
+    """Otherwise build output could be committed by mistake."""
     assert wheels
     assert run(["git", "status", "--porcelain"], tree) == ""
 
 
 def test_stele_package_exports_the_entire_client_api():
-    """Errors too, so that one import is enough."""
+    """This includes the errors, so that one import is enough."""
     # A test before this one may have imported the module ``stele.testing``.
     names = {name for name in vars(stele) if not name.startswith("_")} - {"testing"}
     assert names == {*docservice.client.__all__}

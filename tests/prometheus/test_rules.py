@@ -1,4 +1,4 @@
-"""deploy/prometheus by itself: its files are sound, and each alert fires and rests as it should."""
+"""The files in deploy/prometheus are valid, and each alert fires only when it should."""
 
 import json
 import re
@@ -15,8 +15,8 @@ from tests.prometheus.deployed import DIRECTORY, alerts
 
 #: Labels of every series, unless it has others.
 NODE = {"node": "a1", "node_region": "a", "zone": "z1"}
-#: Each alert: the pause between two values, when it must rest and when it must fire, its severity,
-#: and the labels that it has, unless it has all. Below it are the series that cause it.
+#: For each alert: the interval between samples, when it must be inactive and when it must fire, its
+#: severity, and its labels unless it has all of them. Below it are the series that trigger it.
 CAUSES = """
 SteleNodeDown 1s 9s 13s critical
     up{job="stele"} 1x9 0x99
@@ -87,7 +87,7 @@ if shutil.which("promtool") is None:
 
 
 def promtool(*arguments):
-    """What it says; it must find everything in order."""
+    """Run promtool, check that it succeeds, and return its output."""
     done = subprocess.run(
         ["promtool", *arguments],
         cwd=DIRECTORY,
@@ -101,13 +101,13 @@ def promtool(*arguments):
 
 
 def test_configuration_and_rules_pass_promtool():
-    """As Prometheus itself judges, without any target."""
+    """This uses Prometheus' own validation, without any scrape target."""
     assert "SUCCESS" in promtool("check", "config", "--syntax-only", "prometheus.yml")
     assert "SUCCESS" in promtool("check", "rules", "--lint=all", "--lint-fatal", "rules.yml")
 
 
 def test_example_configuration_matches_the_generated_one():
-    """What is shown must be what one gets."""
+    """The example must show what users really get."""
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
     printed = prometheus_configuration(settings, "ca.crt", "prometheus.token")
     assert (DIRECTORY / "prometheus.yml").read_text(encoding="utf-8") == printed
@@ -115,7 +115,7 @@ def test_example_configuration_matches_the_generated_one():
 
 @pytest.mark.parametrize("is_open", [False, True])
 def test_configuration_for_a_secure_cluster_is_valid(tmp_path, *, is_open):
-    """By TLS, and with a token unless metrics are open."""
+    """It scrapes over TLS, with a token unless metrics are public."""
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
     settings = replace(settings, secure=True, auth=AuthSettings(metrics_open=is_open))
     file = tmp_path / "prometheus.yml"
@@ -126,7 +126,7 @@ def test_configuration_for_a_secure_cluster_is_valid(tmp_path, *, is_open):
 
 
 def _case(head, *causes):
-    """One row of the table, as promtool takes it."""
+    """Convert one row of the table to a promtool test case."""
     name, interval, rests, fires, severity, *by = head.split()
     series = []
     labels = []
@@ -155,7 +155,7 @@ def _braced(labels):
 
 
 def test_each_alert_fires_only_on_its_condition(tmp_path):
-    """Over series that are given second by second, or minute by minute."""
+    """The input series have one sample per second or per minute."""
     cases = [_case(*block.splitlines()) for block in re.split(r"\n(?=\w)", CAUSES.strip())]
     for interval in ("1s", "10s", "1m"):
         # JSON is YAML as well.
@@ -167,7 +167,7 @@ def test_each_alert_fires_only_on_its_condition(tmp_path):
 
 
 def test_each_alert_has_a_summary_remedy_and_severity():
-    """Whoever is woken by it need not look anything up."""
+    """An operator who is paged should not need to look anything up."""
     for name, text in alerts().items():
         assert re.search(r"^ +summary: \"\S", text, re.MULTILINE), name
         assert re.search(r"^ +do: \"\S", text, re.MULTILINE), name
@@ -175,7 +175,7 @@ def test_each_alert_has_a_summary_remedy_and_severity():
 
 
 def test_every_node_is_a_labelled_scrape_target():
-    """From the cluster file, like everything about who there is."""
+    """The targets come from the cluster file, like all membership information."""
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
     targets = prometheus_targets(settings)
     assert [one["labels"]["node"] for one in targets] == ["a1", "a2", "a3", "b1", "b2", "b3"]

@@ -1,4 +1,4 @@
-"""An answer counts once, when it is whole; and a stall counts for all who wait through it."""
+"""The load generator counts each complete response once, and a stall for every delayed request."""
 
 import asyncio
 from itertools import islice, pairwise, repeat
@@ -39,7 +39,7 @@ REQUEST = Request(b"a request", requests.succeeds, "read")
 
 
 class Server:
-    """One end of a link, which answers in pieces. None: it breaks the connection."""
+    """A fake server connection that responds in pieces. None makes it break the connection."""
 
     def __init__(self, *pieces, first_after_s=0.0):
         self.asked = 0
@@ -51,7 +51,7 @@ class Server:
         self.link.connection_made(wire)
 
     def is_closing(self):
-        """Closed by either side."""
+        """Whether either side has closed the connection."""
         return self.closed
 
     def write(self, _):
@@ -81,7 +81,7 @@ def test_response_is_counted_once_however_it_is_split(judge, answer, good, cuts)
 
 
 async def test_load_is_spread_over_all_connections_and_can_be_sent_repeatedly():
-    """Each takes a request when it is free, until none is left."""
+    """Each connection takes a request when it is free, until none is left."""
     servers = [Server(OK) for _ in range(3)]
     sending = load(*servers)
     for burst in (1, 2):
@@ -94,7 +94,7 @@ async def test_load_is_spread_over_all_connections_and_can_be_sent_repeatedly():
 
 @pytest.mark.parametrize("rate_per_s", [None, 2000])
 async def test_broken_connection_aborts_the_load(rate_per_s):
-    """Before its answer, or between two bursts."""
+    """The connection breaks before its response, or between two bursts."""
     with pytest.raises(LoadError, match="1 connections were broken"):
         await load(Server(None), Server(OK)).send(repeat(REQUEST, 50), rate_per_s)
     gone = Server(OK)
@@ -104,7 +104,7 @@ async def test_broken_connection_aborts_the_load(rate_per_s):
 
 
 async def test_server_stall_counts_in_the_latency_of_every_delayed_request():
-    """A load that waited for the answer would show one slow request, and hide the others."""
+    """A closed-loop load would show one slow request, and hide the others."""
     rate_per_s, stall_s = 2000, 0.05
     server = Server(OK, first_after_s=stall_s)
     responses = await load(server).send(repeat(REQUEST, 200), rate_per_s)
@@ -124,7 +124,7 @@ async def test_delayed_request_body_is_sent_in_a_separate_write():
 
 
 async def test_request_kinds_are_spread_evenly_across_servers():
-    """In turns, one server would get all reads, and the other one all creates."""
+    """With simple alternation, one server would get all reads, and the other all creates."""
     kinds = [Request(b"", requests.succeeds, kind) for kind in ("read", "create")]
     seen = {0: [], 1: []}
     servers = [Server(OK) for _ in range(16)]

@@ -1,4 +1,4 @@
-"""What is sent is what was meant: whole requests, of the promised size, with keys where they go."""
+"""Benchmark requests are well-formed, have the stated size, and carry keys where required."""
 
 from itertools import islice
 from random import Random
@@ -39,7 +39,7 @@ def test_generated_content_is_1_kb_and_deterministic_for_a_seed():
 
 @pytest.mark.parametrize("row", [*BARE, *ROWS], ids=lambda row: row.name)
 def test_each_benchmark_workload_sends_valid_requests(row):
-    """Of the right length, or the rest would be read as a request; bodies as the API takes them."""
+    """A wrong length would make the rest parse as a request. Bodies must be valid for the API."""
     sent = [parts(one.content) for one in islice(row.sent(MATERIAL), 300)]
     keys = [headers.get("Idempotency-Key") for _, headers, _ in sent]
     assert len(set(keys)) == (300 if row.name == "create-keyed" else 1)
@@ -60,7 +60,7 @@ def test_each_benchmark_workload_sends_valid_requests(row):
     ("name", "query"), [("read-1", ""), ("read-2", "?r=2"), ("delete", ""), ("read-again", "")]
 )
 def test_each_document_is_requested_once_in_random_order(name, query):
-    """So no part stays in a cache, and no delete is a second one, which would write nothing."""
+    """So no subset stays cached, and no delete is a repeat, which would write nothing."""
     (row,) = (row for row in ROWS if row.name == name)
     ids = IDS[:32] if name == "read-again" else IDS
     lines = [parts(one.content)[0].split()[1] for one in islice(row.sent(MATERIAL), len(ids))]
@@ -69,7 +69,7 @@ def test_each_document_is_requested_once_in_random_order(name, query):
 
 
 def test_mixed_workload_deletes_the_documents_it_created():
-    """And reads while there is nothing to delete."""
+    """It reads instead while there is nothing to delete."""
     sending = mixed(("delete", "create"), MATERIAL)
     early, create = next(sending), next(sending)
     assert [early.kind, create.kind] == ["read", "create"]

@@ -1,4 +1,4 @@
-"""Results on a page: they replace the old ones and touch nothing else."""
+"""Writing results to a page replaces the old results and changes nothing else."""
 
 from math import ceil, floor
 
@@ -37,7 +37,7 @@ def test_table_renders_every_column_as_markdown():
 
 @given(prose, prose, prose)
 def test_new_table_replaces_the_old_one_in_the_page(before, old, after):
-    """And doing it again changes nothing more."""
+    """Repeating the replacement changes nothing."""
     once = with_table(f"{before}<!-- rows -->\n{old}<!-- end of rows -->{after}", TABLE)
     assert once == f"{before}<!-- rows -->\n{TABLE}\n<!-- end of rows -->{after}"
     assert with_table(once, TABLE) == once
@@ -60,7 +60,7 @@ def test_missing_table_marker_does_not_stop_later_measurements(tmp_path):
 
 
 def test_manual_has_a_marker_for_every_result_table():
-    """So no run of minutes ends without one."""
+    """Otherwise a benchmark could run for minutes and have nowhere to write its table."""
     text = "".join(page.read_text() for page in PAGES)
     for name in (
         *("default", "requests", "balancers", "rows"),
@@ -72,7 +72,7 @@ def test_manual_has_a_marker_for_every_result_table():
 
 
 def test_readme_has_markers_for_both_headline_sentences():
-    """Its lines stay short, and a second run changes nothing."""
+    """The README's lines stay short, and a second run changes nothing."""
     readme = README.read_text()
     for sentence in (
         "On 64 shared cores, three nodes read 5 and create 5 documents a second.",
@@ -95,7 +95,7 @@ def test_rounding_to_two_digits_follows_the_requested_direction(value, low, high
 
 @given(st.lists(st.floats(0, 1e6), min_size=1), st.floats(0.01, 1.0))
 def test_quantile_uses_the_nearest_rank(values, share):
-    """And the smallest such."""
+    """The result is the smallest value that covers the requested share."""
     ordered = sorted(values)
     found = quantile(ordered, share)
     assert found in ordered

@@ -1,4 +1,4 @@
-"""From bursts in turn to ratios: what hits all versions alike cancels out, and errors are true."""
+"""Ratios from interleaved bursts: common noise cancels out, and the error bars are accurate."""
 
 import asyncio
 from itertools import repeat
@@ -21,14 +21,14 @@ speeds = st.lists(st.floats(0.1, 10), min_size=2, max_size=30)
 
 @given(speeds, st.floats(0.1, 10))
 def test_ratio_is_unaffected_by_machine_speed_drift(speeds, true_ratio):
-    """Both sides of a round meet the same machine, and then there is no error either."""
+    """Both sides of a round run at the same machine speed, so the ratio has no error."""
     found = ratio([300 * speed * true_ratio for speed in speeds], [300 * speed for speed in speeds])
     assert found.value == pytest.approx(true_ratio)
     assert found.error == pytest.approx(0, abs=1e-9)
 
 
 def test_confidence_interval_covers_true_ratio_in_95_percent_of_runs():
-    """In 95 of 100 runs, also when one burst of ten has a compaction in it."""
+    """This holds even if one burst in ten includes a compaction."""
     random, true_ratio, runs = Random(1), 0.9, 400
 
     def bursts(cost_us):
@@ -42,13 +42,13 @@ def test_confidence_interval_covers_true_ratio_in_95_percent_of_runs():
 
 
 def lane(name, *cpu_us):
-    """A side after some rounds, with 100 requests in a tenth of a second."""
+    """Return one side's results after some rounds, each of 100 requests in a tenth of a second."""
     took_ms = [float(one) for one in range(1, 101)]
     return SimpleNamespace(name=name, cpu_us=cpu_us, took_ms=took_ms, seconds=0.1)
 
 
 def test_cpu_spike_in_one_round_does_not_skew_the_ratio_between_versions():
-    """They fall into few bursts, of one version in this round and of another in that."""
+    """Spikes hit only a few bursts, of one version in one round and of another in the next."""
     bare, here, old = lane("bare", *[50] * 10), lane("", *[100] * 9, 600), lane("old", *[100] * 10)
     for row in (ROWS[0], ROWS[-1]):
         first, second = lines(row, bare, here, [old])

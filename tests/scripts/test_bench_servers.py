@@ -1,4 +1,4 @@
-"""What is measured is what was meant, its processor time is counted, and nothing of it is left."""
+"""Benchmarks run the requested version, count its CPU time, and leave nothing behind."""
 
 import asyncio
 import os
@@ -42,14 +42,14 @@ def repository(tmp_path, monkeypatch):
 
 
 def test_checkout_contains_the_files_of_the_requested_commit(repository, tmp_path):
-    """Not those of the work tree, which stays as it is."""
+    """The files do not come from the work tree, which stays unchanged."""
     assert (check_out("v0", tmp_path / "old") / "code.py").read_text() == "first"
     assert (repository / "code.py").read_text() == "edited"
 
 
 @pytest.mark.parametrize("commit", ["after", "--all", "HEAD:code.py", ""])
 def test_rejects_unknown_commit(commit, repository, tmp_path):
-    """Before any cluster is started."""
+    """The error comes before any cluster is started."""
     with pytest.raises(ClusterError, match="is not a commit"):
         check_out(commit, tmp_path / "old")
 
@@ -62,13 +62,13 @@ def tree_with_core(tree, build_script):
 
 
 def test_native_core_is_built_for_each_checked_out_version(tmp_path):
-    """Regression: git keeps none, so another version ran without it, and looked slow."""
+    """Regression: the core is not in git, so another version ran without it and looked slow."""
     versions.build_core(tree_with_core(tmp_path, "open('kvnode/native/core.abi3.so', 'w').close()"))
     assert (tmp_path / "kvnode" / "native" / "core.abi3.so").exists()
 
 
 def test_failed_core_build_of_a_checked_out_version_is_an_error(tmp_path):
-    """Builds go on without the core, and the comparison would then flatter this tree."""
+    """A build continues without the core, and the comparison would then favour this tree."""
     with pytest.raises(ClusterError, match=r"(?s)could not be built.*no compiler"):
         versions.build_core(tree_with_core(tmp_path, "print('no compiler')"))
 
@@ -89,7 +89,7 @@ def test_existing_checkout_of_a_commit_is_reused(repository, tmp_path):
     ],
 )
 def test_rejects_invalid_benchmark_options(words, complaint):
-    """Before anything is started."""
+    """The error comes before anything is started."""
     app = typer.Typer()
     app.command()(bench)
     answer = CliRunner().invoke(app, words)
@@ -98,7 +98,7 @@ def test_rejects_invalid_benchmark_options(words, complaint):
 
 
 def test_cpu_time_of_an_exited_process_is_an_error():
-    """Else its share would be missing from the sum, and its cluster would look cheap."""
+    """Otherwise its share would be missing from the sum, and its cluster would look cheap."""
     before_s = Servers([os.getpid()]).cpu_s()
     assert sum(range(1_000_000))
     assert 0 < Servers([os.getpid()]).cpu_s() - before_s < 5

@@ -1,4 +1,4 @@
-"""Plans of faults: the same from a seed, never more than a cluster must survive."""
+"""Fault plans are determined by a seed, and never exceed what a cluster must survive."""
 
 from inspect import getdoc
 from itertools import pairwise
@@ -31,25 +31,25 @@ kinds = st.lists(st.sampled_from(Kind), min_size=1, unique=True)
 
 
 def drawn(seed, count=5, chosen=None):
-    """Of two minutes."""
+    """Draw a plan for two minutes."""
     return random_plan(seed, NODES[:count], 120.0, chosen or list(Kind), away_s=AWAY_S)
 
 
 @given(seeds, counts)
 def test_same_seed_gives_the_same_plan(seed, count):
-    """It is half of what reproduces a run."""
+    """The plan is half of what is needed to reproduce a run."""
     assert drawn(seed, count) == drawn(seed, count)
 
 
 @pytest.mark.parametrize("chosen", [[Kind.KILL, Kind.SLOW], list(DESTRUCTIVE)])
 def test_different_seeds_give_different_plans(chosen):
-    """Or a hundred runs would be one."""
+    """Otherwise a hundred runs would test the same thing."""
     assert len({as_text(drawn(seed, chosen=chosen)) for seed in range(20)}) == 20
 
 
 @given(seeds, counts, kinds)
 def test_plan_has_only_requested_fault_kinds_in_time_order(seed, count, chosen):
-    """Nothing strikes before there is something to lose."""
+    """No fault happens during the warm-up, before there is data to lose."""
     plan = drawn(seed, count, chosen)
     assert {fault.kind for fault in plan} <= set(chosen)
     assert plan == sorted(plan, key=lambda fault: fault.at_s)
@@ -58,7 +58,7 @@ def test_plan_has_only_requested_fault_kinds_in_time_order(seed, count, chosen):
 
 @given(seeds, counts)
 def test_transient_faults_on_a_node_are_spaced_apart(seed, count):
-    """Else nodes would be away for so long that the others go on without them, unplanned."""
+    """Otherwise a node could be down for so long that the others continue without it."""
     plan = [fault for fault in drawn(seed, count) if fault.kind not in DESTRUCTIVE]
     for node in NODES[:count]:
         struck = [one for one in plan if node in one.nodes or one.kind is Kind.HALVES]
@@ -69,7 +69,7 @@ def test_transient_faults_on_a_node_are_spaced_apart(seed, count):
 
 @given(seeds, counts)
 def test_destructive_faults_never_overlap(seed, count):
-    """Of N copies at most one, until the cluster has healed."""
+    """At most one of N copies is destroyed until the cluster has healed."""
     plan = [fault for fault in drawn(seed, count) if fault.kind in DESTRUCTIVE]
     for earlier, later in pairwise(plan):
         assert later.at_s > earlier.at_s + earlier.lasts_s
@@ -78,14 +78,14 @@ def test_destructive_faults_never_overlap(seed, count):
 
 @given(seeds, counts)
 def test_plan_round_trips_through_text(seed, count):
-    """What a report keeps can be played again."""
+    """So a plan in a report can be replayed."""
     plan = drawn(seed, count)
     assert parse(as_text(plan), NODES[:count]) == plan
 
 
 @given(seeds, st.sampled_from(["ab", "abc"]))
 def test_region_faults_hit_an_entire_region_and_need_multiple_regions(seed, regions):
-    """A plan of theirs reads back; the cut of a single region would cut nothing."""
+    """Such a plan round-trips through text. With one region, there would be no link to cut."""
     nodes = [f"{region}{number}" for region in regions for number in (1, 2, 3)]
     plan = random_plan(seed, nodes, 60.0, REGION_FAULTS, away_s=AWAY_S)
     assert plan
@@ -110,13 +110,13 @@ def test_region_faults_hit_an_entire_region_and_need_multiple_regions(seed, regi
     ],
 )
 def test_rejects_invalid_plan(text, says):
-    """Before a cluster is made, and with a word of what is wrong."""
+    """The error says what is wrong, and comes before a cluster is created."""
     with pytest.raises(BadPlan, match=says):
         parse(text, NODES)
 
 
 def test_fault_kinds_are_parsed_by_name():
-    """``partition`` is all that cuts links."""
+    """``partition`` selects all faults that cut links."""
     cuts = [Kind.ISOLATE, Kind.HALVES, Kind.ONE_WAY, Kind.FLAP, Kind.CUT_REGION]
     assert parse_kinds("kill, partition,kill") == [Kind.KILL, *cuts]
     with pytest.raises(BadPlan, match="burn"):
@@ -124,7 +124,7 @@ def test_fault_kinds_are_parsed_by_name():
 
 
 def test_every_scenario_documents_its_steps_and_expected_result():
-    """It is all that people are told before it runs."""
+    """The docstring is all that users see before a scenario runs."""
     for scenario, _ in SCENARIOS.values():
         told = getdoc(scenario) or ""
         assert told.partition("\n")[0].endswith("."), scenario

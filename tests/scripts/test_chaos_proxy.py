@@ -1,6 +1,6 @@
-"""The network of a chaos run, on simulated machines: what each trouble does, and what it does not.
+"""The network of a chaos run, on simulated machines: the exact effect of each impairment.
 
-Nodes "a" and "b" stand on machines of their own, the proxies on a third. Time is virtual.
+Nodes "a" and "b" run on separate machines, and the proxies on a third. Time is virtual.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from tests.simulation.loop import SimLoop
 from tests.unit.two_machines import PORT, SETTLED_S, End, in_loop, listen
 
 PROXY = "proxy"
-#: Two links are longer than one.
+#: The path through the proxy crosses two links.
 ARRIVED_S = 2 * SETTLED_S
 HOLDS = Impairment(blocks=True)
 
@@ -45,7 +45,7 @@ async def connected(loop):
 
 
 def proxied(scenario):
-    """Makes a test of a coroutine that gets the loop and such a connection."""
+    """Turn a coroutine into a test that receives the loop and a connection from "a" to "b"."""
 
     async def test(loop):
         await scenario(loop, await connected(loop))
@@ -71,7 +71,7 @@ def _has_ended(end):
 
 @proxied
 async def test_each_pair_of_nodes_has_a_port_of_its_own(loop, path):
-    """A node's cluster file names them: one port for two peers would mix the links up."""
+    """A node's cluster file lists the ports. One port for two peers would mix up the links."""
     ports = path.network.ports
     assert sorted(ports) == [("a", "b"), ("b", "a")]
     assert len(set(ports.values())) == 2
@@ -85,7 +85,7 @@ async def test_each_pair_of_nodes_has_a_port_of_its_own(loop, path):
 )
 @settings(deadline=None, max_examples=60)
 def test_impaired_link_delivers_every_byte_once_and_in_order(seed, events):
-    """Otherwise a frame could be lost that TCP would not lose, and blame would fall on a node."""
+    """Otherwise the proxy could lose a frame that TCP would not, and a node would be blamed."""
 
     async def scenario(loop):
         path = await connected(loop)
@@ -121,7 +121,7 @@ def test_impaired_link_delivers_every_byte_once_and_in_order(seed, events):
 
 @proxied
 async def test_blocked_link_delivers_nothing_until_impairments_are_removed(loop, path):
-    """The node at the end hears nothing, neither bytes nor the end; the way back is open."""
+    """The receiver gets neither bytes nor the close. The reverse direction stays open."""
     impairments = path.network.links["a", "b"].impairments
     impairments += [HOLDS, HOLDS]
     path.near.transport.write(b"held")
@@ -141,7 +141,7 @@ async def test_blocked_link_delivers_nothing_until_impairments_are_removed(loop,
 
 @proxied
 async def test_a_slow_link_delays_each_chunk(loop, path):
-    """So the next one waits for it, and less gets through."""
+    """Each chunk waits for the previous one, so throughput drops too."""
     path.network.links["a", "b"].impairments.append(Impairment(delay_s=2.0))
     path.near.transport.write(b"late")
     await asyncio.sleep(1.9)
@@ -155,7 +155,7 @@ async def test_a_slow_link_delays_each_chunk(loop, path):
 
 @proxied
 async def test_connection_reset_reaches_both_ends_and_reconnecting_works(loop, path):
-    """As a firewall that forgets its connections does."""
+    """This simulates a firewall that drops its connection state."""
     await path.network.reset("b", "a")
     await asyncio.sleep(ARRIVED_S)
     assert path.near.lost
@@ -168,7 +168,7 @@ async def test_connection_reset_reaches_both_ends_and_reconnecting_works(loop, p
 
 @proxied
 async def test_corrupting_link_flips_one_bit_of_a_chunk_and_keeps_its_length(loop, path):
-    """So a frame still ends where it ended, and only its checksum can tell."""
+    """Frame boundaries are unchanged, so only the checksum can detect the error."""
     link = path.network.links["a", "b"]
     link.impairments.append(Impairment(corrupt_share=1.0))
     sent = bytes(1000)
@@ -186,7 +186,7 @@ async def test_corrupting_link_flips_one_bit_of_a_chunk_and_keeps_its_length(loo
 
 @proxied
 async def test_connection_to_a_down_node_is_closed_by_the_proxy(loop, path):
-    """The dialling node sees a connection that ends at once, and dials again."""
+    """The dialling node sees a connection that closes at once, and dials again."""
     loop.kill("b")
     again = await loop.spawn(loop.processes["a"], _dial(path.network))
     await asyncio.sleep(ARRIVED_S)

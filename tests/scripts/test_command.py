@@ -1,4 +1,4 @@
-"""Scripts that are commands: how an interrupt ends them."""
+"""How an interrupt ends the scripts that are commands."""
 
 import signal
 

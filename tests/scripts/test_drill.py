@@ -1,4 +1,4 @@
-"""What a restore drill takes for a difference."""
+"""What a restore drill counts as a difference."""
 
 from msgspec.structs import replace
 
@@ -20,7 +20,7 @@ def test_reports_each_missing_changed_or_resurrected_document(tmp_path):
     expected = open_backup(write_backup(tmp_path / "expected", lines, [deleted]))
     equal = open_backup(write_backup(tmp_path / "equal", [*lines[:1], *lines[2:]]))
     assert list(differences(expected, equal, 10)) == []
-    # The first one has expired meanwhile, and the deletion is forgotten.
+    # The first document has expired meanwhile, and the tombstone was purged.
     later = open_backup(write_backup(tmp_path / "later", lines[2:]))
     assert list(differences(expected, later, 50)) == []
     assert list(differences(expected, later, 49)) == [f"{ids[0]} is missing"]

@@ -1,4 +1,4 @@
-"""Clusters of any size are measured, and the capacity model agrees with what was found."""
+"""Clusters of any size can be measured, and the capacity model agrees with the measurements."""
 
 import pytest
 
@@ -10,20 +10,20 @@ from tests.simulate.growth import events, play, traffic
 PROCESSES, SIMULATED, EVENTS = map(lines_of, ("processes", "simulated", "events"))
 READS_PER_S = CREATES_PER_S * (len(MIX) - 1)
 COPIES = ZONES = 3
-#: How far the model may be from a figure. A node's share of few documents is a matter of luck.
-#: Up to 16 nodes all tell each other everything, which costs more at rest than the model says.
+#: The tolerance of the model for each figure. A node's share of a few documents is random. Up to 16
+#: nodes all gossip with each other, which costs more when idle than the model predicts.
 LENIENCE = {"rest": 0.35, "sent": 0.25, "taken": 0.2, "read": 0.5, "create": 0.5}
 
 
 def request_us(nodes, regions, *, reads=0, writes=0):
-    """What one of a million requests a second costs all nodes together, by the model."""
+    """Return the model's cost of one request over all nodes, at a million requests per second."""
     in_region, idle = nodes // regions, Workload(0, 0, 0, regions)
     asked = idle._replace(reads_per_s=1e6 * reads, writes_per_s=1e6 * writes)
     return (cores(asked, in_region) - cores(idle, in_region)) * nodes
 
 
 def checks():
-    """What is compared, in how many nodes, as it was measured, and by the model."""
+    """Yield each compared quantity, the node count, the measured value and the model's value."""
     for line in PROCESSES:
         nodes, regions = line["nodes"], line["regions"]
         rest = 100 * cores(Workload(0, 0, 0, regions), nodes // regions)
@@ -42,13 +42,13 @@ def checks():
 
 
 def test_capacity_model_matches_the_measurements_within_tolerance():
-    """Also in clusters of sizes from which it has no coefficient."""
+    """This includes cluster sizes from which no coefficient was derived."""
     for what, nodes, measured, model in checks():
         assert model == pytest.approx(measured, rel=LENIENCE[what]), (what, nodes)
 
 
 def test_capacity_model_coefficients_match_the_growth_measurements():
-    """Whoever measures again sees here when the model must follow."""
+    """After a new measurement, this test shows whether the model must be updated."""
     few, many = PROCESSES[0], PROCESSES[-1]
     # The smallest cluster in which a node may have to ask another one for a document.
     asking = next(one for one in PROCESSES if one["nodes"] > COPIES * one["regions"])
@@ -65,7 +65,7 @@ def test_capacity_model_coefficients_match_the_growth_measurements():
 
 
 def test_idle_work_per_node_does_not_grow_with_cluster_size():
-    """Work is counted, for time would depend on the machine: what is sent, and calls."""
+    """The test counts traffic and calls, because time would depend on the machine."""
     few, many = (play(traffic, size) for size in ("2x5", "2x10"))
     for what in ("frames/s", "KB/s", "calls/s"):
         assert many[what] <= 1.15 * few[what], what
@@ -74,7 +74,7 @@ def test_idle_work_per_node_does_not_grow_with_cluster_size():
 
 
 def test_replaced_and_added_nodes_receive_their_share_of_documents():
-    """Without load, so that the time is that of the mechanisms."""
+    """There is no load, so that the time reflects only the mechanisms."""
     found = play(events, "2x3")
     assert 2 < found["death s"] < 5
     assert found["it took"] == found["documents"] > 0, "three nodes have everything"

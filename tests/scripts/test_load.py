@@ -1,4 +1,4 @@
-"""What clients at work count, of what they see while things break."""
+"""How load clients count their results during faults."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 def document(content):
-    """As a read gives it."""
+    """Return a document as a read returns it."""
     return Document(id="x", content=content, created_at=NOW, delete_at=None, checksum=content)
 
 
@@ -22,7 +22,7 @@ def refused(kind):
 
 
 class Region:
-    """A client of a region that lacks what the other one has, but for whom its session tells."""
+    """A fake client whose region sees the other region's writes only with a session token."""
 
     retry_count = 0
 
@@ -33,7 +33,7 @@ class Region:
 
     @contextlib.contextmanager
     def session(self, token=""):
-        """As the real one."""
+        """Use a session token within the block, as the real client does."""
         before, self._session = self._session, token
         try:
             yield Session("token")
@@ -41,7 +41,7 @@ class Region:
             self._session = before
 
     async def create(self, content):
-        """Each third is refused."""
+        """Create a document. Every third create is rejected."""
         self._created += 1
         if self._created % 3 == 0:
             raise refused(Unavailable)
@@ -50,11 +50,11 @@ class Region:
         )
 
     async def delete(self, document_id):
-        """The other region does not know, until it is told."""
+        """Delete a document. The other region does not see the delete by itself."""
         self._deleted[document_id] = None
 
     async def get(self, document_id):
-        """From the other region."""
+        """Read a document of the other region."""
         if self._session == "token":
             if document_id in self._deleted:
                 raise refused(Deleted)
@@ -65,7 +65,7 @@ class Region:
 
 
 def test_stale_cross_region_reads_are_counted_separately_from_failures():
-    """With the token it shows everything, so that every read without one is stale."""
+    """The fake region is up to date only with a token, so every read without one is stale."""
     deleted = {}
     urls = {"a": ["http://a"], "b": ["http://b"]}
     clients = LoadClients(urls, ["text"], concurrency=2, pause_s=0.15)

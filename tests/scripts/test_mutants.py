@@ -1,4 +1,4 @@
-"""The mistakes that ``make mutants`` makes, how it makes them, and what it says of them."""
+"""The mutations of ``make mutants``: how they are generated, applied and reported."""
 
 import importlib.util
 import os
@@ -21,11 +21,11 @@ _DEADLINE_S = 60.0
 
 
 def f(a: int, b: str = ""):
-    """What calls in these tests mean; its package is that of the mistakes."""
+    """A call target for these tests. It is in the same package as the mutated code."""
 
 
 def g(a: int, b: int):
-    """The same, with arguments that could be swapped."""
+    """A call target whose arguments could be swapped."""
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def functions():
 
 
 def wrong_versions(functions, body):
-    """The kinds of mistakes that could be made in a function with this body, with the results."""
+    """Return the kinds of mutation for a function with this body, and the mutated code."""
     source = f"async def h(a, b, c):\n{textwrap.indent(textwrap.dedent(body), '    ')}"
     found = {}
     for mutation in mutations_in("tests/some.py", source.encode(), functions):
@@ -68,7 +68,7 @@ def test_generates_each_kind_of_mutation(functions, right, wrong, kind):
 
 
 def test_equivalent_and_ill_typed_mutations_are_skipped(functions):
-    """Nobody should have to explain why no test minds."""
+    """Nobody should have to explain why such a mutant survives."""
     body = """
         assert a < 2 and not c
         log.warning("seen", count=1)
@@ -100,7 +100,7 @@ class Gate:
 
 @pytest.fixture
 def gate(tmp_path):
-    """Something from a module in a file."""
+    """Return an object from a module that was imported from a file."""
     path = tmp_path / "gates.py"
     path.write_bytes(_MODULE)
     spec = importlib.util.spec_from_file_location("gates", path)
@@ -110,7 +110,7 @@ def gate(tmp_path):
 
 
 def test_mutation_applies_to_already_imported_functions(gate, tmp_path):
-    """Methods, properties, and what is behind a decorator; the file stays as it is."""
+    """This covers methods, properties and decorated functions. The file is not changed."""
     path, lets, functions = tmp_path / "gates.py", gate.lets, Functions()
     assert (lets(0), lets(1)) == (True, False)
 
@@ -125,14 +125,14 @@ def test_mutation_applies_to_already_imported_functions(gate, tmp_path):
 
 
 def test_reverting_a_mutation_clears_function_caches(functions):
-    """Else the test that noticed it would fail without the mistake too, and not count."""
+    """Otherwise the test that caught it would also fail without the mutation, and not count."""
     assert acks_header(1, 2, 3)
     functions.replace_code([])
     assert acks_header.cache_info().currsize == 0
 
 
 def test_each_job_runs_in_its_own_process():
-    """It returns its result, unless it was killed."""
+    """A job returns its result, unless it was killed."""
 
     def work(number):
         if number == 2:
@@ -145,7 +145,7 @@ def test_each_job_runs_in_its_own_process():
 
 
 def test_exception_in_a_job_aborts_the_run():
-    """That is a mistake of the runner's, not one that it has made on purpose."""
+    """Such an exception is a bug in the runner, not an effect of a mutation."""
     with pytest.raises(ChildProcessError, match="ZeroDivisionError"):
         [*run_in_forks(range(4), lambda number: 1 // 0, 2)]
 
@@ -191,11 +191,11 @@ _PROJECT = {
 
 @pytest.fixture
 def started(tmp_path):
-    """Starts a run over a small project, of which one bound is not tested."""
+    """Start a run over a small project in which one boundary is untested."""
     for name, text in _PROJECT.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(textwrap.dedent(text))
-    # Options for the tests here are none for those.
+    # The options of this test run must not apply to the nested one.
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{ROOT}", "PYTEST_ADDOPTS": ""}
     return lambda **more: subprocess.Popen(
         [sys.executable, "run.py"],
@@ -208,7 +208,7 @@ def started(tmp_path):
 
 
 def test_run_lists_surviving_mutants(started, tmp_path):
-    """With the place and the change. A test that fails anyway has noticed nothing."""
+    """Each is listed with its location and change. A test that always fails kills no mutant."""
     told, _ = started().communicate(timeout=_DEADLINE_S)
     assert "shop/sums.py:3: a comparison is off by one: `pieces > 10` -> `pieces >= 10`" in told
     assert told.count("SURVIVED") == 1
@@ -225,7 +225,7 @@ def test_time_limit_also_applies_while_coverage_is_being_recorded(started, tmp_p
 
 
 def test_ctrl_c_ends_a_run_with_all_its_processes(started, tmp_path):
-    """Also in the middle of a test."""
+    """This also works in the middle of a test."""
     seen = tmp_path / "seen"
     run = started(SLOW=str(seen))
     deadline_s = time.monotonic() + _DEADLINE_S
@@ -240,7 +240,7 @@ def test_ctrl_c_ends_a_run_with_all_its_processes(started, tmp_path):
 
 
 def test_quick_tests_are_selected_before_slow_ones_within_the_time_limit(tmp_path):
-    """Those that run the block, as far as there is time."""
+    """Only tests that cover the mutated block are selected."""
     coverage = Coverage(tmp_path, {"gates.py": _MODULE}, tmp_path / "reach.json")
     line = _MODULE.split(b"\n").index(b"            return True") + 1
     (block,) = [number for at, number in coverage._lines["gates.py"] if at == line]

@@ -1,4 +1,4 @@
-"""The mistakes that ``make mutants`` makes in the C++ core."""
+"""The mutations that ``make mutants`` makes in the C++ core."""
 
 import pytest
 

@@ -1,6 +1,6 @@
-"""The runner of the simulation: cases, runs of them, and how a plan is made smaller.
+"""The simulation runner: cases, runs, and shrinking of fault plans.
 
-In the runs here, a case only says what became of it: 13 fails, 66 dies, 77 hangs.
+The cases here are fakes: seed 13 fails, 66 crashes, and 77 hangs.
 """
 
 import os
@@ -51,7 +51,7 @@ def _restored(monkeypatch, tmp_path):
 
 
 def test_successful_run_prints_a_summary(capsys):
-    """How much was simulated, and which rare paths were met."""
+    """The summary shows how much was simulated, and which rare paths were taken."""
     assert run(1, 2, 3) == 0
     told = capsys.readouterr()
     assert "passed: 3 of 3 seeds, 0 failed" in told.out
@@ -61,7 +61,7 @@ def test_successful_run_prints_a_summary(capsys):
 
 
 def test_failing_case_fails_the_run_and_is_saved_with_a_minimal_fault_list(capsys, tmp_path):
-    """The others are played all the same."""
+    """The other cases still run."""
     assert run(12, 13, 14) == 1
     told = capsys.readouterr().out
     assert "I4: it is back" in told
@@ -72,7 +72,7 @@ def test_failing_case_fails_the_run_and_is_saved_with_a_minimal_fault_list(capsy
 
 
 def test_crashed_or_hung_process_fails_only_its_own_case(monkeypatch, tmp_path):
-    """The report says how to see it again."""
+    """The report says how to reproduce the failure."""
     monkeypatch.setenv("STELE_HANGS", str(tmp_path / "hangs"))
     monkeypatch.setattr(cases, "play", _said)
     monkeypatch.setattr(cases, "HUNG_S", 1)
@@ -84,7 +84,7 @@ def test_crashed_or_hung_process_fails_only_its_own_case(monkeypatch, tmp_path):
 
 
 def test_interrupted_run_stops_and_prints_how_to_resume(tmp_path):
-    """It says what was done until then, and leaves no process."""
+    """The run reports its progress so far, and leaves no process behind."""
     hangs = tmp_path / "hangs"
     program = "from tests.scripts.test_simulate import run; raise SystemExit(run(1, 2, 77, 78))"
     with subprocess.Popen(
@@ -107,7 +107,7 @@ def test_interrupted_run_stops_and_prints_how_to_resume(tmp_path):
 
 
 def test_long_run_fails_if_no_seed_reaches_an_expected_code_path():
-    """A path that nothing takes any more is a check that checks nothing."""
+    """If no seed takes a path any more, the checks of that path test nothing."""
     tally = Tally(MANY_SEEDS)
     for outcome in [Outcome(Case("histories", 1), met={"hint": 1, "orphan": 0})] * MANY_SEEDS:
         assert tally.never_met == []
@@ -118,7 +118,7 @@ def test_long_run_fails_if_no_seed_reaches_an_expected_code_path():
 
 
 def test_progress_shows_estimated_time_remaining():
-    """From how long it took so far."""
+    """The estimate is based on the time elapsed so far."""
     now_s = 0.0
     tally = Tally(40, clock=lambda: now_s)
     tally.add(Outcome(Case("histories", 1), simulated_s=61.0))
@@ -129,21 +129,21 @@ def test_progress_shows_estimated_time_remaining():
 
 @given(kind=st.sampled_from(list(KINDS)), seed=st.integers(0, 10**9), only=st.none() | _FAULTS)
 def test_case_round_trips_through_text(kind, seed, only):
-    """What a report says can be typed."""
+    """So a case in a report can be pasted into a command."""
     case = Case(kind, seed, only)
     assert parse(str(case)) == case
 
 
 @pytest.mark.parametrize("text", ["", "17", "lifetimes", "lifetimes:", "lives:3", "lifetimes:-1"])
 def test_invalid_case_is_rejected_with_the_expected_format(text):
-    """Never played as something else."""
+    """An invalid case must never run as a different one."""
     with pytest.raises(ValueError, match="KIND:SEED"):
         parse(text)
 
 
 @given(faults=_FAULTS, data=st.data())
 def test_shrinking_keeps_only_the_faults_needed_to_reproduce_a_failure(faults, data):
-    """Whichever they are, and however many; another failure on the way is not mistaken for it."""
+    """This holds for any set of needed faults. A different failure on the way is not accepted."""
     needed = set(data.draw(st.lists(st.sampled_from(faults)) if faults else st.just([])))
 
     def replay(case):
@@ -155,7 +155,7 @@ def test_shrinking_keeps_only_the_faults_needed_to_reproduce_a_failure(faults, d
 
 
 def test_shrinking_stops_at_the_attempt_limit():
-    """With what it has found until then."""
+    """It returns the smallest plan found so far."""
     attempts = []
 
     def never_fails(case):
@@ -169,7 +169,7 @@ def test_shrinking_stops_at_the_attempt_limit():
 
 @pytest.mark.parametrize("error", [AssertionError("I4: it is back"), KeyError("a1")])
 def test_failure_report_has_cause_faults_and_replay_command(error, monkeypatch):
-    """A bug of the simulation is reported with its place, a broken promise with its notes."""
+    """A simulator bug is reported with its location, and a violation with its notes."""
 
     def wrong(seed, plan):
         random_history(seed, plan)
@@ -192,7 +192,7 @@ _ENTRIES = entries()
 @pytest.mark.long
 @pytest.mark.parametrize("entry", _ENTRIES.values(), ids=_ENTRIES)
 def test_regression_corpus_passes(entry):
-    """Each case broke a promise until that was fixed; its file says which."""
+    """Each case violated an invariant until it was fixed. Its file says which one."""
     failure = play(entry.case).failure
     assert failure is None, failure.report
 

@@ -40,8 +40,8 @@ from tests.simulation.sometimes import (
 )
 
 REPLAY = "python -m tests.simulate --replay"
-#: Most histories take some seconds, and those of 100 nodes some minutes. Virtual time without an
-#: end is noticed by the loop itself.
+#: Most histories take seconds, and those of 100 nodes take minutes. The loop itself detects a run
+#: that never ends in virtual time.
 HUNG_S = 1200
 
 

@@ -27,11 +27,11 @@ from tests.simulation.loop import Order, SimLoop
 from tests.simulation.test_rebalancing import begin, changed
 
 SIZES = ("1x9", "3x9", "4x25")
-#: Rounds that begin with a start are over by then, and so is the work that a load has left.
+#: By then, startup rounds and the work left over from a load have finished.
 SETTLED_S = 3.0
 WATCHED_S = 5.0
 LOADED_S = 2.0
-#: For a change of owners.
+#: The time limit for a layout change.
 WITHIN_S = 600.0
 OURS = ("/kvnode/", "/docservice/")
 

@@ -47,7 +47,7 @@ class Atlas:
         #: When and on which machine copies of a document were destroyed.
         self._destroyed = {}
         self.lost = {}
-        #: Machines without which others have purged, and whether the machine has been told since.
+        #: Machines without which others have purged, and whether each has been notified since.
         self._away = {}
         #: For each machine that went away with others, those machines.
         self._together = {}
@@ -150,10 +150,10 @@ class Spoken:
         self._true_s = true_s
         #: The latest revision of each region that any disk knows.
         self._latest = {}
-        #: Revisions and the time since when they were known: by region, for any disk; by node, for
-        #: the disks of that region.
+        #: Revisions and the time since when they were known. The key is a region (known to any
+        #: disk) or a node of that region (known to its disk).
         self._risen = {}
-        #: Regions that a quorum in each region may be without, each with the beginning and the end.
+        #: Regions that ``each_quorum`` may skip, each with the start and end of that period.
         self._away = []
 
     def said(self, region):

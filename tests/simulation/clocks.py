@@ -82,7 +82,7 @@ class ClockFaults(Trouble):
             if only_read and self._is_misjudged(op):
                 if self._knew(op) and op.answered_s < deleted_s.get(op.document_id, inf):
                     self._violated("I31", "decided by a clock that is known to be wrong", op)
-                # The other checks would hold the response against true time.
+                # The other checks would compare the response with true time.
                 op.answer, op.disturbed = NoAnswer("its clock was wrong"), True
 
     def _is_misjudged(self, op):

@@ -252,8 +252,7 @@ class SimCluster(Clients):
                 self.loop.resume(name)
             elif machine.process.dead:
                 machine.start()
-        # If the length of a frame was changed, it swallows what follows until the connection is
-        # given up.
+        # A frame with a corrupted length swallows what follows until the connection times out.
         given_up_s = self.loop.network.damaged_s + FRAME_TIMEOUT_S + 2 * HEARTBEAT_INTERVAL_S
         await asyncio.sleep(max(0.0, given_up_s - self.loop.time()))
         await self.ready()

@@ -16,7 +16,7 @@ from tests.simulation.sizes import Sizes
 
 _TICKS_MS = (1, 20, 100)
 _COARSE = 0.5
-#: How many histories have each of the other conditions.
+#: The share of histories that have each of the other conditions.
 _SHARE = 0.3
 
 
@@ -29,10 +29,10 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     tick_ms: int | None = None
     #: Whether programs use the Python client (``programs``). Then all nodes serve HTTP.
     programs: bool = False
-    #: Whether only hints bring replicas together: no process dies, and reads repair nothing that
-    #: their own answer does not need.
+    #: Whether only hints make replicas converge: no process dies, and reads repair only what their
+    #: own response needs.
     hints_alone: bool = False
-    #: Whether links count as encrypted, and nodes have files that an operator made for them.
+    #: Whether links count as encrypted, and nodes have certificate files issued by an operator.
     secure: bool = False
     #: How often a cluster is disturbed and has to converge.
     rounds: int = 1

@@ -147,7 +147,7 @@ def _judge(cluster):
 
     watch.violations += judge_converged(cluster.history, stored, watch, cluster.loop.time())
     for name, since_s in watch.undoubted.items():
-        # What is trusted again before the next commit never reaches the disk as untrusted.
+        # A partition that is unfenced before the next commit never reaches the disk as fenced.
         if any(line.at_s > since_s for line in cluster.nodes[name].events("node.fenced")):
             continue
         watch.violations.append(Violation("I22", f"nobody doubts the disk of {name}"))

@@ -39,7 +39,7 @@ from tests.simulation.run import simulate
 from tests.simulation.test_lifecycle import purged
 from tests.simulation.test_rebalancing import begin, changed, phases
 
-#: Work that an operation leaves behind its answer is struck as well.
+#: Crashes also hit the work that continues for this long after the response.
 _BEHIND_S = 0.02
 #: After a strike, the result of the operation is clear by then: clients have given up.
 _PATIENCE_S = 3.0
@@ -319,14 +319,14 @@ class Operation(NamedTuple):
 
     scenario: Callable[[SimCluster, Crash], Coroutine[Any, Any, None]]
     settings: ClusterSettings
-    #: CI cuts only every so manieth step, so that operations of any length get about as many
+    #: CI crashes only at every ``stride``-th step, so that all operations get a similar number of
     #: points.
     stride: int
-    #: Nodes whose disk may be doubted, for a good reason.
+    #: Nodes that may legitimately be fenced.
     doubted: tuple[str, ...] = ()
     #: Whether deleted documents must leave the disks.
     ends: bool = False
-    #: Whether a single run takes most of a second, so that only ``make test-long`` cuts it.
+    #: Whether a single run takes most of a second, so that only ``make test-long`` runs it.
     long: bool = False
 
 

@@ -19,8 +19,8 @@ class SimDisk(MemoryDisk):
     def __init__(self, name, on_commit):
         super().__init__()
         self.name = name
-        #: None: commits succeed. Otherwise they fail, and this says whether changes are written all
-        #: the same.
+        #: None: commits succeed. Otherwise they fail, and this says whether their changes are still
+        #: written.
         self.failing = None
         self.on_commit = on_commit
 

@@ -142,7 +142,7 @@ def random_regions(seed, plan=None):
 
 
 def random_returns(seed, plan=None):
-    """Run and judge the history of a seed in which hosts that were replaced come back.
+    """Run and check a seed's history in which replaced hosts come back.
 
     No disk of a present node is lost, so every acknowledged write must survive. That includes
     writes that a former host accepted while cut off. It keeps those as hints, so hints get enough
@@ -186,10 +186,11 @@ def _in_regions(settings, chance):
 
 
 def random_sessions(seed, plan=None):
-    """Run and judge the history of a seed in which clients use session tokens.
+    """Run and check a seed's history in which clients use session tokens.
 
-    In every second history documents end and disks are lost. In the others, every session can read
-    everything it knows of at the end. In three of ten, clients move between regions.
+    In every second history documents expire or are purged, and disks are lost. In the others, every
+    session can read everything it knows of at the end. In three of ten, clients move between
+    regions.
     """
     plan = plan or Plan()
     conditions = conditions_of(seed, plan)
@@ -226,7 +227,7 @@ def random_sessions(seed, plan=None):
 
 
 def random_layouts(seed, plan=None):
-    """Run and judge the history of a seed in which owners change during faults of all kinds.
+    """Run and check a seed's history with layout changes during faults of all kinds.
 
     It is judged like ``random_lifetimes``, with one region or two; some clients use session tokens.
     Clients go on until the last change has ended.
@@ -268,7 +269,7 @@ def random_layouts(seed, plan=None):
 
 
 def random_clocks(seed, plan=None):
-    """Run and judge the history of a seed in which clocks are wrong by seconds to years.
+    """Run and check a seed's history in which clocks are wrong by seconds to years.
 
     Documents expire and are purged meanwhile. In half of the histories owners change, in some of
     those in two regions, and in half of all there are other faults too.
@@ -310,7 +311,7 @@ def _with_spares(settings, chance):
         ),
     )
     hints = settings.hints
-    # Hints have room, because their targets change.
+    # Hints get enough space, because their targets change.
     if chance.random() < 0.7:
         hints = HintSettings(window_s=hints.window_s)
     return msgspec.structs.replace(
@@ -423,7 +424,7 @@ _CREATES = 12
 
 
 def random_many(seed, _=None):
-    """Run and judge the history of a seed with 100 nodes. None of its faults can be left out."""
+    """Run and check a seed's history with 100 nodes. None of its faults can be skipped."""
     regions = Random(f"{seed}/many").choice(_REGIONS)
     return large_history(seed, regions, NODES // len(regions))
 

@@ -99,7 +99,7 @@ class DiskWatch:
         self.ids_of = {}
         #: Deleted documents that have left disks, with those disks; and when the first of them did.
         self.purged = {}
-        #: The same, including disks on which the document was deleted once more.
+        #: Like ``purged``, but including disks on which the document was deleted again.
         self._ever_purged = {}
         self.gone_s = {}
         #: When keys of deleted documents became free again.
@@ -110,13 +110,12 @@ class DiskWatch:
         #: When documents with a time to live expire.
         self.expires_ms = {}
         self.atlas = Atlas(disks, true_s)
-        #: Machines whose disk was replaced and that are not untrusted yet, with the time since
-        #: when.
+        #: Machines whose disk was replaced and that are not fenced yet, with the time of
+        #: replacement.
         self.undoubted = {}
         #: Commits by document, oldest first.
         self.commits = {}
-        #: When and on which disk hints were given up for their age, by document and whether it was
-        #: deleted.
+        #: When and on which disk hints expired, by document and whether it was deleted.
         self._given_up = {}
         #: The documents for which a client has had a write acknowledged.
         self.acknowledged_ids = set()
@@ -129,14 +128,14 @@ class DiskWatch:
         #: disk.
         self.layouts = []
         self.spoken = Spoken(rings, region_of, self.atlas, disks, true_s)
-        #: Logged writes that a region has not been told of yet, by node and region: the time, the
-        #: document, and its record on the node's disk.
+        #: Outbox writes that no watermark for a region covers yet, by node and region: the time,
+        #: the document, and its record on the node's disk.
         self._untold = {}
         self._window_ms = int(settings.hints.window_s * 1000)
         self._bucket_ms = int(settings.lifecycle.purge_bucket_s * 1000)
         self._disks = disks
         self._wall_ms = wall_ms
-        #: Returns the latest time that a right clock shows; None: all clocks are right.
+        #: Returns the latest time that a correct clock shows. None if all clocks are correct.
         self._latest_ms = None
         self._true_s = true_s
 
@@ -279,8 +278,8 @@ class DiskWatch:
             owners = self._rings.by_region[region].readers(partition)
             missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
             if not self._purged_before(document_id, coordinated_ms):
-                # A document that was given up with its region may be purged before the log says so,
-                # and deleted once more.
+                # A document from a region declared gone may be purged before the log says so, and
+                # deleted again.
                 purged = self._ever_purged.get(document_id, {})
                 missing = [owner for owner in missing if owner not in purged]
             if 2 * len(missing) >= len(owners):
@@ -309,9 +308,8 @@ class DiskWatch:
         self.purged.setdefault(document_id, []).append(disk.name)
         self._ever_purged.setdefault(document_id, {})[disk.name] = None
         self.gone_s.setdefault(document_id, self._true_s())
-        # An owner that stayed away was neither told of the deletion nor asked. If it creates a
-        # document under the key when the deletion is old enough to be purged, that is another life
-        # of the document.
+        # An absent owner neither got the tombstone nor voted on the purge. If it creates a document
+        # under the key when the tombstone is old enough to be purged, that is a new document.
         away = any(self.atlas.was_ever_away(owner) for owner in self._owners(document_id))
         self.purged_s.setdefault(document_id, self._true_s() - away * self._retention_s)
         held = readable(document_id, disk.values.get(record_key(document_id)))
@@ -396,8 +394,8 @@ class DiskWatch:
         partition = partition_of(document_id, self._rings.partitions)
         ring = self._rings.by_region[self._rings.region_of[NodeId(disk.name)]]
         if target not in self._owners(document_id) or target in ring.filling_replicas(partition):
-            # One that is being filled gets it from the others, and the holder may not know yet that
-            # it becomes an owner.
+            # An owner that is being filled gets the record from the others, and the holder may not
+            # know yet that it is becoming an owner.
             if old is not None and not self._is_with_an_owner(document_id, old):
                 self._violated("I23", f"{what} for one that owns nothing yet or now", document_id)
             return
@@ -411,7 +409,7 @@ class DiskWatch:
         if target in self.purged.get(document_id, ()) and not self._purged_before(
             document_id, held_at_ms
         ):
-            # The target has had it, deleted: its answer took a long time.
+            # The target had the tombstone, but its response was slow.
             return
         if too_old:
             if old is not None and not self._is_with_an_owner(document_id, old):
@@ -423,7 +421,8 @@ class DiskWatch:
         elif old is not None:
             met = incarnation_key(target)
             if _is_news(changes.get(met, disk.values.get(met)), self._disks[target].values):
-                # Its former host took it. The target rebuilds when it meets the holder.
+                # The target's former host accepted the hint. The target rebuilds when it meets the
+                # holder.
                 return
             what = f"{what}, but {target} has {describe(stored)}"
             self._violated("I15", what, document_id)
@@ -431,8 +430,8 @@ class DiskWatch:
             # The node that gains the partition is yet to hear of it, or is given everything.
             return
         debt = pending_repair_key(target, partition)
-        # What has expired by this clock is no longer compared, so a comparison owed for it may be
-        # marked as done in this batch.
+        # Repair skips what has expired by this clock, so a pending repair for it may be marked as
+        # done in this batch.
         over = old is not None and self._expired(disk, old)
         if changes.get(debt, disk.values.get(debt)) is None and not over:
             self._violated("I15", f"{what}, and says nowhere that it is lost", document_id)
@@ -489,7 +488,7 @@ class DiskWatch:
             self._violated("I1", f"a power cut costs {machine} its database: {damage}", None)
 
     def acknowledged(self, operation):
-        """Judge a write at the moment when its client learns that it succeeded."""
+        """Check a write at the moment when its client learns that it succeeded."""
         stored, document_id = operation.stored, operation.document_id
         self.acknowledged_ids.add(document_id)
         if stored is None:
@@ -518,8 +517,8 @@ class DiskWatch:
             if (value := disk.values.get(hint_key(NodeId(target), document_id))) is not None
             and _has(document_id, decode_hint(value)[1], deleted=deleted)
         ]
-        # The hint was there when its holder acknowledged it, and was given up before the client was
-        # told.
+        # The hint existed when its holder acknowledged it, and expired before the client got the
+        # response.
         gone = self._given_up.get((document_id, deleted), [])
         holders += [name for at_s, name in gone if at_s >= operation.invoked_s]
         found = f"on disk at {replicas}, hints at {holders}: {operation}"

@@ -67,7 +67,7 @@ class LevelDBDisk(SimDisk):
         self.directory = directory
         #: How often a write found no space.
         self.full_count = 0
-        #: What was durable, and was not there at a start.
+        #: Durable data that was missing at a start.
         self.losses = []
         #: Whether a start must put the database aside.
         self.is_damaged = False
@@ -122,7 +122,7 @@ class LevelDBDisk(SimDisk):
         log, before_bytes = self._end_of_log()
         write_batch()
         _, after_bytes = self._end_of_log()
-        # A log that is written on after an earlier overflow is damaged, and its end is not found.
+        # A log that is appended to after an overflow is corrupt, and its end can't be found.
         if before_bytes < after_bytes:
             os.truncate(self.directory / log, chance.randrange(before_bytes, after_bytes))
         # The engine must open the database again, which moves all that is in the log to a table.
@@ -257,7 +257,7 @@ class LevelDBMachine(NodeMachine):
 
     def write(self, write_batch, *, sync):
         """Write the batch that the engine has in flight, or a part of it. Raises IOError."""
-        # There is room at first when the ballast is gone.
+        # The first overflow is resolved by deleting the ballast.
         is_first = self.full_one_in is not None and not self.engine._has_retried_on_full_disk
         if is_first and self._fullness.randrange(self.full_one_in) == 0:
             self.mounted.overflow(write_batch, self._fullness)

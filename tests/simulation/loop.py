@@ -58,9 +58,10 @@ _runs = count(1)
 class Order(Enum):
     """How the next callback is picked among those that are ready."""
 
-    #: Any of them.
+    #: Pick any ready callback.
     UNIFORM = auto()
-    #: The oldest one of some process. The world (the wire, the faults) counts as a process.
+    #: Pick the oldest callback of a random process. The world (the wire, the faults) counts as a
+    #: process.
     PROCESSES = auto()
 
 

@@ -39,7 +39,7 @@ COMMIT_LATENCY_S = (0.000_1, 0.003)
 #: the default bound on skew.
 WALL_AHEAD_S = 2.0
 DRIFT = 0.000_5
-#: Open requests over HTTP have as long as in ``kvnode.__main__`` when a node stops.
+#: When a node stops, HTTP requests in flight get the same grace period as in ``kvnode.__main__``.
 _DRAIN_S = 5.0
 
 
@@ -61,7 +61,7 @@ class Machine:
         region: The region in which it stands.
     """
 
-    #: What it says of itself on links that count as encrypted; empty: they are plain.
+    #: The release that it announces on links that count as encrypted. Empty for non-TLS links.
     release = ""
 
     def __init__(self, loop, settings, rings, name, region):
@@ -157,7 +157,7 @@ class _Uncounted:
 class NodeMachine(Machine):
     """A machine with a storage node, its disk, and the document service in the same process."""
 
-    #: Makes its disk.
+    #: The factory for its disk.
     new_disk = SimDisk
 
     def __init__(self, loop, settings, rings, own, on_commit, on_absent):
@@ -171,7 +171,7 @@ class NodeMachine(Machine):
         #: Why starts were refused and commits failed.
         self.refusals = []
         self.failed_commits = 0
-        #: Why starts have put databases aside.
+        #: The reasons why starts have moved databases aside.
         self.put_aside = []
         self.space = SimSpace()
         #: Seconds (least, most) that a commit takes.
@@ -186,7 +186,7 @@ class NodeMachine(Machine):
         self._power = loop.stream(f"power/{own.id}")
         identity = Identity(settings.cluster_id, own.id, settings.replication.partitions)
         self._identity = identity.encode()
-        #: What is on an empty disk of its own.
+        #: The initial contents of the machine's own disk.
         self.empty = {IDENTITY_KEY: self._identity}
         self.disk.replace(self.empty)
 

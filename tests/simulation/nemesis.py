@@ -21,7 +21,7 @@ _LASTS_S = (0.05, 8.0)
 _SLOW_COMMIT_S = (0.05, 0.8)
 _JUMP_S = 1.0
 _FAR_S = (0.1, 0.6)
-#: One in so many parts under way is damaged.
+#: One in this many parts in flight is corrupted.
 _DAMAGED_ONE_IN = (1, 5, 25)
 _SLOW_READ_BYTES = (20, 2000)
 _SLOW_READ_S = (0.005, 0.1)
@@ -106,8 +106,8 @@ class Nemesis(Trouble):
     async def _darken(self, names):
         """Cut the power of machines, all at once, and turn it on again."""
         loop = self._cluster.loop
-        # Of what follows nothing may depend on when the moment came: others are struck at the same
-        # times, whether this fault happens or is spared.
+        # Later timing must not depend on when that moment came. Other faults must happen at the
+        # same times, whether this one happens or is skipped.
         over_s = (
             loop.time() + _WRITING_LOOKS * _WRITING_LOOK_S + self._chance.uniform(*self.lasts_s)
         )

@@ -31,7 +31,7 @@ from tests.simulation.transport import SimTransport
 #: Latency in seconds (uniform between the two), from one machine to another and within one.
 LINK_LATENCY_S = (0.000_2, 0.002)
 LOOPBACK_LATENCY_S = (0.000_02, 0.000_05)
-#: One in so many reads returns less than has arrived.
+#: One in this many reads returns less than has arrived.
 _SHORT_READ_ONE_IN = 16
 _FIRST_EPHEMERAL_PORT = 49_152
 
@@ -56,7 +56,7 @@ class SimNetwork:
         self.sent = []
         #: How many bytes TCP accepts for a reader, on every connection.
         self.window_bytes = WINDOW_BYTES
-        #: Links that change a byte in one of so many parts.
+        #: Links that corrupt a byte in one of this many parts.
         self.damaging = {}
         #: Machines whose process reads only so many bytes at a time, and the seconds between two
         #: reads.

@@ -43,8 +43,8 @@ class Process:
         self.epoch = epoch
         #: The name in traces.
         self.shown = f"{name}.{epoch}"
-        #: Whether it is neither dead nor paused, and whether it was killed or has lost power. Every
-        #: step of a run asks, so these are attributes.
+        #: Whether it is neither dead nor paused, and whether it was killed or has lost power. These
+        #: are plain attributes, because every step reads them.
         self.running, self.dead = True, False
         self.state = ProcessState.RUNNING
         #: Callbacks and tasks in this context belong to the process.
@@ -133,7 +133,8 @@ class SimTask(asyncio.Task[Any]):
         #: The name of its steps in the trace. The task's own name won't do, for it counts all tasks
         #: that the interpreter ever made.
         self.label = getattr(coroutine, "__qualname__", type(coroutine).__name__)
-        # Libraries ask for it from Python 3.14 on, and the base class knows it from 3.12 on.
+        # Libraries pass ``eager_start`` from Python 3.14 on, and the base class accepts it from
+        # 3.12 on.
         begins = {"eager_start": True} if eager_start else {}
         super().__init__(coroutine, loop=loop, name=name, context=context, **begins)
 

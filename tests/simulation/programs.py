@@ -45,7 +45,7 @@ _MIX = {Kind.CREATE: 4, Kind.READ: 3, Kind.DELETE: 1}
 #: How many creates at a strong level have a key that others use, and how long it is used.
 _KEYED = 0.3
 _KEY_LASTS_S = 4.0
-#: The contents of all other creates begin so.
+#: The prefix of the contents of all other creates.
 _ONCE = "of a program,"
 _QUIET_S = (0.05, 1.5)
 _CUT_S = (0.1, 2.0)
@@ -200,7 +200,7 @@ class Programs(Trouble):
 
 async def _created(client, documents, how, *, in_bulk):
     if in_bulk:
-        # All requests begin at once, for each has the whole deadline.
+        # Start all requests at once, because each gets the whole deadline.
         return await client.create_many(documents, how=how, concurrency=_BULK_MAX)
     (document,) = documents
     return [await _result(client.create(document.content, key=document.key, how=how))]

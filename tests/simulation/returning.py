@@ -31,15 +31,15 @@ from tests.simulation.machine import NodeMachine
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
 
-#: What a host is called that had a node's name before.
+#: The name prefix of a node's former host.
 FORMER = "former-"
 _QUIET_S = (0.1, 4.0)
 _LATER_S = (0.0, 6.0)
 _CUT_OFF_S = (0.0, 12.0)
-#: A node that nobody refuses goes on for 10 s, hands hints over for as long, and waits for peers.
+#: A node that no peer rejects runs for 10 s, hands off hints for as long, and waits for peers.
 _ENDS_S = 40.0
 _CREATES = (1, 12)
-#: By then a word is on the disks of all that can hear it.
+#: By then an address change is on the disks of all reachable nodes.
 _SPREADS_S = 0.2
 _WEEK_S = 7 * 86_400
 
@@ -79,7 +79,7 @@ class FormerHost(NodeMachine):
         """Create a document at the default level. Returns its id if that was acknowledged."""
         if self.documents is None or self.process.dead:
             return None
-        # For the judge it is a write whose client got no answer: no quorum has it yet.
+        # The checker sees a write whose client got no response, because no quorum has it yet.
         options = WriteOptions(1, sloppy=True)
         operation = self._cluster._invoke(Kind.CREATE, self.successor, options, TIMEOUT_S)
         operation.content, operation.disturbed = content, True

@@ -65,7 +65,7 @@ def simulated(settings=None, *, seeds=1, conditions=USUAL):
 
 
 def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions=USUAL):
-    """Run a scenario on a started cluster, then judge its history.
+    """Run a scenario on a started cluster, then check its history.
 
     Returns:
         The cluster as the scenario left it; its loop is closed.

@@ -203,14 +203,14 @@ class OldDisks(Strikes):
         await super().run()
 
 
-#: Time until an operator gives the region up.
+#: The time until an operator declares the region gone.
 _REGION_AWAY_S = (0.0, 5.0)
-#: Time until it is taken back: mostly long enough for some purges without the region.
+#: The time until it is declared back, usually long enough for some purges without the region.
 _GONE_S = (2.0, 20.0)
 _BACK_EARLY = 0.4
 _HEARD_S = (0.0, 3.0)
 _ASK_EVERY_S = 0.5
-#: Some node can be asked by then.
+#: Some node accepts the declaration within this time.
 _SAID_S = 100.0
 
 
@@ -328,7 +328,7 @@ class Words(Strikes):
 def say(cluster, via, region, *, gone):
     """Do what ``stele region`` does on one node. Raises Refused."""
     machine = cluster.nodes[via]
-    # As the node's own work, which ends with its power.
+    # Run it in the node's process, so that a power cut ends it.
     machine.process.context.copy().run(
         partial(machine.serving.region_links.declare, region, gone=gone)
     )

@@ -1,4 +1,4 @@
-"""Proof that the tests find mistakes: without any one safeguard, a promise is broken."""
+"""Proves that the tests find bugs: removing any one safeguard violates an invariant."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.simulation.ablations import (
     takes,
 )
 
-#: Those that register them, each when it is imported.
+#: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes),
     *(test_backup, test_crash_points, test_leveldb),

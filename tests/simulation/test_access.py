@@ -1,4 +1,4 @@
-"""What operators say about tokens and tenants reaches every process that was down or cut off."""
+"""Revocations and other access changes reach every process, even if it was down or cut off."""
 
 import asyncio
 from contextlib import suppress
@@ -14,13 +14,13 @@ from tests.simulation.machine import Machine
 from tests.simulation.run import simulated
 from tests.simulation.test_regions import TWO
 
-#: Within so many seconds everybody who can be reached must know.
+#: Every reachable process must know within this many seconds.
 SOON_S = 5.0
 
 
 @pytest.fixture(autouse=True)
 def encrypted(monkeypatch):
-    """Processes introduce themselves as on encrypted links."""
+    """Make processes perform the handshake of encrypted links."""
     monkeypatch.setattr(Machine, "release", "1.0")
 
 
@@ -42,7 +42,7 @@ def books(cluster):
 
 
 async def known(cluster, name, issued_s, *but):
-    """Wait until all processes refuse a token, except for some that can't know yet."""
+    """Wait until all processes reject a token, except those that can't know yet."""
 
     def unaware():
         return [
@@ -56,7 +56,7 @@ async def known(cluster, name, issued_s, *but):
 
 @simulated(TWO, seeds=3)
 async def test_revocation_reaches_all_servers_within_seconds(cluster):
-    """In all regions, and in a document service that has no node."""
+    """This covers all regions, and a document service that has no node."""
     issued_s = revoke(cluster, "a2", "shop")
     cluster.nodes["b1"].serving.access_sync.set_quota("shop", Quota(5, 6))
     await known(cluster, "shop", issued_s)
@@ -70,7 +70,7 @@ async def test_revocation_reaches_all_servers_within_seconds(cluster):
 
 @pytest.fixture
 def begun(monkeypatch):
-    """Which names each node knew as revoked when it had started, in the order of the starts."""
+    """Record the names that each node knew as revoked when it started, in start order."""
     known_then, start = [], Node.start
 
     async def noted(node):
@@ -83,7 +83,7 @@ def begun(monkeypatch):
 
 @simulated(seeds=4)
 async def test_restarted_node_syncs_revocations_before_serving(cluster, begun):
-    """Also if all others start with it, so that only their disks know."""
+    """This holds even if all nodes start together, so that only their disks know."""
     cluster.kill("a3")
     await known(cluster, "shop", revoke(cluster, "a1", "shop"))
     await asyncio.sleep(cluster.loop.stream("restart").uniform(0, 1))
@@ -95,7 +95,7 @@ async def test_restarted_node_syncs_revocations_before_serving(cluster, begun):
 
 @simulated(seeds=4)
 async def test_document_service_syncs_revocations_before_serving(cluster):
-    """It keeps nothing on a disk, so it has to ask at each start."""
+    """A document service has no disk, so it must fetch the revocations at each start."""
     issued_s = revoke(cluster, "a1", "shop")
     cluster.kill(DOCS)
     cluster.docs.start()
@@ -111,7 +111,7 @@ async def test_document_service_syncs_revocations_before_serving(cluster):
 
 @simulated(seeds=2)
 async def test_a_document_service_stays_ready_when_one_node_stops_responding(cluster):
-    """A failed refresh of the access book does not take back what the service already knows."""
+    """A failed refresh of the access book does not discard what the service already knows."""
     await known(cluster, "shop", revoke(cluster, "a1", "shop"))
     client, refreshed = cluster.docs._client, []
     read_book = client._sync_access_registry
@@ -128,7 +128,7 @@ async def test_a_document_service_stays_ready_when_one_node_stops_responding(clu
 
 @simulated(seeds=2)
 async def test_isolated_node_starts_serving_even_though_it_cannot_sync_revocations(cluster):
-    """After a short wait. It learns the rest when it meets the others."""
+    """The node starts after a short wait, and syncs when it reaches its peers."""
     cluster.kill("a3")
     issued_s = revoke(cluster, "a1", "shop")
     cluster.loop.network.partition(["a3"], [one for one in cluster.machines if one != "a3"])
@@ -141,7 +141,7 @@ async def test_isolated_node_starts_serving_even_though_it_cannot_sync_revocatio
 
 @simulated(seeds=2)
 async def test_moved_node_is_dialled_at_its_new_address(cluster):
-    """Also by nodes that were down when an operator said so, and by those that start later."""
+    """Nodes that were down during the move, or that start later, use the new address too."""
     moved = Address("a3", 1, 9001, 3)
     cluster.kill("a2", "a3")
     cluster.nodes["a1"].serving.access_sync.set_address("a3", moved)
@@ -158,7 +158,7 @@ async def test_moved_node_is_dialled_at_its_new_address(cluster):
 
 @simulated()
 async def test_address_of_a_node_outside_the_layout_is_not_dialled(cluster):
-    """Its address is known before its region is, and who connects must know both."""
+    """The node's address is known before its region is, and dialling requires both."""
     cluster.nodes["a1"].serving.access_sync.set_address("a9", Address("a9", 1, 2, 3))
     await cluster.until(
         lambda: all("a9" in book.addresses for book in books(cluster).values()),

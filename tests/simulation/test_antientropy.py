@@ -1,4 +1,4 @@
-"""Anti-entropy heals what hints and reads did not, by comparing whole partitions."""
+"""Anti-entropy repairs what hints and reads did not, by comparing whole partitions."""
 
 import asyncio
 from random import Random
@@ -27,7 +27,7 @@ NO_HINTS = HintSettings(target_bytes_max=0, total_bytes_max=0)
 
 
 def comparing(nodes=3, hints=None):
-    """Settings of a cluster that compares all the time."""
+    """Return settings under which anti-entropy runs continuously."""
     return settings_of(nodes, hints=hints, antientropy=AntiEntropySettings(interval_s=INTERVAL_S))
 
 
@@ -66,7 +66,7 @@ async def test_idle_cluster_with_equal_replicas_repairs_nothing(cluster):
     seeds=2,
 )
 async def test_document_deleted_while_corrupt_is_eventually_purged(cluster):
-    """The digest of its bucket is wrong until the scrub, and no owner agrees to a purge."""
+    """Its bucket's digest is wrong until the scrub, and no replica agrees to a purge until then."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(6)]
     sick = cluster.nodes["a2"]
     sick.damage(created[2].document_id)
@@ -83,7 +83,7 @@ async def test_document_deleted_while_corrupt_is_eventually_purged(cluster):
 
 @simulated(comparing(), seeds=2)
 async def test_scrub_detects_a_vanished_record_and_repair_restores_it(cluster):
-    """Its digest is still in the tree, so comparisons alone would never find the loss."""
+    """The record's digest is still in the tree, so anti-entropy alone would never find the loss."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(5)]
     sick, document_id = cluster.nodes["a2"], created[2].document_id
     sick.disk.lose(record_key(document_id))
@@ -100,7 +100,7 @@ _DOCUMENTS = 24
 
 
 def alone(partitions=4, **settings):
-    """A cluster that compares only what it has a reason to compare."""
+    """Return settings under which anti-entropy runs only when a repair is scheduled."""
     return msgspec.structs.replace(
         settings_of(partitions=partitions, **settings),
         antientropy=AntiEntropySettings(interval_s=_SELDOM_S),
@@ -108,12 +108,12 @@ def alone(partitions=4, **settings):
 
 
 def small(seed):
-    """Small sizes."""
+    """Return conditions with small page and batch sizes."""
     return Conditions(sizes=sizes.draw(Random(f"{seed}/sizes")))
 
 
 async def write_some(cluster, what, *vias, write=2):
-    """Create documents of each family: most stay, some expire one day, some are deleted."""
+    """Create a mix of documents: most stay, some have a long TTL, and some are deleted."""
     ids = []
     for number in range(_DOCUMENTS):
         via, ttl_s = vias[number % len(vias)], None if number % 3 else 100_000
@@ -124,14 +124,17 @@ async def write_some(cluster, what, *vias, write=2):
 
 
 async def is_whole(cluster):
-    """Check that all owners hold the same, and that their books are right once that is on disk."""
+    """Check that all replicas are equal, and that their counts and hash trees match their disks."""
     assert unlevel(cluster) == []
     await cluster.until_none(lambda: wrong_books(cluster), _ON_DISK_S)
     assert sum(machine.disk.record_count() for machine in cluster.nodes.values()) > _DOCUMENTS
 
 
 def begins(cluster, leaving):
-    """Whether a change begins now by which a node leaves. Every member must be up to date."""
+    """Try to start removing a node.
+
+    Returns False if that is rejected, as it is until every member is up to date.
+    """
     try:
         begin(cluster, remove=(leaving,))
     except Refused:
@@ -141,7 +144,7 @@ def begins(cluster, leaving):
 
 @simulated(alone(), conditions=small, seeds=3)
 async def test_hinted_handoff_alone_restores_all_missed_writes(cluster):
-    """Also what it misses when it is away again, or another one is."""
+    """This also holds when the node goes down a second time, or another node does."""
     for number, name in enumerate(("a3", "a3", "a2")):
         others = [other for other in cluster.nodes if other != name]
         await cluster.lose(name)
@@ -155,7 +158,7 @@ async def test_hinted_handoff_alone_restores_all_missed_writes(cluster):
 
 @simulated(alone(partitions=1, hints=NO_HINTS), conditions=small, seeds=2)
 async def test_anti_entropy_alone_repairs_writes_after_hints_overflow(cluster):
-    """Each side has had writes that the other one missed, and owes it a comparison."""
+    """Each side has writes that the other missed, and a pending repair for it."""
 
     def apart():
         return not (cluster.agree("a1", "a3") or cluster.agree("a2", "a3"))
@@ -172,7 +175,7 @@ async def test_anti_entropy_alone_repairs_writes_after_hints_overflow(cluster):
 
 @simulated(alone(), conditions=small, seeds=2)
 async def test_rebuild_alone_restores_all_data_to_an_empty_disk(cluster):
-    """A node that calls itself ready has everything, however many pages that was."""
+    """A node that reports ready has all its data, however many pages the rebuild took."""
     for number, name in enumerate(("a3", "a1")):
         await write_some(cluster, f"before it was wiped, {number}", *cluster.nodes)
         cluster.wipe(name)
@@ -187,7 +190,7 @@ async def test_rebuild_alone_restores_all_data_to_an_empty_disk(cluster):
     seeds=2,
 )
 async def test_cross_region_shipping_alone_delivers_all_missed_writes(cluster):
-    """Hints may bring the third copy. Comparisons between regions are owed by nobody."""
+    """Hints may deliver the third copy. No cross-region repair is needed."""
 
     def missing():
         return unshipped(cluster) + hints(cluster)
@@ -203,7 +206,7 @@ async def test_cross_region_shipping_alone_delivers_all_missed_writes(cluster):
 
 @simulated(alone(spares=1), conditions=small, seeds=2)
 async def test_rebalancing_alone_transfers_all_moved_partitions(cluster):
-    """To a node that joins, and back when it leaves. Nobody keeps what it no longer owns."""
+    """Partitions move to a joining node, and back when it leaves. No node keeps extra data."""
     await write_some(cluster, "before the change", "a1", "a2", "a3")
     begin(cluster, add=("a4",))
     await changed(cluster)

@@ -1,4 +1,4 @@
-"""A backup that is taken in the middle of a history has everything that was acknowledged before."""
+"""A backup taken in the middle of a history contains every write acknowledged before it."""
 
 import asyncio
 import os
@@ -37,12 +37,12 @@ from tests.simulation.test_rebalancing import FOUR, begin, changed
 from tests.simulation.test_regions import TWO
 
 PATIENCE_S = 10.0
-#: Of each way between the command and a node. A backup takes a while by that.
+#: The one-way latency between the command and a node, which makes a backup take a while.
 LATENCY_S = 0.01
 
 
 class SimNodes:
-    """The nodes of a simulated cluster, as a backup asks them."""
+    """The nodes of a simulated cluster, with the interface that a backup uses."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -92,7 +92,7 @@ async def busy(cluster, chance, made, for_s):
     """A client that creates and deletes documents through any node, at the level of a majority.
 
     Args:
-        made: Those that exist, as far as it knows.
+        made: The documents that exist, as far as the client knows.
     """
     until_s = cluster.loop.time() + for_s
     while cluster.loop.time() < until_s:
@@ -111,7 +111,7 @@ async def busy(cluster, chance, made, for_s):
 
 
 def missing(cluster, found, before_s):
-    """What was acknowledged before a time, and is not in a backup.
+    """List the writes that were acknowledged before a time and are missing from a backup.
 
     A document that was deleted while the backup was taken may be missing with its deletion.
     """
@@ -139,7 +139,7 @@ def missing(cluster, found, before_s):
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    """A few dozen documents are many pages and groups."""
+    """Shrink the limits so that a few dozen documents fill many pages and groups."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 8)
     monkeypatch.setattr(taking, "TREES_PER_REQUEST_MAX", 3)
     monkeypatch.setattr(writing, "LAYERS_MAX", 2)
@@ -150,7 +150,7 @@ def small_pages(monkeypatch):
 
 
 def on_disks(cluster):
-    """The merged record of what all disks have, as lines."""
+    """Return the merged records of all disks, as backup lines."""
     merged = {}
     for machine in cluster.nodes.values():
         for key, encoded in machine.disk.values.items():
@@ -164,7 +164,7 @@ def on_disks(cluster):
 
 @simulated(settings_of(5), seeds=4)
 async def test_backup_contains_every_write_acknowledged_before_it_started(cluster):
-    """Clients go on meanwhile, and a node is killed. Owners and fallback nodes have what it had."""
+    """Clients keep working, and a node is killed. Replicas and fallback nodes have its data."""
     chance = cluster.loop.stream("clients")
     loop = cluster.loop
     clients = [asyncio.ensure_future(busy(cluster, chance, [], 6.0)) for _ in range(3)]
@@ -185,7 +185,7 @@ async def test_backup_contains_every_write_acknowledged_before_it_started(cluste
 
 @simulated(ending(), seeds=4)
 async def test_incremental_backups_together_equal_the_cluster_state(cluster):
-    """Between them documents are created, deleted and purged. Nothing comes back."""
+    """Documents are created, deleted and purged between the runs. None is resurrected."""
     chance = cluster.loop.stream("clients")
     with TemporaryDirectory() as place:
         directory = Path(place)
@@ -208,7 +208,7 @@ async def test_incremental_backups_together_equal_the_cluster_state(cluster):
 
 @simulated(settings_of(5), seeds=2)
 async def test_backup_includes_documents_stored_only_as_hints(cluster):
-    """All owners of a document are away, and its hints were acknowledged."""
+    """All replicas of the document are down, and the write was acknowledged with hints."""
     owners = cluster.owners(bytes(16))
     await cluster.lose(*owners)
     created = await cluster.create(DOCS, "hinted", write=2)
@@ -223,7 +223,7 @@ async def test_backup_includes_documents_stored_only_as_hints(cluster):
 
 @simulated(TWO, seeds=2)
 async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster):
-    """The command reaches both, and they don't reach each other."""
+    """The backup command reaches both regions, but they can't reach each other."""
     old = await cluster.create("a1", "known to all", write=2)
     await level(cluster)
     cluster.cut_off("b")
@@ -236,7 +236,7 @@ async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster)
         assert [found[one].content for one in ids] == ["a1", "b1", "known to all"]
         assert found[ids[-1]].deleted_at_ms is not None
         assert (taken.layer.doubtful, taken.layer.unread) == ([], {})
-        # What only region b had does not go with it.
+        # The backup keeps what only region b had, even after that region is lost.
         cluster.kill("b1", "b2", "b3")
         for _ in range(2):
             taken = await backed_up(cluster, Path(place))
@@ -246,7 +246,7 @@ async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster)
 
 @simulated()
 async def test_interrupted_backup_records_which_partitions_were_read_without_a_quorum(cluster):
-    """Else the next run would not read it again."""
+    """Otherwise the next run would not read those partitions again."""
     await cluster.create("a1", "text", write=2)
     cluster.kill("a2", "a3")
 
@@ -264,7 +264,7 @@ async def test_interrupted_backup_records_which_partitions_were_read_without_a_q
 
 @simulated(FOUR, seeds=3)
 async def test_backup_is_complete_during_a_layout_change(cluster):
-    """What one owner hands over to another is found on one of them."""
+    """A record that moves between two replicas is found on at least one of them."""
     chance = cluster.loop.stream("clients")
     await busy(cluster, chance, [], 2.0)
     clients = asyncio.ensure_future(busy(cluster, chance, [], 8.0))
@@ -284,7 +284,7 @@ async def test_backup_is_complete_during_a_layout_change(cluster):
 async def test_interrupted_backup_resumes_with_the_unread_partitions(
     cluster, monkeypatch, part_bytes
 ):
-    """Until then the backup says what it lacks, and what it had before is as sure as ever."""
+    """Until it resumes, the backup reports what it lacks, and its earlier data stays valid."""
     monkeypatch.setattr(writing, "PART_TARGET_BYTES", part_bytes)
     chance = cluster.loop.stream("clients")
     wall_ms = cluster.nodes["a1"].clock.wall_ms
@@ -314,9 +314,9 @@ async def test_interrupted_backup_resumes_with_the_unread_partitions(
 
 @simulated()
 async def test_rejects_directory_that_is_locked_or_has_foreign_files(cluster):
-    """That is another cluster's backup, a run under way, or files of any other kind.
+    """Another cluster's backup, a run in progress and unrelated files are rejected.
 
-    What a new disk or a share has by itself is nothing.
+    Folders that a new disk or a network share creates by itself are ignored.
     """
     with TemporaryDirectory() as place:
         directory = Path(place)
@@ -332,7 +332,7 @@ async def test_rejects_directory_that_is_locked_or_has_foreign_files(cluster):
             patch.setattr(taking, "_LOCK_WAIT_S", 0.0)
             with pytest.raises(BackupError, match="is in progress"):
                 await backed_up(cluster, directory)
-        # Another one waits for it, and finds nothing new.
+        # A second run waits for the first, and finds nothing new.
         manifest = (await backed_up(cluster, directory)).manifest
         assert first.done()
         write_manifest(Directory(directory), replace(manifest, cluster_id="another"))

@@ -1,4 +1,4 @@
-"""Backups in unusual places and moments: shares, other clusters, and runs that overlap."""
+"""Backup edge cases: network shares, other clusters, and overlapping runs."""
 
 import asyncio
 import errno
@@ -27,7 +27,7 @@ from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
 @simulated()
 async def test_backup_works_on_a_network_share(cluster, monkeypatch):
-    """NFS locks only what is open for writing, and no other host sees that a directory is locked.
+    """NFS locks only files open for writing, and other hosts don't see a lock on a directory.
 
     The indexer of the share puts folders of its own into each directory.
     """
@@ -81,7 +81,7 @@ async def test_share_without_lock_support_is_rejected_with_advice(cluster, monke
 
 
 def test_comparing_a_backup_with_a_different_cluster_is_rejected():
-    """Regression: it was compared with any, and the advice was to restore one into the other."""
+    """Regression: any cluster was compared, and the advice was to restore the backup into it."""
     with TemporaryDirectory() as place:
 
         async def scenario(cluster):
@@ -109,7 +109,7 @@ def test_comparing_a_backup_with_a_different_cluster_is_rejected():
 
 @simulated()
 async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
-    """Nodes keep it until the hour is over in which it ends."""
+    """Nodes keep an expired document until the end of the hour in which it expires."""
     await cluster.create("a1", "stays", write=3)
     for number in range(9):
         await cluster.create("a1", f"short {number}", ttl_s=5, write=3)
@@ -130,7 +130,7 @@ async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
 async def test_backup_completes_even_if_replicas_briefly_cannot_confirm_a_purge(
     cluster, monkeypatch
 ):
-    """Some owners were away for a moment, and the backup is whole all the same."""
+    """Some replicas are down for a moment, and the backup is still complete."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
     is_absent, is_lost = BackupReader._is_absent_on_majority, BackupReader._was_document_lost
     knows, misses = iter([False]), iter([True])
@@ -152,7 +152,7 @@ async def test_backup_completes_even_if_replicas_briefly_cannot_confirm_a_purge(
 
 
 def test_backup_includes_revocations_and_quotas():
-    """All but the addresses of nodes, and a later run forgets nothing."""
+    """Node addresses are not backed up. A later run keeps the entries of earlier runs."""
     with TemporaryDirectory() as place:
         said = []
 
@@ -170,7 +170,7 @@ def test_backup_includes_revocations_and_quotas():
             said.append(issued_s)
 
         async def another(cluster):
-            # Its disks are new, so it knows of nothing, and that takes nothing out of the backup.
+            # This cluster's disks are new and empty. That must remove nothing from the backup.
             await backed_up(cluster, Path(place))
             news = cluster.nodes["a3"].serving.access_sync
             access = open_backup(Path(place)).manifest.access
@@ -204,7 +204,7 @@ def test_backup_keeps_a_document_lost_by_the_cluster_even_after_an_incomplete_ru
 
 
 def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
-    """It is delivered after the trees were read, so whoever asked for hints later would miss it."""
+    """The hint is delivered after the trees were read, so reading hints later would miss it."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
     is_ready, trees, deliver = Handoff._should_process_target, Comparison._fetch_trees, []
     monkeypatch.setattr(

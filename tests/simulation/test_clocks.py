@@ -30,7 +30,7 @@ BOTH_WAYS = pytest.mark.parametrize(
 
 
 def brief(nodes=3, **changes):
-    """A cluster of one partition, in which months last seconds."""
+    """Return settings with one partition, and retention times of seconds instead of months."""
     settings = ending(nodes, partitions=1, hints=HintSettings(window_s=2.0))
     return msgspec.structs.replace(settings, **changes)
 
@@ -53,7 +53,7 @@ def codes(cluster, name):
 
 
 async def settled(cluster):
-    """Wait until every node has stored its first checkpoint, and judge disks by true time."""
+    """Wait until every node has stored its first checkpoint, and check disks by true time."""
     cluster.watch.judge_by_true_time()
     await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000 + 1.0)
 
@@ -132,7 +132,7 @@ async def test_node_with_a_wrong_clock_still_serves_reads_of_documents_without_a
 @pytest.mark.parametrize("kind", ["delete", "create", "expiring create"])
 @simulated(brief(4))
 async def test_write_during_a_backward_clock_jump_is_not_lost(cluster, kind):
-    """The node's next regular look at its clock comes too late for this write."""
+    """The node's next periodic clock check comes too late for this write."""
     await purge_once(cluster)
     for name in cluster.nodes:
         target = await cluster.create("a1", f"to be deleted via {name}", write=3)
@@ -242,7 +242,7 @@ async def test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump(clust
 async def test_cluster_that_was_off_for_a_month_serves_at_once_and_later_removes_expired_data(
     cluster, operator
 ):
-    """It serves at once. Removal waits for monotonic time, or for a confirmation on any node."""
+    """Expired data is removed only after enough monotonic time, or a confirmation on any node."""
     await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     cluster.kill(*cluster.nodes)
@@ -303,7 +303,7 @@ async def test_forward_clock_jump_does_not_expire_token_revocations(cluster):
 
 
 def mark_ahead(cluster, newest_deleted_ms):
-    """Leave the purge marks that a leap of a year left in releases without a clock guard."""
+    """Set the purge marks that a one-year clock jump left in releases without a clock guard."""
     for machine in cluster.alive():
         replica = machine.serving.replica
         bucket = int(machine.clock.wall_ms() + 1000 * YEAR_S) // replica.lifecycle.bucket_ms
@@ -333,7 +333,7 @@ async def test_purge_mark_in_the_future_is_corrected_without_fencing_any_node(
 
 @simulated(brief())
 async def test_no_tombstone_is_removed_early_while_the_purge_mark_is_in_the_future(cluster):
-    """As before the mark is repaired, or while older nodes keep it in the future."""
+    """This happens before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
     for machine in cluster.alive():
@@ -348,7 +348,7 @@ async def test_no_tombstone_is_removed_early_while_the_purge_mark_is_in_the_futu
 
 @simulated(brief(hints=HintSettings(total_bytes_max=0)))
 async def test_deleted_document_with_a_future_timestamp_is_not_resurrected(cluster):
-    """It is newer than every purged deletion, and yet it may be one of them."""
+    """The document is newer than every purged tombstone, yet it may have been purged itself."""
     await settled(cluster)
     jump(cluster, YEAR_S)
     await asyncio.sleep(NOTICED_S)

@@ -1,7 +1,7 @@
-"""A row on disk that no node wrote like this counts as damage or does no harm; no node crashes.
+"""A malformed row on disk is treated as corruption or is harmless. It never crashes a node.
 
-LevelDB's checksums find what a disk does to a row. This is about everything else: memory that
-failed before the checksum was made, a tool, another version.
+LevelDB's checksums find what a disk does to a row. These tests cover the other causes: a memory
+error before the checksum was computed, an external tool, or another version.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ SETTINGS = settings_of(regions="ab", partitions=4, hints=HintSettings(window_s=3
 
 
 async def rows_of_every_kind(cluster):
-    """The rows on the disk of a1. There are many kinds, for a3 and the other region are away."""
+    """Return the rows on a1's disk. There are many kinds, as a3 and the other region are down."""
     created = [await cluster.create("a1", f"before {number}", key=str(number)) for number in "123"]
     cluster.kill("a3")
     cluster.loop.network.partition(cluster.region("a"), cluster.region("b"))
@@ -61,7 +61,7 @@ async def rows_of_every_kind(cluster):
 
 @each_seed(2)
 def test_node_starts_or_reports_an_error_for_any_corrupt_row(seed):
-    """It starts with all its rows, or with an empty database that its peers fill."""
+    """The node starts with all its rows, or with an empty database that its peers fill."""
     loop = SimLoop(seed)
     cluster = SimCluster(loop, SETTINGS)
     chance = Random(seed)
@@ -83,7 +83,7 @@ def test_node_starts_or_reports_an_error_for_any_corrupt_row(seed):
     async def main():
         await cluster.start()
         rows = await rows_of_every_kind(cluster)
-        # Nothing else may depend on what a1 says then, and its commits are not judged.
+        # Nothing else may depend on a1's responses from then on, and its commits are not checked.
         others = [name for name in cluster.machines if name != "a1"]
         loop.network.partition(["a1"], others)
         cluster.nodes["a1"].disk.on_commit = lambda *_: None

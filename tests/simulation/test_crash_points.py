@@ -1,4 +1,4 @@
-"""Operations are cut short at one step after the other. ``make crash-points`` takes every step."""
+"""Crashes operations at successive steps. ``make crash-points`` tries every step."""
 
 import os
 
@@ -19,9 +19,9 @@ from tests.simulation.crash_points import (
     strikes_on,
 )
 
-#: Every so manieth step of all operations is cut; 0: their own number.
+#: The stride between crash points for all operations. With 0, each uses its own.
 _STRIDE = int(os.environ.get("STELE_STRIDE", "0"))
-#: ``make test`` cuts at one point where ``make test-long`` cuts at so many.
+#: ``make test`` runs one in this many of the crash points of ``make test-long``.
 _ONE_OF = 8
 
 
@@ -37,7 +37,7 @@ def _operations():
 
 @pytest.mark.parametrize(("operation", "stride"), [*_operations()])
 def test_invariants_hold_after_a_crash_at_any_step(operation, stride):
-    """Every promise is kept, whichever node is killed or loses power, or all at once."""
+    """This holds whichever node is killed or loses power, and when all do at once."""
     points = list(points_of(operation, stride))
     assert {point.strike for point in points} == set(strikes_on(operation))
     for point in points:
@@ -46,7 +46,7 @@ def test_invariants_hold_after_a_crash_at_any_step(operation, stride):
 
 @pytest.mark.skipif("STELE_CUT" not in os.environ, reason="no point is to be played again")
 def test_crash_point_given_in_the_environment_is_replayed():
-    """The command for this is printed with the failure."""
+    """A failing crash point prints the command that runs this test."""
     cut(point_of(os.environ["STELE_CUT"]))
 
 
@@ -60,7 +60,7 @@ def test_crash_points_cover_the_entire_operation(operation):
 
 
 def cut_at(operation, how, *names, stride=1):
-    """A check that cuts an operation in one way, at one step after the other."""
+    """Return a check that injects one kind of crash into an operation, at successive steps."""
 
     def check():
         for step in steps_of(operation)[::stride]:

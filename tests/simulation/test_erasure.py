@@ -216,7 +216,7 @@ async def test_deleted_content_is_kept_for_the_recovery_window_and_then_erased(c
     await cluster.delete("a1", created.document_id, write=3)
     await asyncio.sleep(10)
     assert all(machine.stored(created.document_id).create for machine in cluster.alive())
-    # The replicas wait until every clock is past the window, and the refusal does not.
+    # The replicas wait until every clock is past the window, but the rejection does not.
     await asyncio.sleep(0.1)
     with pytest.raises(Refused, match="recovery window has passed"):
         await recover(cluster, created)

@@ -1,4 +1,4 @@
-"""Whole clusters keep their promises when reads at R=2 start with a confirmation.
+"""Cluster invariants hold when reads at R=2 start with a confirmation.
 
 In a node, the HTTP adapter starts a confirmation after the native core has read the local record.
 Simulated nodes have neither, so these tests take the same steps in front of the coordinator.
@@ -19,7 +19,7 @@ from tests.simulation.run import each_seed
 
 @pytest.fixture
 def outcomes(monkeypatch):
-    """Make coordinators confirm first, and count how that ends."""
+    """Make coordinators try a confirmation first, and count the outcomes."""
     counts, ordinary_read = Counter(), Coordinator.read
 
     async def read(self, document_id, options, deadline_s):

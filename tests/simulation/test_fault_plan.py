@@ -20,7 +20,7 @@ _PLAY = [(random_history, 1), pytest.param(random_lifetimes, 3, marks=pytest.mar
 
 @pytest.mark.parametrize(("play", "seed"), _PLAY)
 def test_skipping_a_fault_leaves_the_earlier_history_unchanged(play, seed):
-    """Otherwise leaving one out would play another history."""
+    """Otherwise skipping a fault would produce a different history."""
     whole = Plan()
     before = play(seed, whole)
     names = [fault.name for fault in whole.faults]
@@ -34,7 +34,7 @@ def test_skipping_a_fault_leaves_the_earlier_history_unchanged(play, seed):
 
 
 def test_skipping_a_fault_leaves_the_other_faults_unchanged():
-    """So the faults that are left strike as they did, at the same times."""
+    """The remaining faults happen as before, at the same times."""
     whole = Plan()
     random_history(1, whole)
     conditions = [fault for fault in whole.faults if fault.name.startswith("c.")]
@@ -45,7 +45,7 @@ def test_skipping_a_fault_leaves_the_other_faults_unchanged():
 
 
 def test_plan_limited_to_named_fault_kinds_injects_only_those_kinds():
-    """So a plan can have all faults under the usual conditions."""
+    """This lets a plan include all faults but none of the special conditions."""
     plan = Plan(FAULTS)
     cluster = random_history(1, plan)
     assert {fault.name.partition(".")[0] for fault in plan.faults} <= set(FAULTS)
@@ -91,7 +91,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_size_limits_reduced_for_a_simulation_are_restored_afterwards():
-    """A constant that was renamed would keep its size, and nobody would notice."""
+    """This also fails if a listed constant was renamed, which would otherwise go unnoticed."""
     drawn = sizes.draw(Random(1))
     names = [(module, name) for module, its in sizes.SMALL.items() for name in its]
     before = [getattr(importlib.import_module(module), name) for module, name in names]
@@ -102,7 +102,7 @@ def test_size_limits_reduced_for_a_simulation_are_restored_afterwards():
 
 
 def test_size_limit_is_reduced_in_every_module_that_imports_it():
-    """Otherwise one side of a protocol would have another size than the other."""
+    """Otherwise the two sides of a protocol would use different sizes."""
     for path in [*ROOT.glob("kvnode/**/*.py"), *ROOT.glob("docservice/**/*.py")]:
         importing = ".".join(path.relative_to(ROOT).with_suffix("").parts)
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):

@@ -1,8 +1,8 @@
-"""Six faults, each of which operators can see within five seconds wherever they look.
+"""Six faults, each of which shows in every operator view within five seconds.
 
-docs/monitoring.md promises it. The nodes are real, and so is everything that is made of their
-answers. Time is virtual, so "within five seconds" is exact. The metrics that nodes export
-each second go through the alert rules with Prometheus' own evaluation, where that is installed.
+docs/monitoring.md promises it. The nodes and the views run production code. Time is virtual, so
+"within five seconds" is exact. The metrics that nodes export each second go through the alert rules
+with Prometheus' own evaluation, where that is installed.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ TWO = settings_of(
 
 
 class Fault(NamedTuple):
-    """A row of the table."""
+    """One fault, and how it must appear in each view."""
 
     strike: Callable[[SimCluster], None]
     #: How long the fault must last: a purge counts as stuck only after a long wait.
@@ -96,7 +96,7 @@ FAULTS = {
     ),
     "a cut link": Fault(
         lambda cluster: cluster.loop.network.partition(["a2"], ["a3"]),
-        # First the connection must be given up, and then not come back.
+        # The connection must first time out, and then stay down.
         5.0,
         "links",
         _trouble("links"),
@@ -117,7 +117,7 @@ FAULTS = {
     ),
     "a stuck purge": Fault(
         lambda cluster: cluster.cut_off("b"),
-        # The deletion must be due on every clock, and the connections given up.
+        # The tombstone must be due on every clock, and the connections must have timed out.
         STUCK_S + 18.0,
         "purge",
         _trouble("purge"),
@@ -131,10 +131,10 @@ _ALERTED = ("up", "stele_trouble", "stele_region_connected", "stele_purge_vetoed
 
 
 class Look(NamedTuple):
-    """Everything that could be seen at one moment."""
+    """A snapshot of all operator views at one moment."""
 
     at_s: float
-    #: What is said of each code, and all that is shown in each place.
+    #: The message for each code, and the full text of each view.
     said: dict[str, str]
     shown: dict[str, str]
     #: The metrics of each node, by name and labels; none for a node that is down.
@@ -142,7 +142,7 @@ class Look(NamedTuple):
 
 
 def look(cluster):
-    """Ask every node for everything, and render it for every place."""
+    """Query every node, and render every operator view."""
     poller = Poller([machine.own for machine in cluster.nodes.values()])
     metrics = {}
     for name, machine in cluster.nodes.items():
@@ -174,21 +174,21 @@ def look(cluster):
 
 
 def printed(show):
-    """The text on a wide terminal."""
+    """Return the text as a wide terminal shows it."""
     screen = Console(file=StringIO(), width=400, color_system=None)
     show(screen)
     return " ".join(screen.file.getvalue().split())
 
 
 class Story(NamedTuple):
-    """One fault, and what could be seen in each second around it."""
+    """One fault, and a snapshot of the views for each second around it."""
 
     fault: Fault
     struck_s: float
     looks: list[Look]
 
     def places(self, at):
-        """The places where the fault can be seen at a moment."""
+        """Return the views that show the fault at a given moment."""
         fault = self.fault
         name, labels, value = fault.metric
         said = at.said.get(fault.code)
@@ -206,14 +206,14 @@ class Story(NamedTuple):
 
 @pytest.fixture(scope="module")
 def stories():
-    """The story of each fault, told once for all tests."""
+    """The story of each fault, simulated once for all tests."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(health, "PURGE_STUCK_AFTER_S", STUCK_S)
         return {name: tell(name) for name in NAMES}
 
 
 def tell(name):
-    """Cause a fault in a sound cluster, and look each second."""
+    """Inject a fault into a healthy cluster, and take a snapshot each second."""
     fault = FAULTS[name]
     looks = []
     struck_s = 0.0
@@ -251,7 +251,7 @@ def tell(name):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_fault_shows_in_status_doctor_console_and_metrics_within_five_seconds(stories, name):
-    """It is seen nowhere before."""
+    """No view shows the fault before it happens."""
     story = stories[name]
     before, *after = story.looks
     assert [place for place, visible in story.places(before) if visible] == []
@@ -266,7 +266,7 @@ def test_fault_shows_in_status_doctor_console_and_metrics_within_five_seconds(st
 
 
 def test_healthy_cluster_is_reported_healthy_in_every_view(stories):
-    """That is, before anything happens."""
+    """This checks the snapshots from before each fault."""
     for story in stories.values():
         sound = story.looks[0]
         assert "ok: 6 of 6 nodes are ready" in sound.shown["status"]
@@ -322,7 +322,7 @@ def _firing(story):
 
 
 def _series(story):
-    """What Prometheus would have stored of every node, with a sample for each look, and ``up``."""
+    """Return the series that Prometheus would store: one sample per snapshot, plus ``up``."""
     values = {}
     for number, one in enumerate(story.looks):
         for name in story.looks[0].metrics:

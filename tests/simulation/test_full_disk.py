@@ -22,7 +22,7 @@ def fill_disk(cluster, name):
 
 @simulated(ending(), seeds=2)
 async def test_peer_requests_do_not_pile_up_on_a_node_with_a_full_disk(cluster):
-    """Peers and document services go on comparing, proposing purges and asking for layouts."""
+    """Peers and document services keep requesting repairs, purges and layouts."""
     created = await cluster.create("a1", "a document", write=3)
     await cluster.delete("a1", created.document_id, write=3)
     engine = fill_disk(cluster, "a3")

@@ -30,7 +30,7 @@ async def create_while_down(cluster, name, count=1):
 
 @simulated(seeds=2)
 async def test_hints_are_delivered_when_the_target_returns(cluster):
-    """The hints are gone once it has the writes, and counted as delivered (scenario 1)."""
+    """Once the target has the writes, the hints are removed and counted (scenario 1)."""
     missed = await create_while_down(cluster, "a3", count=3)
     book = cluster.nodes["a1"].serving.replica.hints
     assert book.stored_count == len(missed)
@@ -71,7 +71,7 @@ async def test_hint_updated_during_delivery_is_delivered_again(cluster):
 @pytest.mark.long  # the ablations need it
 @simulated(seeds=2)
 async def test_hints_survive_a_restart_of_their_holder(cluster):
-    """They are in its database, and are counted again at the start."""
+    """The hints are in the holder's database, and are counted again at startup."""
     missed = await create_while_down(cluster, "a3", count=2)
     cluster.kill("a1")
     await cluster.restart("a1")
@@ -86,7 +86,7 @@ async def test_hints_survive_a_restart_of_their_holder(cluster):
 @patch.object(handoff, "HINTS_PER_BATCH", 2)
 @simulated(settings_of(hints=HintSettings(window_s=WINDOW_S)), seeds=2)
 async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
-    """Their target is still down, and they are searched in rounds, for new ones may come first."""
+    """The target is still down. Hints are scanned in rounds, because newer ones may sort first."""
     old = await create_while_down(cluster, "a3", count=9)
     await asyncio.sleep(WINDOW_S - 1.0)
     young = [await cluster.create("a1", f"young {n}", write=2) for n in range(9)]
@@ -111,7 +111,7 @@ async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
 @pytest.mark.long  # the ablations need it
 @simulated(settings_of(5, hints=HintSettings(window_s=WINDOW_S)), seeds=2)
 async def test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire(cluster):
-    """Every owner was down for longer. What was acknowledged is nowhere else (I1).
+    """Every replica was down for longer than the hint window, so only hints have the write (I1).
 
     When the owners are back, the hints go to them before they are dropped.
     """
@@ -133,7 +133,7 @@ async def test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire(c
 @patch.object(handoff, "HINTS_PER_BATCH", 2)
 @simulated(seeds=2)
 async def test_rejected_hints_do_not_block_other_hints(cluster):
-    """A whole batch is refused. It is skipped, and tried again in the next round."""
+    """The target rejects a whole batch, which is skipped and retried in the next round."""
     created = [await cluster.create("a1", f"document {n}", write=3) for n in range(6)]
     await cluster.lose("a3")
     for answer in created:
@@ -170,7 +170,7 @@ async def stop(cluster, name):
 
 @simulated(seeds=2)
 async def test_stopping_node_hands_off_its_hints_first(cluster, monkeypatch):
-    """It may stay away for long, and no other node may have the writes."""
+    """The node may stay down for a long time, and no other node may have the writes."""
     monkeypatch.setattr(handoff.Handoff, "interval_s", 1000.0)
     missed = await create_while_down(cluster, "a3", count=3)
     await cluster.restart("a3")
@@ -183,7 +183,7 @@ async def test_stopping_node_hands_off_its_hints_first(cluster, monkeypatch):
 
 @virtually
 async def test_hints_for_an_unresponsive_target_are_scanned_and_sent_only_once():
-    """One batch is under way to it, and its hints are looked through once."""
+    """Only one batch is in flight to the target."""
     region = Region()
     region.wire.fates = {A2: Fate.HANGS, A4: Fate.DOWN}
     for target in (A2, A4):
@@ -198,7 +198,7 @@ async def test_hints_for_an_unresponsive_target_are_scanned_and_sent_only_once()
 
 @virtually
 async def test_backoff_resets_after_a_successful_delivery():
-    """When it fails once more, the first pause is short."""
+    """After the next failure, the first pause is short again."""
     region = Region()
     for fate in (Fate.GONE, Fate.ANSWERS, Fate.GONE):
         region.wire.fates = {A2: fate}
@@ -210,7 +210,7 @@ async def test_backoff_resets_after_a_successful_delivery():
 
 @virtually
 async def test_each_batch_is_logged_and_within_the_size_budget():
-    """Also whether any of its hints went to another node than the one that missed the write."""
+    """The log also shows whether any hint went to a node other than its original target."""
     region = Region()
     await region.miss(A2, 5)
     size_bytes = region.book.held_bytes // 5

@@ -1,7 +1,7 @@
 """Creates with an idempotency key: retries, races and deletes.
 
-The strong mode (W above half of N) promises one body per key, whatever happens. The weak mode only
-promises that all replicas end with the same one.
+The strong mode (W above half of N) guarantees one body per key, whatever happens. The weak mode
+guarantees only that all replicas converge on the same body.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ async def attempt(cluster, via, body, *, write=2, key=KEY):
 @pytest.mark.parametrize("write", [2, 3])
 @simulated(seeds=12)
 async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write):
-    """Every quorum reads that body from then on, and the other client is told (scenario 50).
+    """Every later quorum read returns that body, and the other client gets an error (scenario 50).
 
     The clocks of the coordinators differ, so the later body may have the earlier time.
     """
@@ -97,7 +97,7 @@ async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
 
 @simulated(seeds=6)
 async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counted(cluster):
-    """Both may be acknowledged on two sides of a cut. Then the earlier create wins everywhere."""
+    """Both may be acknowledged during a partition. The earlier create then wins everywhere."""
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
     heard = [
         await attempt(cluster, "a1", BODIES[0], write=1),
@@ -119,7 +119,7 @@ async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counte
 
 @simulated(settings_of(5), seeds=2)
 async def test_keyed_create_is_unavailable_while_a_majority_of_its_replicas_is_down(cluster):
-    """Fallback nodes don't vote, for they could elect another body while the owners are away."""
+    """Fallback nodes don't vote, because they could elect another body while replicas are down."""
     key = cluster.key_of("a1", "a2", "a3")
     await cluster.lose("a1", "a2")
     for via in ("a3", "a4", DOCS):
@@ -132,9 +132,10 @@ async def test_keyed_create_is_unavailable_while_a_majority_of_its_replicas_is_d
 
 @simulated(seeds=2)
 async def test_create_reports_a_timeout_if_a_replica_stored_it_but_the_response_was_lost(cluster):
-    """The first owner stores it and its answer is lost. The second, cut off, stores nothing.
+    """The first replica stores the write, but its response is lost. The second stores nothing.
 
-    What the second one says is true of itself, but not of the whole write.
+    The second replica is cut off. Its "not applied" is true for that replica, but not for the write
+    as a whole.
     """
     first, second, third = cluster.owners(id_of_key(KEY))
     cluster.loop.network.partition([second], [first, third])
@@ -183,7 +184,7 @@ async def test_key_is_reusable_after_its_document_is_removed(cluster, end):
     if ttl_s is None:
         await cluster.delete("a1", first.document_id, write=3)
     await purged(cluster, first.document_id)
-    # The checker knows one life of each key.
+    # The history checker does not know that a key may be reused.
     cluster.history.clear()
     cluster.watch.expires_ms.clear()
     heard = await asyncio.gather(attempt(cluster, "a1", "second"), attempt(cluster, "a2", "third"))

@@ -1,4 +1,4 @@
-"""Operators and changes of owners: what is refused, what begins, and how it is followed."""
+"""Layout changes as operators see them: validation, starting, and progress."""
 
 import asyncio
 import re
@@ -31,12 +31,12 @@ def stage(cluster, at="a1", **wanted):
 
 
 def commit(cluster, epoch, at="a1"):
-    """Begin a change, as ``POST /admin/layout/commit`` does."""
+    """Start a change, as ``POST /admin/layout/commit`` does."""
     return layout_changes(cluster, at).commit(CommitRequest(epoch))
 
 
 def refused(do, reason):
-    """Check that something is refused with these words."""
+    """Check that a call is rejected with this message."""
     with pytest.raises(Refused, match=re.escape(reason)):
         do()
 
@@ -88,7 +88,7 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
 
 @simulated(FOUR)
 async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
-    """A change that has begun can't be cancelled, so it must be one that can end."""
+    """A change can't be cancelled once it has started, so it must be able to finish."""
     first, here = layout_changes(cluster), msgspec.to_builtins(spare(cluster))
     there = msgspec.to_builtins(cluster.settings.node[0])
     for body in (b"", b"[1]", b'{"ad": []}', b'{"add": [{"id": "a4"}]}', b'{"weights": {"a1": 0}}'):
@@ -124,7 +124,7 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
 
 @simulated(settings_of(nodes=4))
 async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(cluster, monkeypatch):
-    """The layout names members that are waited for at once, health checks after minutes."""
+    """The layout view names the awaited members at once. Health checks do so after minutes."""
     monkeypatch.setattr(health, "LAYOUT_STUCK_AFTER_S", 40.0)
     await cluster.create("a2", "body", write=2)
     job = layout_changes(cluster).leave("a4")
@@ -158,7 +158,7 @@ async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(clu
 
 @simulated(settings_of())
 async def test_node_drains_on_operator_request(cluster):
-    """By then it also knows which ids it has, so that reads of others are quick."""
+    """Once drained, the node also has a complete presence filter, which makes misses fast."""
     node = cluster.nodes["a2"].serving
     draining = node.background.drain
     draining.begin()
@@ -168,7 +168,7 @@ async def test_node_drains_on_operator_request(cluster):
 
 @simulated(settings_of())
 async def test_fenced_node_is_trusted_again_only_after_a_rebuild(cluster):
-    """Its peers answer in its place meanwhile. A change can't begin without them."""
+    """Its peers serve in its place meanwhile. A layout change can't start without them."""
     created = [await cluster.create("a1", f"body {n}", write=3) for n in range(20)]
     node = cluster.nodes["a2"].serving
     cluster.kill("a3")

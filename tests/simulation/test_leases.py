@@ -32,7 +32,7 @@ async def shown(cluster, node, document_id):
 @pytest.mark.parametrize("away", ["cut off", "paused", "suspended"])
 @simulated(ending(hints=HintSettings(window_s=5.0)), seeds=4)
 async def test_long_absent_node_serves_no_purged_document(cluster, away):
-    """It doubts its disk before the others purge, though requests may have waited in its sockets.
+    """The node fences itself before the others purge, even if requests waited in its sockets.
 
     The monotonic clock of a suspended machine stands still, as on Linux, but leases end.
     """
@@ -67,7 +67,7 @@ async def test_long_absent_node_serves_no_purged_document(cluster, away):
 
 @simulated(ending(), seeds=4)
 async def test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk(cluster):
-    """One owner has missed an incarnation and answers first. The other one knows of it."""
+    """One replica has missed an incarnation and responds first. The other replica knows of it."""
     copy = dict(cluster.nodes["a3"].disk.values)
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
     cluster.kill("a3")
@@ -88,7 +88,7 @@ async def test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk(c
 
 @simulated(ending(), seeds=4)
 async def test_old_disk_copy_is_detected_through_a_gossiped_incarnation(cluster):
-    """So it recognises an old copy of that disk, even if all that met the incarnation are down."""
+    """An old copy is detected even if all nodes that saw the incarnation directly are down."""
     copy = dict(cluster.nodes["a3"].disk.values)
     disks = [cluster.nodes[name].disk.values for name in ("a1", "a2")]
     incarnations = INCARNATION_PREFIX + b"a3"
@@ -114,7 +114,7 @@ async def test_old_disk_copy_is_detected_through_a_gossiped_incarnation(cluster)
 
 
 def in_doubt(cluster):
-    """Nodes that doubt their own disk."""
+    """List the nodes that suspect that their own disk is an old copy."""
     return [one.name for one in cluster.alive() if status(one.serving).disk_copy_detected_at_ms]
 
 
@@ -129,14 +129,14 @@ async def restored(cluster, *names, where=b"restored"):
 
 
 async def placed(cluster):
-    """Wait until all nodes know where their files are."""
+    """Wait until all nodes have recorded the location of their files."""
     await restored(cluster, *cluster.nodes, where=b"here")
     assert in_doubt(cluster) == []
 
 
 @simulated(ending(), seeds=4)
 async def test_operator_must_unfence_the_nodes_after_all_disks_are_restored_from_snapshots(cluster):
-    """No node knows more than the disks. The doubt outlasts a restart, until each is trusted."""
+    """No node knows more than its disk. Each stays fenced across restarts until it is trusted."""
     await placed(cluster)
     await restored(cluster, "a1", "a2", "a3")
     assert in_doubt(cluster) == ["a1", "a2", "a3"]
@@ -168,7 +168,7 @@ async def test_node_restored_from_a_snapshot_is_rebuilt_and_unfenced_automatical
 
 @simulated(ending(), seeds=4)
 async def test_disks_restored_one_at_a_time_are_rebuilt_automatically(cluster):
-    """The other nodes run on, and know what was on the disks."""
+    """The other nodes keep running, and know what was on the disks."""
     await placed(cluster)
     for name in cluster.nodes:
         await restored(cluster, name)
@@ -180,7 +180,7 @@ OFTEN = settings_of(antientropy=AntiEntropySettings(interval_s=2.0))
 
 @simulated(OFTEN, seeds=3)
 async def test_node_is_not_rebuilt_from_a_peer_whose_disk_may_be_an_old_copy(cluster):
-    """It answers "unknown" when records are fetched, and that does not mean that there are none."""
+    """The peer responds "unknown" to fetches, which does not mean that it has no records."""
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2")
     partitions = cluster.ring.partitions
@@ -199,7 +199,10 @@ async def test_node_is_not_rebuilt_from_a_peer_whose_disk_may_be_an_old_copy(clu
 
 @simulated(OFTEN, seeds=3)
 async def test_two_nodes_with_empty_disks_wait_for_the_replica_that_has_data(cluster):
-    """Their databases say that they are new, or each would confirm any incarnation of the other."""
+    """Their databases are marked as new.
+
+    Otherwise each would confirm any incarnation of the other.
+    """
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2", "a3")
     for name in ("a1", "a2"):

@@ -1,6 +1,6 @@
 """Whole clusters run on LevelDB, under torn, slow, failing and full disks.
 
-Most simulations run on ``MemoryEngine``. Here it is shown that it stands for LevelDB.
+Most simulations run on ``MemoryEngine``. These tests show that it behaves like LevelDB.
 """
 
 import asyncio
@@ -32,15 +32,16 @@ def test_invariants_hold_on_leveldb_under_random_faults(seed):
 
 
 def test_no_document_is_resurrected_on_leveldb_under_disk_faults():
-    """Disks are also wiped, swapped and put back, and LevelDB compacts what was purged."""
+    """Disks are also wiped, swapped and restored, and LevelDB compacts the purged data."""
     with on_leveldb():
         random_lifetimes(2)
 
 
 def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
-    """So whatever the simulation shows with the engine in memory is true for LevelDB.
+    """So results of the simulation with the in-memory engine also apply to LevelDB.
 
-    Processes are killed instead of power cuts, for what is left then depends on the files.
+    The test kills processes instead of cutting power, because the result of a power cut depends on
+    the files.
     """
     monkeypatch.setattr(Nemesis, "_power_off", Nemesis._kill)
     in_memory = digest(random_history(1))
@@ -51,9 +52,9 @@ def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
 @on_leveldb(full_one_in=4)
 @simulated(seeds=3)
 async def test_acknowledged_writes_survive_full_disks_and_power_loss(cluster):
-    """A batch that found no space is written again, and everything was synced.
+    """A batch that found no space is written again, and every batch is synced.
 
-    The power goes while all disks are written.
+    The power fails while all disks are writing.
     """
     names = list(cluster.nodes)
     created = [
@@ -81,7 +82,7 @@ async def test_acknowledged_writes_survive_full_disks_and_power_loss(cluster):
 @on_leveldb(full_one_in=None)
 @simulated(seeds=2)
 async def test_document_corrupt_on_all_replicas_is_not_reported_absent(cluster):
-    """Then nobody knows, and a client must not take it for deleted."""
+    """The document's state is unknown, and a client must not conclude that it was deleted."""
     created = await cluster.create("a1", "in damaged blocks", write=3)
     for name in cluster.nodes:
         cluster.kill(name)
@@ -96,7 +97,7 @@ async def test_document_corrupt_on_all_replicas_is_not_reported_absent(cluster):
 @on_leveldb(full_one_in=None)
 @simulated(OFTEN, seeds=2)
 async def test_node_with_corrupt_files_is_rebuilt_from_its_peers(cluster):
-    """Its start puts them aside, and what they held comes from the other owners."""
+    """At startup the node moves the files aside, and gets their data from the other replicas."""
     created = await cluster.create("a1", "on two sound disks", write=3)
     struck = cluster.nodes["a1"]
     cluster.kill("a1")

@@ -1,4 +1,4 @@
-"""How documents end: deleted ones stay deleted, expired ones are gone, and disk space is freed."""
+"""Deletion and expiry: documents stay deleted, expired ones vanish, and disk space is freed."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ PURGED_WITHIN_S = RETENTION_S + 25.0
 
 
 def ending(nodes=3, hints=None, partitions=16, sweep_interval_s=1.0):
-    """Settings of a cluster in which months last seconds."""
+    """Return settings with retention times of seconds instead of months."""
     return settings_of(
         nodes,
         partitions=partitions,
@@ -66,7 +66,7 @@ async def purged(cluster, document_id):
 
 @simulated(ending(), seeds=2)
 async def test_expired_document_is_unreadable_and_then_purged(cluster):
-    """That includes a replica that missed its whole life. Nothing brings the document back."""
+    """This includes a replica that was down for the whole TTL. Nothing resurrects the document."""
     await cluster.lose("a3")
     created = await cluster.create("a1", "short-lived", ttl_s=10, write=2)
     document_id = created.document_id
@@ -83,7 +83,7 @@ async def test_expired_document_is_unreadable_and_then_purged(cluster):
 
 @simulated(ending(), seeds=2)
 async def test_purge_waits_for_a_down_node(cluster):
-    """Scenario 12, dark data: it returns with the document, and learns that it is deleted."""
+    """Scenario 12, dark data: the node returns with the document, and learns of the delete."""
     created = await cluster.create("a1", "known to all", write=3)
     document_id = created.document_id
     await cluster.lose("a3")
@@ -100,7 +100,7 @@ async def test_purge_waits_for_a_down_node(cluster):
 
 @simulated(ending(), seeds=2)
 async def test_purge_is_postponed_if_an_absent_node_returns_during_the_vote(cluster):
-    """It was not asked, and is believed again: it may have a copy without the tombstone."""
+    """The node did not vote, and is trusted again. It may have a copy without the tombstone."""
     created = await cluster.create("a1", "deleted", write=3)
     await cluster.delete("a1", created.document_id, write=3)
     await cluster.lose("a3")
@@ -128,7 +128,7 @@ async def test_purge_is_postponed_if_an_absent_node_returns_during_the_vote(clus
 
 @simulated(ending(), seeds=2)
 async def test_isolated_replica_purges_nothing(cluster):
-    """It takes the other owners for absent. Its purge would discredit the nodes that go on."""
+    """It considers the other replicas absent. Its purge would get the healthy nodes fenced."""
     created = await cluster.create("a1", "known to all", write=3)
     document_id = created.document_id
     await cluster.delete("a1", document_id, write=3)
@@ -148,9 +148,9 @@ async def test_isolated_replica_purges_nothing(cluster):
 @pytest.mark.parametrize("commit_latency_s", [COMMIT_LATENCY_S, (0.3, 0.3)])
 @simulated(ending(hints=HintSettings(window_s=5.0)), seeds=3)
 async def test_long_absent_node_is_fenced_and_resurrects_nothing(cluster, commit_latency_s):
-    """Its peers have purged without it. It has the document, and never learned that it ended.
+    """The node's peers have purged without it. It has the document, and never saw the delete.
 
-    What it sets aside is not served, also while that is on the way to a slow disk.
+    A quarantined copy is not served, even while it is still being written to a slow disk.
     """
     doomed = await cluster.create("a1", "deleted while a3 was away", write=3)
     kept = await cluster.create("a1", "kept", write=3)
@@ -176,7 +176,7 @@ async def test_long_absent_node_is_fenced_and_resurrects_nothing(cluster, commit
     ending(hints=HintSettings(target_bytes_max=0), partitions=1, sweep_interval_s=0.02), seeds=2
 )
 async def test_delete_known_only_to_a_returning_node_is_not_lost(cluster):
-    """The deletion was acknowledged. The node is untrusted, but its peers learn of it there."""
+    """The delete was acknowledged. The node is fenced, but its peers still get the tombstone."""
     created = await cluster.create("a1", "deleted on a1 alone", write=3)
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
     await cluster.delete("a1", created.document_id, write=1)
@@ -231,7 +231,7 @@ async def test_restored_hint_of_a_purged_document_is_quarantined_and_not_served(
 
 @simulated(ending(), seeds=3)
 async def test_node_on_an_old_disk_snapshot_resurrects_nothing(cluster):
-    """It was restored after a purge. It is untrusted before it answers, and then rebuilt."""
+    """The disk is restored after a purge. The node is fenced before it serves, and then rebuilt."""
     doomed = await cluster.create("a1", "deleted for good", write=3)
     kept = await cluster.create("a1", "kept", write=3)
     copy = await cluster.copied("a3")
@@ -252,7 +252,7 @@ async def test_node_on_an_old_disk_snapshot_resurrects_nothing(cluster):
 @pytest.mark.parametrize("wiped", [True, False], ids=["wiped", "old copy"])
 @simulated(ending(), seeds=2)
 async def test_stale_disk_is_fenced_even_after_many_isolated_restarts(cluster, wiped):
-    """With each start it gets closer to the number of starts that other nodes know (I22)."""
+    """Each restart brings its start count closer to the one that other nodes know (I22)."""
     copy = await cluster.copied("a3")
     created = await cluster.create("a1", "written after the copy", write=3)
     cluster.replace_disk("a3", cluster.nodes["a3"].empty if wiped else copy)
@@ -270,7 +270,7 @@ async def test_stale_disk_is_fenced_even_after_many_isolated_restarts(cluster, w
 
 @simulated(ending(), seeds=2)
 async def test_two_wiped_replicas_are_rebuilt_from_the_third(cluster):
-    """Both are untrusted and have nothing for each other, so they must not wait for each other."""
+    """Both are fenced and have no data for each other, so they must not wait for each other."""
     created = await cluster.create("a1", "kept", write=3)
     cluster.wipe("a2", "a3")
     for name in ("a2", "a3"):
@@ -317,7 +317,7 @@ async def rebuilt(cluster, name, ids, gone=()):
     raise AssertionError(unready_reasons(machine.serving))
 
 
-#: Nodes compare only on request, and the coordinator is a fallback node, which owes no comparison.
+#: Nodes repair only on request, and the coordinator is a fallback node, which schedules no repair.
 _SETTINGS = settings_of(
     4,
     partitions=4,
@@ -335,7 +335,7 @@ _SILENT_S = HEARTBEAT_TIMEOUT_S + 1.0
 
 @simulated(_SETTINGS)
 async def test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document(cluster):
-    """Regression: an owner vouched for it, so it was not checked how far was purged."""
+    """Regression: a copy that came from a replica was not checked against the purge mark."""
     send = MergeBatcher.send
     first, second, third = _owners(cluster)
     document_id = await _created(cluster, without=())
@@ -353,7 +353,7 @@ async def test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document(
 
 @simulated(_SETTINGS)
 async def test_stale_copy_fetched_during_a_purge_does_not_resurrect_the_document(cluster):
-    """Regression: what was requested before the purge was accepted after it."""
+    """Regression: a record requested before the purge was accepted after it."""
     send = Requester.send
     first, second, third = _owners(cluster)
     document_id = await _created(cluster, without=(third,))
@@ -401,7 +401,7 @@ async def _deleted(cluster, document_id, without):
 
 
 async def _missed_by(cluster, missed, write):
-    """Write to all owners but some, which don't get it later either."""
+    """Write to all replicas except the given ones, which don't get the write later either."""
     network, via = cluster.loop.network, _fallback(cluster)
     for name in missed:
         network.cut(via, name)
@@ -421,14 +421,14 @@ def _compare(cluster, name, *peers):
 
 
 def _overtake(cluster, slow, first):
-    """Slow a link down, and let the owner that knows of the deletion compare with both others."""
+    """Slow down a link, and let the replica that has the tombstone repair with both others."""
     if slow not in cluster.loop.network.latency_s:
         cluster.loop.network.latency_s[slow] = (_SLOW_S, _SLOW_S)
         _compare(cluster, first, *slow)
 
 
 async def _purged_meanwhile(cluster, behind, peer, document_id):
-    """Let the owner that is behind compare first. In the end the document is gone everywhere."""
+    """Let the stale replica repair first. In the end the document is gone everywhere."""
     latency_s = cluster.loop.network.latency_s
     _compare(cluster, behind, peer)
     await cluster.until(lambda: bool(latency_s), 5.0, "nothing is on its way")
@@ -442,9 +442,9 @@ async def _purged_meanwhile(cluster, behind, peer, document_id):
 
 @simulated(seeds=4)
 async def test_delete_of_an_id_with_a_far_future_timestamp_stores_no_tombstone(cluster):
-    """One from a far future would have each later create look for its own id on the disk.
+    """Such a tombstone would force every later create to look up its own id on disk.
 
-    A node with a wrong clock makes such ids, and their documents are deleted as all others.
+    A node with a wrong clock generates such ids, and their documents can still be deleted.
     """
     made_up = uuid7(START_MS + 10**9, bytes(10))
     await cluster.delete("a1", made_up)
@@ -459,7 +459,7 @@ async def test_delete_of_an_id_with_a_far_future_timestamp_stores_no_tombstone(c
 
 @simulated()
 async def test_quorum_read_reports_a_delete_only_after_a_quorum_stores_the_tombstone(cluster):
-    """Otherwise a later quorum without the one replica that has it would find the document."""
+    """Otherwise a later quorum without the tombstone's only replica would find the document."""
     document_id = (await cluster.create("a1", "deleted on one replica", write=3)).document_id
     await cluster.lose("a2", "a3")
     await cluster.delete("a1", document_id)

@@ -1,4 +1,4 @@
-"""Which nodes are taken for dead, and what both sides of a cut can still do."""
+"""Failure detection, and what both sides of a network partition can still do."""
 
 import asyncio
 
@@ -30,7 +30,7 @@ def seen(cluster, watcher, name):
 
 @simulated(settings_of(5), seeds=3)
 async def test_node_declared_dead_is_seen_as_alive_after_it_restarts(cluster):
-    """It is suspected, then dead. Its next incarnation beats both verdicts."""
+    """The node is suspected, then declared dead. Its next incarnation overrides both states."""
     await asyncio.sleep(ROUNDS_S)
     cluster.kill("a3")
     await asyncio.sleep(SUSPECTED_S)
@@ -52,7 +52,7 @@ _LENGTH_PLACE, _LENGTH_BITS = 1, 0x0F
 
 @simulated(seeds=4)
 async def test_corrupt_frame_length_stalls_a_connection_only_briefly(cluster, monkeypatch):
-    """Its end would come after a megabyte, hours later, and all data until then is lost."""
+    """The frame would end after a megabyte, hours later, and all data until then would be lost."""
     waiting = {"damage"}
     carried = SimNetwork.carried
 
@@ -74,14 +74,14 @@ async def test_corrupt_frame_length_stalls_a_connection_only_briefly(cluster, mo
     await cluster.create("a1", "for all", write=3, sloppy=False)
 
 
-#: When all others have given up a node that hangs, with the latency between regions.
+#: By then all nodes have disconnected from a hung node, allowing for cross-region latency.
 GIVEN_UP_S = 3.9
-#: Gossip has settled, and all have chosen whom they watch.
+#: By then gossip has settled, and every node has chosen the peers that it monitors.
 SETTLED_S = 4.0
 
 
 def strangers(cluster):
-    """Two nodes of the first region that don't watch each other. The first one dials."""
+    """Return two nodes of the first region that don't monitor each other. The first one dials."""
     nodes = sorted(cluster.region("a"))
     for one in nodes:
         watched = neighbours(NodeId(one), [NodeId(other) for other in nodes if other != one])
@@ -92,13 +92,13 @@ def strangers(cluster):
 
 
 def connected(cluster, one, other):
-    """Whether a node believes in its link to another one."""
+    """Whether a node considers itself connected to another."""
     return cluster.nodes[one].serving.transport.connected(NodeId(other))
 
 
 @simulated(settings_of(8, regions="ab"), seeds=4)
 async def test_hung_node_is_detected_everywhere_within_five_seconds(cluster):
-    """Four others watch it, and tell the rest of both regions."""
+    """Four nodes monitor it, and notify the rest of both regions."""
     await asyncio.sleep(SETTLED_S)
     cluster.pause("a5")
     await asyncio.sleep(GIVEN_UP_S)
@@ -111,7 +111,7 @@ async def test_hung_node_is_detected_everywhere_within_five_seconds(cluster):
 
 @simulated(settings_of(6, regions="ab"), seeds=4)
 async def test_region_partition_is_detected_everywhere_within_five_seconds(cluster):
-    """Each watches one node there, and asks all others when that one is silent."""
+    """Each node monitors one remote node, and probes all others when that one is unresponsive."""
     await asyncio.sleep(SETTLED_S)
     cluster.loop.network.partition(cluster.region("a"), cluster.region("b"))
     await asyncio.sleep(GIVEN_UP_S)
@@ -123,7 +123,7 @@ async def test_region_partition_is_detected_everywhere_within_five_seconds(clust
 
 @simulated(settings_of(8), seeds=4)
 async def test_half_open_connection_is_reestablished(cluster):
-    """The other one must be dialled, so it knocks."""
+    """The node that noticed is not the dialling side, so it asks its peer to dial again."""
     await asyncio.sleep(SETTLED_S)
     dials, waits = strangers(cluster)
     cluster.loop.network.partition([dials], [waits])
@@ -140,7 +140,7 @@ async def test_half_open_connection_is_reestablished(cluster):
 
 @simulated(settings_of(6), seeds=4)
 async def test_one_way_link_failure_causes_no_suspicion(cluster):
-    """Both ends ask about each other, and both say that they live."""
+    """Each end asks other nodes about its peer, and both refute the suspicion."""
     await asyncio.sleep(SETTLED_S)
     cluster.loop.network.cut("a1", "a2")
     cluster.loop.network.cut("a3", "a4")
@@ -153,9 +153,10 @@ async def test_one_way_link_failure_causes_no_suspicion(cluster):
     await converge(cluster)
 
 
-#: When all others have given up a node that hangs, also those that only hear of it.
+#: By then all nodes have disconnected from a hung node, including those that learn of it
+#: indirectly.
 TOLD_S = 4.0
-#: All have chosen whom they follow, and links that nobody uses are closed.
+#: By then every node has chosen the peers that it follows, and unused links are closed.
 RESTING_S = 8.0
 #: With so few partitions, most nodes of two regions own nothing together.
 SETTINGS = settings_of(8, regions="ab", partitions=2)
@@ -163,7 +164,7 @@ SETTINGS = settings_of(8, regions="ab", partitions=2)
 
 @pytest.fixture
 def large(monkeypatch):
-    """Two small regions behave like those of a large cluster."""
+    """Make two small regions behave like those of a large cluster."""
     monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", 8)
     monkeypatch.setattr("kvnode.services.membership.neighbours._CONNECTIONS_PER_REGION", 2)
     monkeypatch.setattr("kvnode.rpc.links.IDLE_CLOSE_AFTER_S", 2.0)
@@ -171,7 +172,7 @@ def large(monkeypatch):
 
 
 def apart(cluster):
-    """The pairs of nodes that are connected without a link."""
+    """Yield the pairs of nodes that count as connected without having a direct link."""
     for one, machine in cluster.nodes.items():
         peers = machine.serving.transport
         for other in map(NodeId, cluster.nodes):
@@ -180,7 +181,7 @@ def apart(cluster):
 
 
 def believers(cluster, name):
-    """The other nodes for which a node is connected."""
+    """List the other nodes that consider a node connected."""
     return [
         one
         for one, machine in cluster.nodes.items()
@@ -191,7 +192,7 @@ def believers(cluster, name):
 @pytest.mark.usefixtures("large")
 @simulated(SETTINGS, seeds=4)
 async def test_failures_and_recoveries_reach_nodes_without_a_direct_link(cluster):
-    """One node of each region tells them."""
+    """One node of each region relays the news."""
     await asyncio.sleep(RESTING_S)
     pairs = list(apart(cluster))
     assert len(pairs) > 40
@@ -211,7 +212,7 @@ async def test_failures_and_recoveries_reach_nodes_without_a_direct_link(cluster
 @pytest.mark.usefixtures("large")
 @simulated(SETTINGS, seeds=4)
 async def test_all_nodes_report_a_partitioned_region_and_reconnect_when_it_heals(cluster):
-    """Also those of its nodes that nobody had a link with."""
+    """This includes the region's nodes to which no outside node had a link."""
     await asyncio.sleep(RESTING_S)
     cluster.loop.network.partition(cluster.region("a"), cluster.region("b"))
     await asyncio.sleep(TOLD_S)

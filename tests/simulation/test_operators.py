@@ -1,4 +1,4 @@
-"""What operators see and ask for: copies of a document, counters, traces, and more."""
+"""What operators can inspect and request: copies of a document, counters, traces, and more."""
 
 import asyncio
 from contextlib import contextmanager
@@ -38,7 +38,7 @@ SELDOM = settings_of(antientropy=AntiEntropySettings(interval_s=600.0))
 
 @simulated(SELDOM, seeds=2)
 async def test_repair_job_finishes_only_after_all_peers_are_compared(cluster):
-    """It waits for the peer that is away, and says so."""
+    """The job waits for the peer that is down, and reports that."""
     antientropy = cluster.nodes["a1"].serving.background.antientropy
     await cluster.lose("a3")
     job = antientropy.repair_now()
@@ -53,7 +53,7 @@ async def test_repair_job_finishes_only_after_all_peers_are_compared(cluster):
 
 @simulated(seeds=2)
 async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluster):
-    """And learns the id that logs and other views of the nodes have."""
+    """The operator also learns the id that appears in the nodes' logs and other views."""
     machine = cluster.nodes["a1"]
     (made,) = await machine.documents.for_tenant("shop").create_all(
         [NewDocument("theirs")],
@@ -88,7 +88,7 @@ async def test_status_reports_event_loop_lag_and_identity_provider_errors_separa
 
 @simulated(settings_of(4, regions="ab", between=SHIPPED), seeds=2)
 async def test_admin_views_include_an_unreachable_region(cluster):
-    """It shows who owns what there, who is up, and what each replica has of a document."""
+    """The views show the region's layout, its nodes' states, and each replica's record."""
     document_id = (await cluster.create("a1", "secret", write=2)).document_id
     await level(cluster)
     await asyncio.sleep(5.0)
@@ -125,7 +125,7 @@ async def test_admin_views_include_an_unreachable_region(cluster):
 
 @simulated(ending(), seeds=2)
 async def test_recovering_a_deleted_document_creates_exactly_one_new_document(cluster):
-    """Only one owner has the content; the deletion stands, and is forgotten in the end."""
+    """Only one replica has the content. The tombstone stays, and is eventually purged."""
 
     def asked(name, document_id, tenant=""):
         node = cluster.nodes[name].serving
@@ -159,7 +159,7 @@ async def test_recovering_a_deleted_document_creates_exactly_one_new_document(cl
 
 @simulated()
 async def test_recovered_document_belongs_to_the_original_tenant(cluster):
-    """Both ids are those that its clients know. The operator is the one who has signed in."""
+    """Both ids are the ones that the tenant's clients see. The operator is the signed-in user."""
     node = cluster.nodes["a1"].serving
     created = await cluster.create("a1", "of a shop", write=3)
     await cluster.delete("a1", created.document_id, write=3)
@@ -184,7 +184,7 @@ SLOW = settings_of(
 
 @simulated(SLOW, seeds=2)
 async def test_losing_a_drained_node_loses_no_data(cluster):
-    """It has handed on its hints for its own region, and the writes that another region lacked."""
+    """The node has handed off its hints, and shipped the writes that another region lacked."""
     missed = await create_while_down(cluster, "a3", count=40)
     cluster.nodes["a3"].start()
     await cluster.until(lambda: cluster.agree("a1", "a3"), 10.0, "a1 does not hold a3 for up")
@@ -223,9 +223,10 @@ def fallen(before, after):
 
 @simulated(ending(), seeds=3)
 async def test_counters_never_decrease_while_a_node_runs(cluster):
-    """Prometheus would take it for a restart, and add what the counter has after that.
+    """Prometheus would treat a decrease as a restart, and add the counter's new value.
 
-    Documents are created, end and are purged, a peer is away, and a stale copy is released.
+    Documents are created, deleted or expired, and purged, a peer is down, and a stale copy is
+    released.
     """
     seen = {}
 
@@ -261,7 +262,7 @@ async def test_counters_never_decrease_while_a_node_runs(cluster):
 
 @simulated(settings_of())
 async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
-    """Prometheus would keep all of them, from each of the thousand."""
+    """Prometheus would store any per-peer series once for each of the thousand nodes."""
     node = cluster.nodes["a1"].serving
     others = [member(f"a{number}", number=number) for number in range(1, 1001)]
     own = node.rings.layouts["a"]
@@ -278,7 +279,7 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
 
 @contextmanager
 def traced(machine, tracer):
-    """Trace the requests to a machine in this block, as parts of the span that it gives."""
+    """Trace the requests to a machine in this block, as children of the yielded span."""
     request, context = tracer.begin("request", "server"), machine.process.context
     context.run(CURRENT.set, request)
     yield request
@@ -286,13 +287,13 @@ def traced(machine, tracer):
 
 
 def spans(cluster, request):
-    """The spans of a trace that all nodes remember."""
+    """Return the spans of a trace, collected from all nodes."""
     tracers = [machine.serving.tracer for machine in cluster.nodes.values()]
     return [span for tracer in tracers for span in tracer.store.trace(request.trace_id)]
 
 
 def asked(found, name):
-    """Which node asked which. Both have a span, and one is the parent of the other."""
+    """Return which node called which, as shown by parent and child spans."""
     ends = {span.span_id: span for span in found if span.name == name and span.kind == "client"}
     answered = [span for span in found if span.name == name and span.kind == "server"]
     for span in answered:
@@ -303,7 +304,7 @@ def asked(found, name):
 
 @simulated(TWO, seeds=2)
 async def test_a_create_has_a_span_on_every_node_that_took_part(cluster):
-    """That includes the node of the other region that gets it after the client has its answer."""
+    """This includes the remote region's node, which gets the write after the client's response."""
     with traced(cluster.nodes["a1"], cluster.nodes["a1"].serving.tracer) as request:
         await cluster.create("a1", "content", write=2)
     await level(cluster)
@@ -321,7 +322,7 @@ async def test_a_create_has_a_span_on_every_node_that_took_part(cluster):
 
 @simulated(TWO)
 async def test_trace_includes_spans_of_the_remote_regions_coordinator(cluster):
-    """The spans of its replicas belong to the request that it got."""
+    """The spans of that region's replicas belong to the request that its coordinator received."""
     with traced(cluster.nodes["a1"], cluster.nodes["a1"].serving.tracer) as request:
         await cluster.create("a1", "content", write=2, sloppy=False, each_region=True)
     await level(cluster)

@@ -1,4 +1,4 @@
-"""The Python client keeps its promises over a cluster and a network that fail."""
+"""The Python client keeps its guarantees while the cluster and the network fail."""
 
 from functools import partial
 
@@ -49,7 +49,7 @@ CALLS = {
 @pytest.mark.parametrize("create", CREATES.values(), ids=CREATES)
 @simulated(seeds=2, conditions=_OVER_HTTP)
 async def test_retried_create_with_lost_responses_stores_one_document(cluster, create):
-    """The client can't know that it was carried out, and repeats it."""
+    """The client can't know that the create was applied, and retries it."""
     network = cluster.loop.network
     async with _client(cluster, try_timeout_s=0.5) as client:
         # Requests reach a node over the connections that this opens.
@@ -66,7 +66,7 @@ async def test_retried_create_with_lost_responses_stores_one_document(cluster, c
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 @simulated(conditions=_OVER_HTTP)
 async def test_retries_stop_at_the_call_deadline(cluster, call):
-    """First it is refused at once, again and again. Then the last node falls silent."""
+    """At first every try is rejected at once. Then the last node stops responding."""
     async with _client(cluster) as client:
         created = await client.create("found before")
         await cluster.lose("a2", "a3")
@@ -84,7 +84,7 @@ def _client(cluster, try_timeout_s=_DEADLINE_S):
     return programs.client(_DEADLINE_S, retrying=retrying, how=How("all", sloppy=False))
 
 
-#: What is asked in turn, each about the document of the key "key", and what is answered.
+#: The requests in order, each for the document with the key "key", and their expected results.
 TURNS = [
     ("read", "", "unknown"),
     ("read", "", "unknown"),
@@ -113,7 +113,7 @@ _WORDS = {
 
 
 def at_a_machine(cluster, which):
-    """Ask the document service at the first or the last owner, at another node, or at none."""
+    """Call the document service on the first or last replica, on another node, or standalone."""
     owners = list(cluster.owners(id_of_key("key")))
     (other,) = set(cluster.nodes).difference(owners)
     via = {"first owner": owners[0], "last owner": owners[-1], "other": other, "none": DOCS}[which]
@@ -132,7 +132,7 @@ def at_a_machine(cluster, which):
 
 
 def over_http(cluster, which):
-    """Ask with the Python client, alone or in bulk."""
+    """Call the Python client, with a single operation or in bulk."""
     client = Programs(cluster).client(5.0, how=How("quorum"))
     document_id = format_document_id(id_of_key("key"))
 
@@ -173,7 +173,7 @@ DOORS = {
 async def test_create_read_and_delete_give_the_same_results_through_every_entry_point(
     cluster, door
 ):
-    """The ways share little code, so a mistake in one leaves the others right."""
+    """The entry points share little code, so a bug in one would not show in the others."""
     ask, said = DOORS[door](cluster), []
     for what, body, _ in TURNS:
         try:

@@ -1,4 +1,4 @@
-"""Random histories of random clusters, judged by what clients saw and what disks hold.
+"""Random histories of random clusters, checked against client responses and disk contents.
 
 ``STELE_SEEDS=1000 pytest tests/simulation/test_random_histories.py`` plays more of them.
 """
@@ -47,32 +47,35 @@ def test_invariants_hold_under_random_faults(seed):
 
 @each_seed(3)
 def test_no_document_is_resurrected_under_random_disk_faults(seed):
-    """I1-I6, I8-I12, I15-I18 and I27 hold while documents end and disks are lost in turn."""
+    """I1-I6, I8-I12, I15-I18 and I27 hold under deletes, expiry, and one disk loss at a time."""
     random_lifetimes(seed)
 
 
 @each_seed(2)
 def test_regions_converge_under_random_faults(seed):
-    """The same and I20 hold while regions are cut off or without power, and outboxes overflow."""
+    """The single-region invariants and I20 hold during partitions, outages and outbox overflows."""
     random_regions(seed)
 
 
 @each_seed(4)
 def test_invariants_hold_when_replaced_hosts_return(seed):
-    """The same hold as for any cluster, and nothing is lost that a former host acknowledged."""
+    """The usual invariants hold, and no write that a former host acknowledged is lost."""
     random_returns(seed)
 
 
 @pytest.mark.long
 @each_seed(2)
 def test_replicas_converge_under_random_layout_changes(seed):
-    """The same and I13, I14, I19, I23 hold while nodes join and leave, also with old disks."""
+    """The usual invariants and I13, I14, I19 and I23 hold as nodes join and leave.
+
+    Some nodes start on old disks.
+    """
     random_layouts(seed)
 
 
 @pytest.mark.long
 def test_random_layout_changes_exercise_the_expected_rare_events():
-    """The histories must meet the rare paths of a change of owners, and of clients with tokens."""
+    """The histories must take the rare paths of layout changes and of session tokens."""
     met = Counter()
     for seed in (9, 10, 33):
         cluster = random_layouts(seed, Plan(FAULTS))
@@ -84,14 +87,14 @@ def test_random_layout_changes_exercise_the_expected_rare_events():
 
 @pytest.mark.long
 def test_random_region_faults_exercise_declaring_a_region_gone_and_readmitting_it():
-    """The histories must meet regions that are given up, also wrongly, and come back."""
+    """The histories must include regions that are declared gone, even wrongly, and come back."""
     met = met_with_words(random_regions(17))
     assert [what for what, number in met.items() if not number] == []
 
 
 @pytest.mark.long
 def test_random_disk_faults_and_purges_exercise_the_expected_rare_events(monkeypatch):
-    """The histories must meet what makes documents end and what makes nodes doubt their disks."""
+    """The histories must take the paths that remove documents and that fence nodes."""
     met = Counter({"vetoed": 0, "debt paid by comparing": 0})
     veto, repay = Purge._record_veto, Hints.complete_repair
 
@@ -116,7 +119,7 @@ def test_random_disk_faults_and_purges_exercise_the_expected_rare_events(monkeyp
 
 @pytest.mark.long
 def test_random_faults_exercise_the_expected_rare_events():
-    """A checker sees only what happens, so each of these paths must be met now and then."""
+    """A checker sees only what happens, so each of these paths must sometimes be taken."""
     met = Counter()
     for seed in range(100, 106):
         met.update(met_in_history(random_history(seed)))
@@ -133,7 +136,7 @@ def test_simulation_is_deterministic_for_a_seed():
     printed = subprocess.run(
         [sys.executable, "-c", _PRINT_DIGEST],
         cwd=ROOT,
-        # Another one than here, where it is random unless somebody has set it.
+        # A different hash seed than in this process, where it is random by default.
         env={**os.environ, "PYTHONHASHSEED": "17"},
         capture_output=True,
         check=True,
@@ -144,7 +147,7 @@ def test_simulation_is_deterministic_for_a_seed():
 
 @pytest.mark.long
 def test_large_cluster_survives_crash_partition_and_host_replacement():
-    """With more nodes than all tell each other everything, nodes take turns in hearing news.
+    """Above the size at which every node gossips with every other, nodes get news in turns.
 
     ``make simulate KIND=many SEEDS=4`` plays histories of a hundred.
     """

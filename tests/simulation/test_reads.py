@@ -1,7 +1,7 @@
-"""Reads from replicas that hold different things: absence, damage, tombstones, repair.
+"""Reads from replicas that differ: absence, corruption, tombstones, and read repair.
 
-At the end is the promise that the next request sees what was acknowledged (I29), with the first
-table of docs/consistency.md: while all owners are well, while one is not, and once it is back.
+The last tests check that the next request sees an acknowledged write (I29), as in the first table
+of docs/consistency.md: while all replicas are healthy, while one is down, and once it is back.
 """
 
 import asyncio
@@ -40,7 +40,10 @@ async def create_on(cluster, *holders):
 
 @simulated()
 async def test_corrupt_records_are_never_served(cluster):
-    """Every byte of a record is inverted in turn. The others serve, and damage is counted."""
+    """Each byte of a record is inverted in turn.
+
+    Other replicas serve, and corruption is counted.
+    """
     created = await cluster.create("a1", CONTENT, write=3)
     damaged = cluster.nodes["a1"]
     size = len(damaged.disk.values[record_key(created.document_id)])
@@ -64,7 +67,7 @@ async def test_corrupt_records_are_never_served(cluster):
 
 @simulated(settings_of(hints=NO_HINTS), seeds=2)
 async def test_read_repair_updates_every_stale_replica_that_responded(cluster):
-    """That includes one that answered "the same as you sent" when more was known by then.
+    """This includes a replica that matched the first copy, after a newer one was already found.
 
     a2 and a3 have the create, a1 alone the tombstone. a2 asks both, and a3 answers last.
     """
@@ -128,7 +131,7 @@ async def test_sloppy_write_is_readable_while_all_replicas_are_down(cluster):
 async def test_hint_on_a_fallback_node_is_not_served_after_the_document_is_deleted(cluster):
     """The hint has the create, the owners have the tombstone (scenario 2).
 
-    While the cut lasts the fallback node serves the document, for it can't know better.
+    While the cut lasts the fallback node serves the document, because it can't know of the delete.
     """
     owners, fallbacks = ("a1", "a2", "a3"), ("a4", "a5")
     await cluster.lose(*owners)
@@ -155,7 +158,7 @@ NOBODYS = DocumentId(bytes(16))
 
 @simulated(seeds=2)
 async def test_document_service_fails_fast_when_all_nodes_are_down(cluster):
-    """It knows that it has no connection, so there is nothing to wait for."""
+    """The service knows that it has no connection, so there is nothing to wait for."""
     await cluster.lose("a1", "a2", "a3")
     started_s = cluster.loop.time()
     with pytest.raises(Unavailable):
@@ -167,7 +170,10 @@ async def test_document_service_fails_fast_when_all_nodes_are_down(cluster):
 
 @simulated(seeds=2)
 async def test_reads_never_return_data_that_is_not_durable(cluster):
-    """A create is on its way to every disk. A client that read it now might have seen a phantom."""
+    """The create is not yet on any disk.
+
+    A client that read it now could see a write that is lost.
+    """
     nodes = list(cluster.nodes)
     for machine in cluster.nodes.values():
         machine.commit_latency_s = (0.5, 0.5)
@@ -190,14 +196,14 @@ SLOW_COMMIT_S = (0.001, 0.15)
 SLOW_LINK_S = (0.001, 0.05)
 STRUCK = "a3"
 CLIENTS = 4
-#: Between two documents of a client, who hurries with each.
+#: The pause between two documents of a client. Requests for one document have no pause.
 PAUSE_S = (0.0, 0.2)
 #: Some clusters have nodes that own nothing of a document.
 _COUNTS = (3, 5)
 
 
 async def work(cluster, for_s, *, without=""):
-    """Have clients use at once what they have done, each time through any machine but one."""
+    """Have clients follow each write at once with another request, through any machine but one."""
     until_s = cluster.now_s() + for_s
     vias = [name for name in cluster.machines if name != without]
 
@@ -220,7 +226,7 @@ async def work(cluster, for_s, *, without=""):
 
 
 def slow_down(cluster):
-    """Have some owners learn late of what others have acknowledged."""
+    """Make some replicas receive writes long after the others have acknowledged them."""
     for machine in cluster.nodes.values():
         machine.commit_latency_s = SLOW_COMMIT_S
         for other in cluster.machines:
@@ -230,7 +236,7 @@ def slow_down(cluster):
 
 @simulated(lambda seed: settings_of(_COUNTS[seed % 2]), seeds=8)
 async def test_next_request_sees_an_acknowledged_write(cluster):
-    """At the default level, with and without keys."""
+    """This holds at the default consistency level, with and without keys."""
     slow_down(cluster)
     await work(cluster, 3.0)
     cluster.watch.violations += judge_next(cluster.history)
@@ -239,7 +245,10 @@ async def test_next_request_sees_an_acknowledged_write(cluster):
 @pytest.mark.parametrize("strike", [SimCluster.kill, SimCluster.pause, SimCluster.cut_off])
 @simulated(lambda seed: settings_of(_COUNTS[seed % 2]), seeds=4)
 async def test_down_node_does_not_affect_clients_of_other_nodes(cluster, strike):
-    """From the first moment on, also before anybody has noticed; and once it has its hints, all."""
+    """This holds even before the failure is detected.
+
+    Once the node has received its hints, it holds for that node's clients too.
+    """
     await work(cluster, 1.0)
     await asyncio.sleep(PROBE_TIMEOUT_S)
     strike(cluster, STRUCK)

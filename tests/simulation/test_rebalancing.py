@@ -1,4 +1,4 @@
-"""Owners change while clients write, read and delete: nothing is lost, and nothing comes back.
+"""Layouts change while clients write, read and delete. Nothing is lost or resurrected.
 
 A partition that is moved has four holders. If a quorum acknowledges a write in one half of a region
 that is cut in two, no read at a quorum in the other half may miss it (``kvnode.topology.layout``,
@@ -35,7 +35,7 @@ def spare(cluster, name="a4"):
 
 
 def begin(cluster, *, add=(), remove=()):
-    """Begin a change of owners at the first member."""
+    """Start a layout change at the first member."""
     first = cluster.rings.layouts[REGION].ids[0]
     layouts = cluster.nodes[first].serving.layouts
     joining, leaving = [spare(cluster, name) for name in add], [NodeId(name) for name in remove]
@@ -61,7 +61,7 @@ def phases(cluster):
 
 
 async def changed(cluster, within_s=300.0):
-    """Wait until a change has ended for every node that is a member then."""
+    """Wait until a layout change has finished on every member of the new layout."""
 
     def over():
         layout = cluster.rings.layouts[REGION]
@@ -74,7 +74,7 @@ async def changed(cluster, within_s=300.0):
 
 @simulated(FOUR)
 async def test_newly_joined_node_acts_as_fallback_for_a_failed_node(cluster):
-    """An earlier failure, with nobody to stand in, has left no plans behind."""
+    """An earlier failure, when there was no fallback node, must leave no stale routing behind."""
     keys = [next(cluster.keys_in(partition)) for partition in range(cluster.ring.partitions)]
     await cluster.lose("a3")
     for via in ("a1", "a2", DOCS):
@@ -92,7 +92,7 @@ async def test_newly_joined_node_acts_as_fallback_for_a_failed_node(cluster):
 
 @simulated(settings_of(spares=1), seeds=3)
 async def test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout(cluster):
-    """Its node would take the former owners for a quorum, while reads ask the present ones."""
+    """The node would treat the former replicas as a quorum, while reads query the current ones."""
     copy = await cluster.copied("a2")
     begin(cluster, add=("a4",))
     await cluster.until(
@@ -118,7 +118,7 @@ async def test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout(cluste
     acknowledged = [operation for operation in cluster.history if operation.acknowledged]
     for operation in acknowledged:
         assert operation.document_id is not None
-        # The judge compares.
+        # The history checker verifies the result.
         with contextlib.suppress(StoreError):
             await cluster.read("a4", operation.document_id, read=2, sloppy=False)
     await cluster.restart("a2")
@@ -136,7 +136,7 @@ TWO_REGIONS = settings_of(regions="ab", spares=1)
 
 @simulated(TWO_REGIONS, seeds=2)
 async def test_joining_node_keeps_accepting_writes_across_rebalancing_phases(cluster):
-    """Regression: in each phase it accepted none until all nodes there knew of that phase too."""
+    """Regression: in each phase it rejected writes until all nodes there knew of that phase."""
     refused = []
     begin(cluster, add=("a4",))
     layouts = cluster.nodes["a4"].serving.layouts
@@ -150,7 +150,7 @@ async def test_joining_node_keeps_accepting_writes_across_rebalancing_phases(clu
 
 @simulated(TWO_REGIONS, seeds=2)
 async def test_queued_write_reaches_the_other_region_after_its_partition_moves(cluster):
-    """Regression: its coordinator had no copy left, and took it for expired."""
+    """Regression: the write's coordinator had no copy left, and treated it as expired."""
     cluster.cut_off("b")
     documents = await on_all_owners(cluster)
     members = [cluster.nodes[name].serving for name in ("a1", "a2", "a3", "a4")]
@@ -178,7 +178,7 @@ async def test_queued_write_reaches_the_other_region_after_its_partition_moves(c
     seeds=2,
 )
 async def test_writes_accepted_under_a_stale_layout_reach_the_current_replicas(cluster):
-    """Regression: alone, it accepts writes as a former owner. They were not handed on."""
+    """Regression: an isolated former replica accepted writes, and never handed them off."""
     copy = await cluster.copied("a1")
     begin(cluster, add=("a4",))
     await changed(cluster)
@@ -252,7 +252,7 @@ async def test_delete_is_visible_across_a_network_partition_during_rebalancing(c
 
 
 async def _apart(cluster, here, there, ids):
-    """One half deletes and the other reads. The judge compares."""
+    """Partition the nodes, delete on one side and read on the other. The checker compares."""
     network = cluster.loop.network
     for one in here:
         for other in there:
@@ -268,7 +268,7 @@ async def _apart(cluster, here, there, ids):
 
 @simulated(_SETTINGS, seeds=2)
 async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster):
-    """It was acknowledged at W = 1 after the new owner had been filled. A read asks all owners."""
+    """The write was acknowledged at W = 1 after the new replica was filled. A read queries all."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
     moved = _of(documents, layout.partitions_gained_by(NodeId("a4")))
@@ -298,7 +298,10 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
 
 @simulated(_SETTINGS, seeds=2)
 async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
-    """One quorum asks the owners before, the other those after. What one shows, the other has."""
+    """One quorum uses the old replicas, and the other the new.
+
+    Each sees what the other returned.
+    """
     layout = begin(cluster, add=("a4",))
     partitions = layout.partitions_gained_by(NodeId("a4"))
     keys = [key for n in range(40) if _of([id_of_key(key := f"key {n}")], partitions)]
@@ -336,7 +339,7 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
 
 
 async def on_all_owners(cluster):
-    """Create documents that no owner lacks."""
+    """Create documents on all their replicas."""
     return [
         (await cluster.create(f"a{1 + n % 3}", f"body {n}", write=3, sloppy=False)).document_id
         for n in range(_DOCUMENTS)
@@ -362,7 +365,7 @@ def _fenced(cluster):
 
 
 async def begun(cluster, phase):
-    """Wait until a first node knows of a phase."""
+    """Wait until any node knows of a phase."""
     layouts = cluster.rings.layouts
     await cluster.until(
         lambda: layouts[REGION].phase is phase, 120.0, lambda: phases(cluster), poll_s=0.000_2
@@ -377,6 +380,6 @@ async def deleted(cluster, via, one, write=2):
 
 
 async def read_at(cluster, via, one, read=2):
-    """Read a document, and leave the comparison to the judge."""
+    """Read a document, and leave checking the result to the history checker."""
     with contextlib.suppress(*_ANY):
         await cluster.read(via, one, read=read, sloppy=False, timeout_s=0.5)

@@ -1,4 +1,4 @@
-"""What each safeguard of a change of owners is for: what would be lost, or seen twice, without it.
+"""One test per safeguard of layout changes, showing what would go wrong without it.
 
 A partition that is moved has four holders: one that *loses* it, two that stay, and the newcomer.
 Each test breaks links so that some record is on one disk or in one place only.
@@ -44,7 +44,7 @@ class Moved(NamedTuple):
     partitions: tuple[int, ...]
 
     def of(self, documents):
-        """Documents of these partitions."""
+        """Return documents that belong to these partitions."""
         return [one for one in documents if partition_of(one, _PARTITIONS) in self.partitions]
 
 
@@ -79,7 +79,7 @@ async def _unconnected(cluster, name, *others):
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
 async def test_write_in_flight_during_a_phase_change_reaches_the_new_replica(cluster):
-    """It reaches its only owner after LEVEL has begun, so a comparison right then would miss it."""
+    """The write reaches its only replica after LEVEL starts. An immediate repair would miss it."""
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,) = way.outside
@@ -129,7 +129,7 @@ async def test_old_replica_hands_over_the_only_copy_of_a_record_before_dropping_
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
 async def test_old_replica_rejects_writes_from_an_outdated_coordinator(cluster):
-    """The former owner may have given everything away by then, and drops what it has."""
+    """The old replica may have handed over everything by then, and drops what it has."""
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,) = way.outside
@@ -152,9 +152,11 @@ async def test_old_replica_rejects_writes_from_an_outdated_coordinator(cluster):
 @pytest.mark.parametrize("killed", [False, True])
 @simulated(settings_of(nodes=5, spares=1))
 async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed):
-    """It is the only copy. Its holder acknowledged it, lost power, and may be killed again.
+    """The hint is the only copy.
 
-    Regression: it stayed until its window had passed, for its target could not be reached.
+    Its holder acknowledged it, lost power, and may be killed again.
+
+    Regression: the hint stayed until its window had passed, because its target was unreachable.
     """
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a6",)), "a6")
@@ -191,7 +193,7 @@ async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed)
 
 @simulated(settings_of(spares=1, hints=_NO_HINTS))
 async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(cluster):
-    """A node that lost its disk would trust the empty one, and answer that there is nothing."""
+    """The wiped node would trust the empty replica, and report documents as absent."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
     way = moved(cluster, layout, "a4")
@@ -217,7 +219,7 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
 async def test_adding_a_replica_does_not_let_two_creates_win_the_same_key(cluster):
-    """Another body was elected without the newcomer, whose coordinator was paused since."""
+    """Another body was elected without the newcomer, and its coordinator has been paused since."""
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,), (one, _) = way.outside, way.stay
     network = cluster.loop.network

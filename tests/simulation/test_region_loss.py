@@ -1,8 +1,8 @@
-"""An operator gives a region up, rightly or not, and takes it back later.
+"""An operator declares a region gone, rightly or wrongly, and later declares it back.
 
 ``DiskWatch`` checks at every commit that nothing is purged without a region before every other
-node's disk knows that it was given up, and that a node which learns this of its own region is
-untrusted in the same batch.
+node's disk knows that it was declared gone, and that a node which learns this of its own region is
+fenced in the same batch.
 """
 
 import asyncio
@@ -21,18 +21,18 @@ from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_regions import COMPARED, A, B, logged, vetoes
 
-#: A purge that nothing holds up has ended by then.
+#: An unobstructed purge has finished by then.
 _PURGED_S = 45.0
 
 
 def word_on_disk(cluster, name, region):
-    """The revision of a region on a disk."""
+    """Return the revision of a region's state on a disk."""
     row = cluster.nodes[name].disk.values.get(region_state_key(region), b"")
     return int.from_bytes(row, "big")
 
 
 async def heard(cluster, names, region, word):
-    """Wait until these disks know a revision."""
+    """Wait until these disks have stored a revision of a region's state."""
 
     def unaware():
         return [name for name in names if word_on_disk(cluster, name, region) != word]
@@ -51,7 +51,7 @@ async def purged(cluster, names, document_id):
 
 
 async def returned(cluster, names):
-    """Wait until a region that is back serves, and all regions hold the same."""
+    """Wait until a readmitted region serves requests, and all regions hold the same data."""
 
     def unready():
         return {name: found for name in names if (found := _unready(cluster, name))}
@@ -67,7 +67,7 @@ def _unready(cluster, name):
 
 @simulated(COMPARED, seeds=2)
 async def test_region_declared_gone_does_not_block_the_others(cluster):
-    """Its disks are lost. Once it was given up, the others go on as if it had never existed."""
+    """The region's disks are lost. Once it is declared gone, the others continue without it."""
     created = await cluster.create("a1", "to be deleted", write=3)
     await level(cluster)
     cluster.kill(*B)
@@ -98,7 +98,7 @@ async def test_region_declared_gone_does_not_block_the_others(cluster):
 
 @simulated(COMPARED, seeds=2)
 async def test_lost_region_is_fully_rebuilt_when_it_returns(cluster):
-    """It starts with empty disks, and serves nothing until an operator takes it back."""
+    """The region starts with empty disks, and serves nothing until an operator declares it back."""
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(6)]
     await level(cluster)
     cluster.wipe(*B)
@@ -174,7 +174,7 @@ async def test_wrongly_declaring_a_region_gone_resurrects_nothing(cluster):
 
 @simulated(COMPARED, seeds=2)
 async def test_healthy_region_declared_gone_stops_serving_until_readmitted(cluster):
-    """It was given up under traffic, without any fault, and taken back."""
+    """The region is declared gone under traffic, without any fault, and then declared back."""
     chance = cluster.loop.stream("words")
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(5)]
     for number in range(5):
@@ -219,7 +219,7 @@ async def test_purge_waits_until_all_nodes_know_the_region_is_gone(cluster):
 
 @simulated(COMPARED, seeds=3)
 async def test_all_nodes_agree_whether_a_region_is_declared_gone_after_a_power_loss(cluster):
-    """Power fails between message and commit, at the node that was told or at one in doubt."""
+    """Power fails between message and commit, at the notified node and at a node of that region."""
     chance = cluster.loop.stream("power")
     created = await cluster.create("a1", "content", write=3)
     await level(cluster)
@@ -283,7 +283,7 @@ async def test_regions_that_declared_each_other_gone_need_an_operator(cluster):
 async def test_session_read_of_a_document_lost_with_its_region_fails_instead_of_returning_404(
     cluster,
 ):
-    """An answer with less than the session has seen is refused. Other clients get a 404."""
+    """A response older than what the session has seen is an error. Other clients get a 404."""
     cluster.cut_off("b")
     session = SimSession()
     lost = await cluster.create("b1", "only b has it", write=3, session=session)
@@ -302,7 +302,7 @@ async def test_session_read_of_a_document_lost_with_its_region_fails_instead_of_
 
 @simulated(COMPARED, seeds=2)
 async def test_region_declared_gone_resurrects_nothing_under_random_faults(cluster):
-    """Regions are given up at any time, with cuts, deaths, pauses and lost disks, under writes."""
+    """Regions are declared gone at any time, during writes, partitions, crashes and disk loss."""
     await _Whims(cluster).act()
     cluster.note("every fault is over")
     cluster.loop.network.heal_all()
@@ -320,7 +320,7 @@ async def test_region_declared_gone_resurrects_nothing_under_random_faults(clust
 
 
 class _Whims:
-    """Events in a cluster of two regions, drawn from a seed."""
+    """Random events in a cluster of two regions, drawn from a seed."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -331,7 +331,7 @@ class _Whims:
         self._steps += [self._lose_region]
 
     async def act(self):
-        """Let something happen."""
+        """Cause one random event."""
         for _ in range(40):
             step = self._chance.choice(self._steps)
             with contextlib.suppress(StoreError, DocumentDeleted):
@@ -389,7 +389,7 @@ class _Whims:
             self._cluster.pause(one)
 
     async def _lose_region(self):
-        """Lose a region with all its disks, after an operator has given it up."""
+        """Destroy all disks of a region after an operator has declared it gone."""
         if word_on_disk(self._cluster, "a1", "b") % 2 == 0:
             return
         self._cluster.wipe(*B)

@@ -1,4 +1,4 @@
-"""Several regions: what is written in one reaches the others, whatever happens between them.
+"""Cross-region replication: writes in one region reach the others, despite any faults.
 
 ``DiskWatch`` checks at every commit that the watermarks which a node sends are true (I20), and
 ``level`` that in the end all owners in all regions hold the same.
@@ -24,16 +24,16 @@ from tests.simulation.run import simulated
 
 A = ("a1", "a2", "a3")
 B = ("b1", "b2", "b3")
-#: Only the outbox brings anything to another region.
+#: Only the outbox delivers writes to another region.
 SHIPPED = RegionSettings(ship_interval_s=0.1)
 TWO = settings_of(regions="ab", between=SHIPPED)
 #: Anti-entropy within a region is frequent, for a power cut destroys hints.
 LEVELLED = settings_of(
     regions="ab", between=SHIPPED, antientropy=AntiEntropySettings(interval_s=1.0)
 )
-#: Months that last seconds.
+#: Retention times of seconds instead of months.
 SHORT = LifecycleSettings(tombstone_retention_s=3.0, purge_bucket_s=0.5, sweep_interval_s=0.3)
-#: The same with frequent comparisons between regions.
+#: Settings with frequent cross-region repairs.
 COMPARED = settings_of(
     regions="ab",
     between=RegionSettings(ship_interval_s=0.1, compare_interval_s=1.0),
@@ -50,7 +50,7 @@ def logged(cluster):
 
 @simulated(TWO, seeds=2)
 async def test_watermark_is_durable_before_it_is_sent(cluster):
-    """After a power cut the node would log writes of an earlier time than it has promised."""
+    """Otherwise a power cut could make the node log writes older than a watermark that it sent."""
     told = {}
     for name in A:
         cluster.nodes[name].commit_latency_s = (0.3, 0.4)
@@ -68,7 +68,7 @@ async def test_watermark_is_durable_before_it_is_sent(cluster):
 
 @simulated(TWO, seeds=3)
 async def test_crashed_coordinator_ships_acknowledged_writes_after_restart(cluster):
-    """Its entry is as durable as its copy. Until then the watermark shows that it is missing."""
+    """The outbox entry is as durable as the record. Until it ships, the watermark stays behind."""
     cluster.cut_off("b")
     created = [await cluster.create("a1", f"document {number}") for number in range(5)]
     cluster.power_off("a1")
@@ -86,7 +86,7 @@ async def test_crashed_coordinator_ships_acknowledged_writes_after_restart(clust
 
 @simulated(TWO, seeds=3)
 async def test_batch_is_resent_if_its_receiver_crashes(cluster):
-    """Everything that it had stored is sent again, to another node."""
+    """Everything that the receiver had stored is sent again, to another node."""
     cluster.cut_off("b")
     for number in range(40):
         await cluster.create("a1", f"document {number}")
@@ -109,7 +109,7 @@ async def test_batch_is_resent_if_its_receiver_crashes(cluster):
     seeds=2,
 )
 async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
-    """Nothing is lost silently: comparing partitions finds what was dropped from the log."""
+    """Nothing is lost silently: anti-entropy finds the writes that the outbox dropped."""
     cluster.cut_off("b")
     for number in range(60):
         await cluster.create(A[number % 3], f"document {number}")
@@ -121,7 +121,7 @@ async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
         "still too much",
     )
     assert sum(cluster.nodes[name].serving.replica.outbox.dropped_count for name in A) > 20
-    # The owed comparisons are on disk by then.
+    # The pending repairs are on disk by then.
     cluster.power_off("a2")
     cluster.nodes["a2"].start()
     assert any(cluster.nodes[name].serving.replica.outbox.pending_repairs("b") for name in A), (
@@ -138,7 +138,7 @@ async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
     seeds=2,
 )
 async def test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows(cluster):
-    """This holds however full the outbox is, for no comparison finds what no owner has."""
+    """This holds however full the outbox is, as no repair can find a write that no replica has."""
     owners, holder = ("a3", "a4", "a5"), "a1"
     keys = [key for _, key in zip(range(10), cluster.keys_of(*owners), strict=False)]
     cluster.cut_off("b")
@@ -167,7 +167,7 @@ async def test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows(clu
     seeds=2,
 )
 async def test_overflowing_outbox_drops_entries_of_purged_documents(cluster):
-    """Its owners have it in quarantine, however long the other region is cut off."""
+    """The replicas quarantine the stale copy, however long the other region is cut off."""
     holder, owners = "a1", ("a3", "a4", "a5")
     key = cluster.key_of(*owners)
     cluster.cut_off("b")
@@ -195,7 +195,7 @@ async def test_overflowing_outbox_drops_entries_of_purged_documents(cluster):
 
 @simulated(LEVELLED, seeds=3)
 async def test_region_power_loss_during_a_batch_loses_no_write(cluster):
-    """An acknowledgement means that a majority of the disks there has it."""
+    """An acknowledgement means that a majority of the disks in that region has the write."""
     chance = cluster.loop.stream("power")
     for name in B:
         cluster.nodes[name].commit_latency_s = (0.1, 0.4)
@@ -211,7 +211,7 @@ async def test_region_power_loss_during_a_batch_loses_no_write(cluster):
 
 @simulated(COMPARED, seeds=2)
 async def test_lost_outbox_schedules_a_full_cross_region_repair(cluster):
-    """What it had not shipped is on other disks of its region, where comparisons find it."""
+    """The unshipped writes are on other disks of the node's region, where repairs find them."""
     await level(cluster)
     cluster.cut_off("b")
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(8)]
@@ -231,7 +231,7 @@ async def test_lost_outbox_schedules_a_full_cross_region_repair(cluster):
 
 @simulated(COMPARED, seeds=2)
 async def test_a_region_whose_disks_are_all_lost_is_rebuilt_from_another(cluster):
-    """No node there knows that there was anything, but the other region does."""
+    """No node of that region knows that it had data, but the other region does."""
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(10)]
     await cluster.delete("a1", created[0].document_id, write=3)
     await level(cluster)
@@ -251,14 +251,14 @@ async def test_a_region_whose_disks_are_all_lost_is_rebuilt_from_another(cluster
 
 
 def _rebuilt(cluster):
-    """Whether every node of region b was untrusted, and needs nothing more."""
+    """Whether every node of region b was fenced and has finished rebuilding."""
     machines = [cluster.nodes[name] for name in B]
     return all(machine.events("node.rebuilt") for machine in machines)
 
 
 @simulated(COMPARED, seeds=2)
 async def test_a_purge_waits_for_a_region_that_is_cut_off(cluster):
-    """It may lack the tombstone. Afterwards the document is purged everywhere."""
+    """That region may lack the tombstone. Once it is back, the document is purged everywhere."""
     documents = [await cluster.create("b1", f"document {n}", write=3) for n in range(2)]
     await level(cluster)
     await cluster.delete("a1", documents[0].document_id, write=3)
@@ -303,7 +303,7 @@ async def test_shipped_writes_are_not_forwarded_to_a_third_region(cluster):
 
 @simulated(TWO, seeds=2)
 async def test_new_document_is_readable_from_another_region(cluster):
-    """Its id is newer than this region's watermark, so the other region is asked before a 404."""
+    """The id is newer than this region's watermark, so the other region is queried before a 404."""
     for number in range(10):
         created = await cluster.create(A[number % 3], f"document {number}", write=2)
         try:
@@ -320,7 +320,10 @@ THREE = settings_of(regions="abc", between=TWO.regions)
 
 @simulated(THREE, seeds=2)
 async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster):
-    """A quorum there returns it without asking another region. So it is with its deletion."""
+    """A quorum in each region returns it without asking another region.
+
+    The same holds for deletes.
+    """
     for number in range(5):
         created = await cluster.create(
             "a1", f"document {number}", write=2, sloppy=False, each_region=True
@@ -338,7 +341,10 @@ async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster
 
 @simulated(TWO, seeds=2)
 async def test_failed_each_quorum_request_reports_the_acks_of_every_region(cluster):
-    """The first answer is 504, for this region has stored it. Once the cut is known it is 503."""
+    """The first response is 504, as this region stored the write.
+
+    Once the cut is known, it is 503.
+    """
     there = await cluster.create("a1", "there", write=2)
     await level(cluster)
     cluster.cut_off("b")
@@ -356,7 +362,7 @@ async def test_failed_each_quorum_request_reports_the_acks_of_every_region(clust
 
 @simulated(TWO, seeds=3)
 async def test_pausing_a_coordinator_does_not_let_two_creates_win_the_same_key(cluster):
-    """It is the earlier of the two, so it would replace one that was acknowledged."""
+    """The paused create is the earlier one, so it would replace a create that was acknowledged."""
     cluster.nodes["b1"].clock.jump(-2.0)
 
     def create(via, number):
@@ -379,7 +385,7 @@ async def test_pausing_a_coordinator_does_not_let_two_creates_win_the_same_key(c
 
 
 def fence_all(cluster, name):
-    """Distrust all partitions, as for an old copy of the disk."""
+    """Fence all partitions, as for an old copy of the disk."""
     replica = cluster.nodes[name].serving.replica
     for partition in range(cluster.ring.partitions):
         replica.set_fenced(partition, True)
@@ -387,7 +393,7 @@ def fence_all(cluster, name):
 
 @simulated(TWO, seeds=2)
 async def test_fenced_remote_replicas_do_not_count_towards_a_quorum(cluster):
-    """Two of three owners there are being rebuilt. The third alone is no quorum of its region."""
+    """Two of three remote replicas are being rebuilt. The third alone is not a quorum."""
     there = await cluster.create("a1", "there", write=2, sloppy=False, each_region=True)
     await level(cluster)
     with pytest.MonkeyPatch.context() as patch:

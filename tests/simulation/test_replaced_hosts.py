@@ -1,4 +1,4 @@
-"""Hosts that were replaced come back: the successor serves on, and nothing acknowledged is lost."""
+"""Replaced hosts come back. The replacement keeps serving, and no acknowledged write is lost."""
 
 import pytest
 
@@ -12,7 +12,7 @@ SECURE = Conditions(secure=True)
 @pytest.mark.parametrize("name", ["a1", "a3"])
 @simulated(seeds=4, conditions=SECURE)
 async def test_replaced_host_exits_and_its_replacement_keeps_serving(cluster, name):
-    """Also at its next start, when it knows by itself. a1 dials the others, a3 waits for them."""
+    """The old host also exits at its next start. a1 dials its peers, and a3 waits to be dialled."""
     values = dict(cluster.nodes[name].disk.values)
     tell_replaced(cluster, name, "a2")
     for _ in range(2):
@@ -29,7 +29,7 @@ async def test_replaced_host_exits_and_its_replacement_keeps_serving(cluster, na
 
 @simulated(seeds=4, conditions=SECURE)
 async def test_writes_accepted_by_an_isolated_replaced_host_are_not_lost(cluster):
-    """It can't know, and acknowledges what it keeps alone."""
+    """The host can't know that it was replaced, and acknowledges writes that only it stores."""
     values = dict(cluster.nodes["a3"].disk.values)
     tell_replaced(cluster, "a3", "a1")
     host = FormerHost(cluster, "a3", values)
@@ -47,7 +47,10 @@ async def test_writes_accepted_by_an_isolated_replaced_host_are_not_lost(cluster
 
 @simulated(seeds=4, conditions=SECURE)
 async def test_replacement_host_gets_the_writes_whose_hints_went_to_the_replaced_host(cluster):
-    """Their holder was cut off too, and can't tell the two. When it can, the successor rebuilds."""
+    """The hints' holder was also cut off, and confused the two hosts.
+
+    The replacement rebuilds later.
+    """
     network, successor = cluster.loop.network, cluster.nodes["a1"]
     values = dict(successor.disk.values)
     network.partition(["a3"], ["a1", "a2"])

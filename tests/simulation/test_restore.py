@@ -1,4 +1,4 @@
-"""Restores: into an empty cluster of another shape, and into the one that was backed up."""
+"""Restores into an empty cluster with another topology, and into the original cluster."""
 
 import asyncio
 from itertools import cycle
@@ -31,7 +31,7 @@ _HISTORY_S = 8.0
 
 
 def in_another_shape(chance):
-    """A cluster in which months last seconds, with any number of regions, nodes and partitions."""
+    """Return random settings for any topology, with retention times of seconds."""
     regions, nodes = chance.choice([("a", 1), ("a", 5), ("ab", 3), ("abc", 3)])
     of = ending()
     return settings_of(
@@ -44,7 +44,7 @@ def in_another_shape(chance):
 
 
 def history(seed):
-    """What clients have done with a cluster, one node of which was killed, and its backup."""
+    """Run clients against a cluster, kill one node, and take a backup."""
     found = []
 
     async def scenario(cluster):
@@ -76,7 +76,7 @@ def settled(operations):
 
 
 def resurrected(cluster, dead):
-    """Copies of deleted documents that nothing says are deleted."""
+    """List the copies of deleted documents that have no tombstone."""
     return [
         f"{document_id.hex()} on {name}"
         for document_id in dead
@@ -96,19 +96,19 @@ def missing(cluster, alive):
 
 
 def without_deletion(line):
-    """What a backup would have that knows nothing of deletions."""
+    """Return what a backup would contain if it ignored deletes."""
     return None if line.content is None else replace(line, deleted_at_ms=None, delete_at_ms=0)
 
 
 async def use(cluster):
-    """Create and delete documents of no backup."""
+    """Create and delete documents that are in no backup."""
     for number in range(5):
         created = await cluster.create("a2", f"new {number}", write=2)
         await cluster.delete("a3", created.document_id, write=2)
 
 
 def bring_back(seed, *, tombstones=True):
-    """Restore a history's backup into an empty cluster of another shape, while that is in use."""
+    """Restore a history's backup into an empty cluster with another topology, under traffic."""
     operations, backup, ended_s = history(seed)
     if not tombstones:
         backup = backup.but(without_deletion)
@@ -118,7 +118,7 @@ def bring_back(seed, *, tombstones=True):
     chance = Random(f"{seed}/another shape")
 
     async def scenario(cluster):
-        # The longer the wait, the more deletions may be forgotten as soon as they arrive.
+        # The longer the wait, the more tombstones may be purged as soon as they arrive.
         await asyncio.sleep(ended_s + chance.choice([0.0, 2 * RETENTION_S]))
         alone = len(cluster.nodes) == 1
         if not alone:
@@ -142,19 +142,19 @@ def bring_back(seed, *, tombstones=True):
 
 @each_seed(2)
 def test_restore_into_another_topology_resurrects_nothing(seed):
-    """Nothing is held back, though many documents are older than deletions are remembered."""
+    """No document is held back, although many are older than the tombstone retention."""
     bring_back(seed)
 
 
 def test_checker_detects_resurrection_if_a_restore_omits_tombstones():
-    """The check above must notice."""
+    """This proves that the check of the previous test can fail."""
     with pytest.raises(AssertionError, match=r"on [abc]\d.* == \[\]"):
         bring_back(0, tombstones=False)
 
 
 @pytest.mark.parametrize("living_first", [True, False])
 def test_restore_loses_no_live_document_only_if_tombstones_are_sent_last(living_first):
-    """After that, an owner can't tell an older document from one that was purged."""
+    """Once tombstones are purged, a replica can't tell an older document from a purged one."""
 
     async def scenario(cluster):
         await cluster.create("a1", "kept", write=3)
@@ -177,7 +177,7 @@ def test_restore_loses_no_live_document_only_if_tombstones_are_sent_last(living_
 
 @simulated(ending(partitions=1), seeds=2)
 async def test_restore_into_the_same_cluster_resurrects_no_purged_document(cluster):
-    """Neither what was deleted since, nor the deletions that the backup has."""
+    """This covers documents deleted after the backup, and those that the backup has as deleted."""
     kept = await cluster.create("a1", "kept", write=3)
     before = await cluster.create("a1", "deleted before the backup", write=3)
     doomed = await cluster.create("a2", "deleted after the backup", write=3)
@@ -197,7 +197,7 @@ async def test_restore_into_the_same_cluster_resurrects_no_purged_document(clust
 
 @simulated(ending(partitions=1), seeds=2)
 async def test_lost_document_is_restored_even_after_later_purges(cluster):
-    """The backup is younger than the deletion, so it would know if this one had been deleted."""
+    """The backup is newer than the purge, so it would show if this document were deleted."""
     lost = await cluster.create("a1", "lost", write=3)
     doomed = await cluster.create("a1", "deleted", write=3)
     await cluster.delete("a1", doomed.document_id, write=3)
@@ -219,7 +219,7 @@ async def test_lost_document_is_restored_even_after_later_purges(cluster):
 async def test_backup_timestamp_is_capped_at_node_time_if_the_clock_of_the_backup_host_is_ahead(
     cluster,
 ):
-    """On a host whose clock is ahead, it would vouch for documents that are deleted later."""
+    """Otherwise the backup would appear to be newer than deletes that happened after it."""
     clock = cluster.nodes["a1"].clock
     with TemporaryDirectory() as directory:
         ahead = await take_backup(
@@ -233,7 +233,7 @@ async def test_backup_timestamp_is_capped_at_node_time_if_the_clock_of_the_backu
 async def test_restore_brings_a_cluster_started_from_old_disk_snapshots_up_to_date(
     cluster, noticed
 ):
-    """No node can know that they are old. What was deleted since is deleted again.
+    """No node can know that the snapshots are old. Documents deleted since are deleted again.
 
     Args:
         noticed: Whether the operator knows of it before the next run adds to the backup.
@@ -263,7 +263,7 @@ async def test_restore_brings_a_cluster_started_from_old_disk_snapshots_up_to_da
 
 
 class SimBackup(msgspec.Struct):
-    """A backup, as ``cluster.backup.reading.Backup`` shows it."""
+    """An in-memory backup with the interface of ``cluster.backup.reading.Backup``."""
 
     manifest: Manifest
     lines: list[Line]
@@ -272,12 +272,12 @@ class SimBackup(msgspec.Struct):
         return iter(self.lines)
 
     def but(self, keep):
-        """The backup without some lines, or with others in their place."""
+        """Return a copy of the backup in which ``keep`` drops or replaces lines."""
         return SimBackup(self.manifest, [new for one in self.lines if (new := keep(one))])
 
 
 async def taken(cluster, directory=None):
-    """Back up to a directory, or take a whole backup."""
+    """Add a run to the backup in a directory, or take a new full backup, and return it."""
     with TemporaryDirectory() as own:
         target = directory or Path(own)
         await backed_up(cluster, target)

@@ -1,4 +1,4 @@
-"""Sessions over replicas that hold different things: what a token promises, and what it costs."""
+"""Sessions over replicas that differ: what a session token guarantees, and what it costs."""
 
 import asyncio
 from collections import Counter
@@ -28,7 +28,7 @@ SLOW_S = (0.7, 0.75)
 
 
 async def create_on(cluster, name, session, number=0):
-    """Create a document that the other owners have missed. Its owner is back, but slow."""
+    """Create a document that the other replicas have missed. Its only replica is back, but slow."""
     key = next(islice(cluster.keys_of(*NODES), number, None))
     cluster.cut_off(name)
     created = await cluster.create(name, CONTENT, key=key, session=session)
@@ -81,13 +81,13 @@ async def test_session_read_uses_one_replica_if_it_is_up_to_date(cluster, monkey
 
 
 def hedges(cluster):
-    """Reads that were sent because another one was slow."""
+    """Count the reads that were sent because another read was slow."""
     counts = [machine.serving.coordinator.counts for machine in cluster.nodes.values()]
     return sum(one.hedged_reads for one in counts)
 
 
 async def _not_found_without_a_token(cluster, via):
-    """Check that at least one such document is a 404, for the others answer before a3 does."""
+    """Check that a read without a token gets a 404 at least once, as a3 responds last."""
     for number in range(1, 20):
         other = await create_on(cluster, "a3", SimSession(), number)
         try:
@@ -100,7 +100,7 @@ async def _not_found_without_a_token(cluster, via):
 @pytest.mark.parametrize("via", [*NODES, "a4", DOCS])
 @simulated(settings_of(4, zones=4, hints=NO_HINTS), seeds=2)
 async def test_session_read_tries_more_replicas_until_it_finds_the_document(cluster, via):
-    """Two of three owners have nothing: a 404 to others, but not to a client that has seen it."""
+    """Two of three replicas lack the document. Only clients that have not seen it get a 404."""
     session = SimSession()
     # Other nodes may ask the slow owner first, and wait for it.
     if via in ("a1", "a2"):
@@ -113,7 +113,7 @@ async def test_session_read_tries_more_replicas_until_it_finds_the_document(clus
 async def test_session_read_does_not_report_a_document_absent_while_it_exists_only_as_a_hint(
     cluster,
 ):
-    """All owners say "absent", which is true. But the create was acknowledged."""
+    """All replicas correctly report "absent", but the create was acknowledged."""
     owners, session = ("a1", "a2", "a3"), SimSession()
     key = cluster.key_of(*owners)
     await cluster.lose(*owners)
@@ -137,7 +137,7 @@ async def test_session_read_does_not_report_a_document_absent_while_it_exists_on
 
 @simulated(settings_of(hints=NO_HINTS), seeds=2)
 async def test_session_never_reads_the_losing_version_of_a_key_conflict(cluster):
-    """Both are stored in the weak mode. A client that has seen the one that wins sees it again."""
+    """The weak mode stores both versions. A client that has seen the winner keeps seeing it."""
     key, session = "a key", SimSession()
     cluster.cut_off("a1")
     first = await cluster.create("a1", "first", key=key, session=session)
@@ -166,7 +166,7 @@ def test_session_guarantees_hold_under_random_faults(seed):
 
 @pytest.mark.long
 def test_random_session_workloads_exercise_the_expected_rare_events():
-    """A checker sees only what happens, so each of these paths must be met now and then."""
+    """A checker sees only what happens, so each of these paths must sometimes be taken."""
     met = Counter()
     for seed in (0, 2, 4):
         met.update(met_in_sessions(random_sessions(seed)))
@@ -188,7 +188,7 @@ async def must_read(cluster, via, created, session):
 
 
 def asked_elsewhere(cluster, region):
-    """Reads for which the nodes of a region have asked other regions."""
+    """Count the reads that the nodes of a region have forwarded to other regions."""
     return sum(
         cluster.nodes[name].serving.other_regions.read_count for name in cluster.region(region)
     )
@@ -213,7 +213,10 @@ async def test_session_read_stays_local_in_an_up_to_date_region(cluster, monkeyp
 
 @simulated(LATE_TWO, seeds=2)
 async def test_session_reads_its_own_write_from_another_region(cluster):
-    """Its key hides when it was created. Others get 404, but not the client that created it."""
+    """An id derived from a key has no creation time.
+
+    Other clients get a 404, but the creator doesn't.
+    """
     for number, via in enumerate(B):
         session, key = SimSession(number + 1), f"key {number}"
         created = await cluster.create("a1", CONTENT, key=key, session=session)
@@ -225,12 +228,12 @@ async def test_session_reads_its_own_write_from_another_region(cluster):
 
 @simulated(LATE_TWO, seeds=2)
 async def test_cross_region_session_read_tries_all_replicas_in_the_remote_region(cluster):
-    """The node that is asked there has missed it, or has the older of two bodies."""
+    """The remote node that is queried has missed the write, or has the older of two bodies."""
     session = SimSession()
     asked_first, _, holder = cluster.owners_in_region("a", id_of_key("key"))
     cluster.loop.network.partition([holder], [one for one in cluster.nodes if one != holder])
     first = await cluster.create(holder, "first", key="key", session=session)
-    # This is more than clocks differ.
+    # This exceeds the clock skew.
     await asyncio.sleep(5)
     await cluster.create(asked_first, "second", key="key")
     await cluster.create("b1", "second", key="key")
@@ -241,7 +244,7 @@ async def test_cross_region_session_read_tries_all_replicas_in_the_remote_region
 
 @each_seed(2)
 def test_session_read_queries_only_the_region_in_the_token(seed):
-    """With three regions this matters, for links between regions are slow and cost by the byte."""
+    """This matters with three regions: cross-region links are slow and billed by the byte."""
     asked = Counter()
     read_in_this_region = Coordinator.read_in_this_region
 
@@ -265,7 +268,10 @@ def test_session_read_queries_only_the_region_in_the_token(seed):
 async def test_session_read_tries_other_regions_if_the_one_in_its_token_lacks_the_document(
     cluster,
 ):
-    """Region b has shown it without having it. The token names b, and region c asks further."""
+    """Region b returned the document without storing it.
+
+    The token names b, so region c looks further.
+    """
     created = await cluster.create("a1", CONTENT)
     session = SimSession()
     await must_read(cluster, "b1", created, session)
@@ -274,7 +280,7 @@ async def test_session_read_tries_other_regions_if_the_one_in_its_token_lacks_th
 
 @simulated(LATE_TWO, seeds=2)
 async def test_session_read_skips_a_hung_remote_node(cluster):
-    """Its connections still stand, but another owner there is asked within the read's own time."""
+    """The node's connections stay open, but another replica there is queried in time."""
     session = SimSession()
     created = await cluster.create("a2", CONTENT, key="key", write=3, session=session)
     cluster.pause(cluster.owners_in_region("a", created.document_id)[0])
@@ -284,7 +290,7 @@ async def test_session_read_skips_a_hung_remote_node(cluster):
 
 @simulated(LATE_TWO, seeds=2)
 async def test_session_read_reaches_the_other_region_in_time_despite_a_hung_local_node(cluster):
-    """Its answer is missing here, but what the session has seen is in the other region."""
+    """The local node never responds, but the other region has what the session has seen."""
     session = SimSession()
     created = await cluster.create("a1", CONTENT, key="key", session=session)
     cluster.pause("b3")

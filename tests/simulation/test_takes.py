@@ -261,7 +261,7 @@ async def test_document_can_be_taken_once_the_reservation_of_a_crashed_take_expi
 
 @simulated(seeds=2)
 async def test_take_with_a_lost_response_reports_an_unknown_outcome(cluster):
-    """It repeats the take through another node, and loses to itself."""
+    """The document service retries through another node, and loses to its own first try."""
     document_id = await secret(cluster)
     cluster.loop.network.cut(cluster.owners(document_id)[0], DOCS)
     assert await take(cluster, DOCS, document_id) == "unknown"
@@ -296,7 +296,7 @@ async def test_key_reused_after_a_purge_can_be_taken_again(cluster):
     with pytest.raises(KeyDeleted):
         await secret(cluster, key="key")
     await purged(cluster, document_id)
-    # The checker knows one life of each key.
+    # The history checker does not know that a key may be reused.
     cluster.history.clear()
     await secret(cluster, key="key")
     assert await race(cluster, document_id) == ONE_WINNER
@@ -317,7 +317,7 @@ async def test_racing_takes_have_one_winner_in_every_phase_of_a_layout_change(cl
 
 
 async def moving(cluster, phase):
-    """Start to move a document from a1 to a4, and return its id in a phase of that."""
+    """Start moving a document from a1 to a4, and return its id once the given phase is reached."""
     document_id = await secret(cluster, "a2", write=2, sloppy=False, each_region=True)
     begin(cluster, add=("a4",), remove=("a1",))
     await cluster.until(
@@ -338,7 +338,7 @@ async def test_take_fails_on_both_sides_of_a_two_against_two_partition_during_re
 
 @simulated(settings_of(spares=1, regions="ab", **UNREPAIRED))
 async def test_replicas_reject_a_take_from_a_coordinator_with_an_outdated_layout(cluster):
-    """It would count two old owners as a majority, as another take counts two new owners."""
+    """The coordinator would count two old replicas as a majority, and another take two new ones."""
     outdated = cluster.rings.by_region[REGION]
     document_id = await moving(cluster, Phase.SWITCH)
     rings = cluster.nodes["b1"].serving.rings

@@ -61,7 +61,7 @@ async def test_requests_that_need_the_new_format_are_rejected_until_the_upgrade_
 
 @simulated(SETTINGS)
 async def test_document_service_sends_no_new_format_requests_to_old_nodes(cluster):
-    """They would close the connection, or report a corrupt record."""
+    """Old nodes would close the connection, or report a corrupt record."""
     transport = cluster.docs._client._transport
     transport.newest_peer_format = lambda _: OLDEST_FORMAT
     await check_rejected(cluster, DOCS)

@@ -1,4 +1,4 @@
-"""The cluster's format number: who may raise it, how it spreads, and whom it locks out."""
+"""The cluster's format number: who may raise it, how it spreads, and which nodes it locks out."""
 
 import pytest
 

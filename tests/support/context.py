@@ -10,7 +10,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 from tests.support.rings import member, rings_with
 
-#: All that background work may read and send.
+#: An unlimited budget for what background work may read and send.
 UNBOUNDED = SimpleNamespace(allowed_bytes=lambda *_: 1 << 40, spend=lambda *_: None)
 
 

@@ -264,7 +264,7 @@ class Served:
     capacity: Capacity
     service: Service
     own: "LocalReplica | None"
-    #: Calls to the store, as metrics have them.
+    #: The metrics of calls to the store.
     calls: CoordinatorMetrics
 
     @cached_property

@@ -112,7 +112,7 @@ class Wire:
         self.losing = set()
         #: What becomes of requests to each node; without an entry it answers.
         self.fates = {}
-        #: How long requests to a node are under way; without an entry a millisecond.
+        #: The latency of requests to each node. The default is a millisecond.
         self.under_way_s = {}
         #: Nodes of an earlier release, which have no optional features.
         self.outdated = set()

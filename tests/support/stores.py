@@ -22,9 +22,10 @@ class MemoryStore(standin.MemoryStore):
         self.failure = None
         #: Every call waits for this event.
         self.gate = None
-        #: How many reads, deletes and documents to create have come as far as the gate.
+        #: How many reads, deletes and documents to create have reached the gate.
         self.arrived = 0
-        #: How many more replicas answer than have to, and how many of them have a write as a hint.
+        #: How many more replicas respond than required, and how many of them store a write as a
+        #: hint.
         self.more = self.hints = 0
         #: The options of the last call.
         self.asked = None

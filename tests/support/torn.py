@@ -31,7 +31,7 @@ Files = dict[str, bytes]
 Rows = dict[bytes, bytes]
 
 PAGE_BYTES, SECTOR_BYTES = 4096, 512
-#: Of a log, and of a record in it.
+#: The size of a log block, and of a record's header.
 _BLOCK_BYTES, _HEADER_BYTES = 32 * 1024, 7
 #: LevelDB's own log messages and its lock hold no data.
 _NO_DATA = ("LOG", "LOG.old", "LOCK")

@@ -15,7 +15,7 @@ from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.service import Work
 from tests.simulation.plan import FAULTS, Plan
 
-#: Further histories to try, beginning with the one that caught it when this was written.
+#: Further seeds to try, after the one that caught the ablation when it was written.
 _SEEDS = range(16)
 
 

@@ -107,7 +107,7 @@ def judge_converged(history, stored, evidence, now_s):
             yield Violation("I1", f"lost: {op}", op.document_id)
         gone = op.won or isinstance(op.answer, Stored | DocumentDeleted)
         gone = gone and op.document_id in deleted
-        # An id that nobody can have is not stored by its deletion.
+        # Deleting an id that can't exist stores no tombstone.
         is_made_up = isinstance(op.answer, Stored) and not op.answer.acked
         if gone and live and not expired and not is_made_up:
             yield Violation("I4", f"not deleted everywhere: {op}", op.document_id)
@@ -222,7 +222,7 @@ def _deletes(deletes, creates, found, evidence):
         for op in _that_meet(found, delete, evidence):
             assert isinstance(op.answer, Found)
             if created_after(op.answer.create, purged_s, evidence.bounds):
-                # A create without an answer has begun another life of the key.
+                # A create without a response has reused the key for a new document.
                 continue
             left = _left(delete, evidence, op)
             strict = (
@@ -369,8 +369,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     late_s: float
     #: The wall time at which the times of a history are zero.
     start_ms: int
-    #: A create under the same key after this time may begin another life of the document, which can
-    #: have been purged meanwhile as far as a session knows.
+    #: A create under the same key after this time may make a new document, because as far as a
+    #: session knows, the old one may have been purged.
     life_s: float = inf
     #: The region of each machine if there are several, for quorums are counted within a region.
     region_of: Mapping[str, str] = {}

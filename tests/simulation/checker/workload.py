@@ -18,7 +18,7 @@ from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.plan import Trouble
 
-#: How long a key is used: less than deletions are remembered, after which the key is free again.
+#: How long a key is used. This is less than the tombstone retention, which frees the key again.
 _KEY_LASTS_S = 4.0
 _BODIES = 2
 _KNOWN_MAX = 40
@@ -33,7 +33,7 @@ _TAKERS = 3
 _TAKERS_LATE_S = (0.0, 0.002, 0.05, 1.0)
 #: Keys of each mode that are in use at the same time.
 _KEYS = 2
-#: Between two requests of a client.
+#: The pause between two requests of a client.
 _PAUSE_S = (0.0, 0.25)
 _TIMEOUTS_S = (0.3, 1.0, 2.0)
 
@@ -48,7 +48,7 @@ class Workload(Trouble):
     stream = "workload"
     #: Clients at work at the same time.
     clients = 4
-    #: Whether all requests need a quorum in each region. Their contents and keys are others then.
+    #: Whether all requests use ``each_quorum``. They then have their own contents and keys.
     everywhere = False
 
     def __init__(self, cluster, mix=MIX):

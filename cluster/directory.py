@@ -71,9 +71,10 @@ class ClusterDirectory:
     root: Path
 
     def command(self, words: str) -> str:
-        """Rewrite a command such as ``stele start a2`` so that the user can run it on this cluster.
+        """Return a command line, such as ``stele start a2``, in the form that the user must type.
 
-        The result may give the program's path, because ``stele`` may not be on PATH.
+        The result selects this cluster. It includes the path of the ``stele`` program if necessary,
+        because the program may not be on PATH. Nothing is executed.
         """
         if self.is_remote:
             root = shlex.quote(str(self.root))
@@ -111,14 +112,15 @@ class ClusterDirectory:
         return self.root / "nodes" / node
 
     def node_names(self) -> list[str]:
-        """Return the names of all node directories, whether or not the cluster file has them."""
+        """Return the names of all node directories, including nodes not in the cluster file."""
         nodes = self.root / "nodes"
         return sorted(path.name for path in nodes.iterdir()) if nodes.is_dir() else []
 
     def archive_node_files(self, node: str, timestamp: str) -> Path | None:
-        """Move a node's files into a new subdirectory. Return it, or None if there were no files.
+        """Move a node's files into a new subdirectory of the node's directory.
 
-        The files stay inside the node's directory, because that may be a mount point.
+        Returns the subdirectory, or None if there were no files. The files are not moved elsewhere,
+        because the node's directory may be a mount point.
         """
         directory = self.node_directory(node)
         entries = _list_entries(directory) if directory.exists() else []
@@ -159,9 +161,9 @@ class ClusterDirectory:
         return self.root / "run" / "edge.json"
 
     def identifying_path(self, name: str) -> Path:
-        """Return the path that appears in a process's command line, and so identifies the process.
+        """Return the path by which a process is recognised in a list of command lines.
 
-        For a node this is its data directory, and for the load balancer its configuration file.
+        For a node, this is its data directory. For the load balancer, it is the configuration file.
         """
         return (self.edge_config_file if name == EDGE else self.node_directory(name)).resolve()
 
@@ -205,7 +207,10 @@ class ClusterDirectory:
 
     @contextmanager
     def locked(self, *, create: bool = False) -> Iterator[None]:
-        """Lock a local cluster against other commands. With ``create``, create its directory."""
+        """Hold a lock that keeps other commands from changing a local cluster.
+
+        If ``create`` is set, the cluster's directory is created first.
+        """
         self.require_local("This command works only on a local cluster.")
         if create:
             # If this fails, ``files_locked`` reports the error.
@@ -218,7 +223,10 @@ class ClusterDirectory:
 
     @contextmanager
     def files_locked(self) -> Iterator[None]:
-        """Lock the files of a local or remote cluster against other commands."""
+        """Hold a lock that keeps other commands from changing the cluster's files.
+
+        Unlike ``locked``, this also works for a cluster that runs on other hosts.
+        """
         try:
             descriptor = os.open(self.cluster_file.parent, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
@@ -276,7 +284,10 @@ class ClusterDirectory:
         sync_directory(self.root)
 
     def check_not_mounted(self) -> None:
-        """Raise UsageError if a node's directory is a mount point, to protect that disk's data."""
+        """Raise UsageError if a node's directory is a mount point.
+
+        This protects the data on the mounted disk.
+        """
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         if mounted := ", ".join(str(place) for place in paths if place.is_mount()):
             raise UsageError(
@@ -326,7 +337,7 @@ def has_database(directory: Path) -> bool:
 
 
 def _remove(path: Path) -> None:
-    """Remove a file, a link (not its target) or a tree, if there is one."""
+    """Remove a file, a symlink (not its target) or a directory tree, if the path exists."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:

@@ -4,8 +4,9 @@ Rules
 -----
 1. A line ends with LF, CR LF or CR (Unix, Windows and old spreadsheets). Lines keep their endings,
    so joining them restores the text.
-2. A line that is too long for any document is truncated just past the limit, and reading continues
-   with the next line. Reading stops if there is no line break within ``LINE_SEARCH_BYTES_MAX``.
+2. A line that exceeds the size limit is truncated to slightly more than the limit, so callers still
+   see that it is too long. Reading continues with the next line. Reading stops if there is no line
+   break within ``LINE_SEARCH_BYTES_MAX``.
 """
 
 import codecs
@@ -91,7 +92,7 @@ def count_line_breaks(text: str) -> int:
 
 
 def split_lines(blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX) -> Iterator[Line]:
-    """Split a text into numbered lines. Raises Unreadable if a line never ends."""
+    """Split a text into numbered lines. Raises Unreadable if a line is far too long."""
     number = 1
     partial_line = b""
     dropped = 0

@@ -38,7 +38,10 @@ class UsageError(CommandError):
 
 
 class Interrupted(CommandError):
-    """The user interrupted the command. The message states what is done and what still runs."""
+    """The user interrupted the command.
+
+    The message states which work has finished, and which work continues in the background.
+    """
 
     default_exit_code = 130
 

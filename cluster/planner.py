@@ -36,7 +36,7 @@ _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
 def describe_up_option(name: str) -> str:
-    """Name a parameter such as ``port_base`` for users of both ``stele up`` and ``make up``."""
+    """Format an option's name for a message, as ``--port-base (PORT_BASE for `make up`)``."""
     return f"--{name.replace('_', '-')} ({name.upper()} for `make up`)"
 
 
@@ -46,8 +46,8 @@ def plan_cluster(
     """Return the settings of a new local cluster with ``nodes`` nodes in each region.
 
     With a ``port_base`` of 8000, node a1 gets the ports 8101 (HTTP), 9101 (RPC) and 10101
-    (operations). Each further node adds 1, and each further region adds 100. The gaps between
-    regions and between kinds of port grow if there are too many nodes for them.
+    (operations). The ports of node a2 are higher by 1, and those of node b1 by 100. In a large
+    cluster, the steps of 100 and 1000 grow so that ports do not collide.
     """
     if not 1 <= regions <= REGIONS_MAX:
         raise UsageError(
@@ -93,8 +93,8 @@ def plan_cluster(
 def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
     """Choose a new cluster's replication factor and partition count, then apply ``config``.
 
-    The partition count cannot be changed later, and data is balanced in whole partitions, so a
-    large region starts with more of them.
+    A cluster with large regions gets more partitions, because data is balanced in whole partitions.
+    The partition count cannot be changed later.
     """
     sizes = Counter(node.region for node in settings.node).values()
     # With fewer nodes than the default replication factor, the user wants a small cluster.
@@ -119,11 +119,12 @@ def plan_new_node(
 ) -> NodeSettings:
     """Return the settings for a node that is being added to a cluster.
 
-    By default, the region is derived from the node's name, and the zone is the one with the fewest
-    nodes. The default host is the host of the region's last node.
+    By default, the region is derived from the node's name, the zone is the one with the fewest
+    nodes, and the host is that of the region's last node.
 
-    On loopback, the node gets the ports that match the number in its name, if they are free. So a
-    node that is added again under its old name gets its old ports, where its peers expect it.
+    On a loopback address, the ports are derived from the number in the node's name, if those ports
+    are free. A node that rejoins under its old name thus gets its old ports, where its peers expect
+    it.
     """
     if any(node.id == name for node in settings.node):
         raise UsageError(f"node {name} already exists. Choose another name.")
@@ -177,11 +178,13 @@ def node_number(name: str) -> int:
 def reapply_host_overrides(
     own: Mapping[str, object], before: ClusterSettings, after: ClusterSettings, source: str
 ) -> ClusterSettings:
-    """Return the settings ``after``, with one host's own overrides applied on top.
+    """Return a host's settings after a cluster-wide change, keeping the host's own overrides.
 
     Args:
-        own: The tables in the host's file. Each value that differs from ``before`` is an override.
+        own: The TOML tables in the host's file. Each value that differs from ``before`` is an
+            override.
         before: The cluster's settings before the change.
+        after: The cluster's settings after the change.
         source: The name of the host's file, for error messages.
     """
     old = before.tables

@@ -142,8 +142,8 @@ def cores(workload: Workload, nodes: int) -> float:
     """Return the CPU cores that each node uses.
 
     Requests are spread over all nodes, so a larger cluster forwards more reads. Each open
-    connection to a peer also costs CPU while idle. That cost stops growing at FULL_MESH_NODES_MAX
-    nodes, because larger clusters close idle connections between regions.
+    connection to a peer also costs CPU while idle. This idle cost stops growing once a cluster has
+    FULL_MESH_NODES_MAX nodes, because larger clusters close idle connections between regions.
     """
     reads, created, arriving = _node_request_rates(workload, nodes)
     work_us = (

@@ -44,9 +44,9 @@ def create_console(*, stderr: bool = False) -> "Console":
 def watch(
     poll: Callable[[], object], interval_s: float, pause: Callable[[float], object] = time.sleep
 ) -> None:
-    """Call ``poll`` repeatedly, until Ctrl-C or until standard output has no reader.
+    """Call ``poll`` repeatedly, until Ctrl-C or until the pipe on standard output is closed.
 
-    ``pause`` waits between calls. If it returns a true value, the loop stops.
+    ``pause`` is called to wait between polls. If ``pause`` returns a true value, the loop stops.
     """
     with suppress(KeyboardInterrupt):
         while streams.stdout_has_reader():

@@ -2,14 +2,15 @@
 
 Rules
 -----
-1. Every request goes through ``open_response``, usually by way of ``get`` or ``post``. A
-   ``Request`` is a value that can be sent to one node or to many (``cluster.admin.fanout``).
+1. Every request goes through ``open_response``, usually by way of ``get`` or ``post``. Those two
+   return a ``Request``: a function that sends the request to the node that it is given, so it can
+   be reused for many nodes (``cluster.admin.fanout``).
 2. Requests and responses carry the cluster id in a header. A node of another cluster on the same
    port ignores the request, and WrongCluster is raised.
 3. The cluster file holds the credentials. ``open_cluster_file`` attaches them to each node's
    settings, so callers need not handle them.
-4. A node's certificate establishes its identity. If another node responds at that address, the
-   connection fails.
+4. A node's certificate establishes its identity. If a different node responds at the expected
+   node's address, the connection fails.
 5. The client-facing HTTP API may use a certificate that the operator supplied. In that case the
    certificate's host name is verified, as in a browser.
 """
@@ -152,7 +153,7 @@ class _NodeConnection(http.client.HTTPSConnection):
 
 
 class Rejected(CommandError):
-    """The node rejected the request. The message is its reason, without a full stop."""
+    """The node rejected the request. The message is the node's reason, with no final period."""
 
 
 class NoResponse(Exception):
@@ -248,7 +249,10 @@ def get(path: str, response_type: type[_Response]) -> Request[_Response]:
 def post(
     path: str, response_type: type[_Response], body: object = None, method: str = "POST"
 ) -> Request[_Response]:
-    """Build a request with an optional JSON body. Its response is decoded as ``response_type``."""
+    """Build a request (POST by default) with an optional JSON body.
+
+    The response is decoded as ``response_type``.
+    """
     encoded = None if body is None else msgspec.json.encode(body)
 
     def send(node: NodeSettings, timeout_s: float) -> _Response:

@@ -1,4 +1,4 @@
-"""Sends an admin request to several nodes: concurrently, or in turn until one responds."""
+"""Sends an admin request to several nodes: to all at once, or one by one until a node responds."""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -78,8 +78,8 @@ def send_admin_request(
 def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Unreachable:
     """Build the error to raise when no node has responded.
 
-    ``reasons`` are the errors of the individual requests. If one of them shows a wrong cluster or
-    wrong credentials, the message reports that cause.
+    ``reasons`` are the errors of the individual requests. If any request reached a different
+    cluster or had its credentials rejected, the message reports that cause.
     """
     for reason in reasons:
         if isinstance(reason, WrongCluster):
@@ -94,7 +94,10 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Un
 
 
 def try_request(node: NodeSettings, request: Request[_Result]) -> _Result | NoResponse:
-    """Send a request to one node. Return its response, or NoResponse instead of raising it."""
+    """Send a request to one node, and return the response.
+
+    If the node does not respond, the NoResponse error is returned instead of raised.
+    """
     try:
         return request(node, TIMEOUT_S)
     except NoResponse as error:

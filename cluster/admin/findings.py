@@ -1,4 +1,7 @@
-"""Turns the error of a request to a remote node into a finding for ``status`` and ``doctor``."""
+"""Turns a failed request to a remote node into a finding.
+
+A *finding* is a diagnosed problem, as ``stele status`` and ``stele doctor`` show it.
+"""
 
 import errno
 import http.client
@@ -24,7 +27,7 @@ _FINDING_CODES: Final[Mapping[type[Exception], Code]] = {
 
 
 def connection_finding(node: NodeSettings, error: BaseException | None) -> Finding:
-    """Return the finding for a remote node, given the error of a request to it."""
+    """Return the problem that ``stele doctor`` reports after a request to a remote node failed."""
     codes = (code for kind, code in _FINDING_CODES.items() if isinstance(error, kind))
     code: Code = next(codes, "silent")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):

@@ -47,7 +47,7 @@ def current_layout(settings: ClusterSettings, region: str) -> LayoutView:
 
 
 def newest_view(views: Sequence[LayoutView]) -> LayoutView:
-    """Given several nodes' reports of a region's layout, return the one with the newest layout.
+    """Return the node report that has a region's newest layout (assignment of data to nodes).
 
     Reports from nodes that are not members of the region are used only if no member responded.
     """

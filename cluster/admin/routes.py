@@ -60,8 +60,8 @@ def traces(query: str) -> Request[TracesView]:
 def owners(document_id: str, tenant: str) -> Request[OwnersView]:
     """Build the request that lists a document's replicas.
 
-    With a ``tenant``, ``document_id`` is the id that this tenant's clients see. Without one, it is
-    the id under which the document is stored.
+    If ``tenant`` is given, ``document_id`` is the id that the tenant's clients use. Otherwise it is
+    the internal id under which the nodes store the document.
     """
     return get(_tenant_path(tenant, "owners", document_id), OwnersView)
 

@@ -1,34 +1,44 @@
 """Finds the records that the cluster has and a backup lacks, by comparing Merkle tree digests.
 
-A *tree range* is one leaf of a partition's Merkle tree, or one time bucket. A *bucket* covers one
-time interval, and holds either the documents that expire or the tombstones that are due for purging
-in it. After that interval the nodes drop the bucket, and it has *ended*. A *line* is one document's
-JSON in the backup.
+The caller sends the requests and writes the results, so the simulator can run this code unchanged.
 
-The caller sends the requests and writes the lines, so the simulator can run this code unchanged.
-
-Rules
+Terms
 -----
+A *line* is the JSON of one document in the backup.
+
+A *time bucket* groups the documents that expire in one time interval, or the tombstones that are
+due for purging in it. When the interval is over, the nodes drop the bucket, and it has *ended*.
+
+A *tree range* is one leaf of a partition's Merkle tree, or one time bucket.
+
+Rules for reading the cluster
+-----------------------------
 1. Every reachable replica is queried, so a write is found if any replica has it. The time to read
    the first replica is proportional to the number of changes. The other replicas usually have the
    same digests, and so cost little.
-2. Hints are read first. If a hint is delivered meanwhile, its record is in the Merkle trees, which
-   are read next.
-3. A partition that the backup does not have yet is read from one replica, page by page. For other
-   partitions, ids and digests are compared. For each id that differs, one node merges the records
-   of all replicas. So a stale replica or region never undoes a delete or an erasure that the backup
-   already has.
-4. A record may be in the backup but on no node. It counts as purged if a majority of the replicas
-   in every region reports it absent, and a ``purged`` line is written. There is one exception. If
-   the replicas have purged no tombstone since the backup, a live document cannot have been purged.
-   It then counts as *lost*, and stays in the backup. This happens when disks are restored from old
-   copies.
-5. A bucket that has ended is removed from the index without writing a line, because each record has
-   its own expiry or purge time. An expired document is not added to the backup, even if its bucket
-   has not ended yet.
+2. Hints are read before the Merkle trees. A hint that is delivered in between is then still found,
+   because its record is in the trees.
+3. A partition that the backup does not have yet is downloaded from one replica, page by page. For
+   other partitions, ids and digests are compared. For each id that differs, one node merges the
+   records of all replicas. So a stale replica or region never undoes a delete or an erasure that
+   the backup already has.
+
+Rules for records that have left the cluster
+--------------------------------------------
+4. A record may be in the backup, although a majority of the replicas in every region reports it
+   absent. Such a record is either lost or purged. It is *lost* if it is a live document and the
+   replicas have purged no tombstone since the backup, as happens when disks are restored from old
+   copies. A lost document stays in the backup. Any other absent record was purged, which the backup
+   notes with a ``purged`` line.
+5. A bucket that has ended is removed from the backup's index. No line is written for its records,
+   because each record states its own expiry or purge time. An expired document is never added to
+   the backup, even if its bucket has not ended yet.
+
+Rules for failures
+------------------
 6. When a node fails, the next replica continues from the same point.
-7. A partition is *doubtful* (possibly incomplete) if less than a majority of its replicas in some
-   region was read, or if the replicas could not determine the state of a document.
+7. A partition is *doubtful* (possibly incomplete) in two cases: in some region, less than a
+   majority of its replicas was read, or the replicas could not determine the state of a document.
 """
 
 import asyncio
@@ -82,7 +92,10 @@ _LISTED_IDS_MAX: Final = 10
 
 @dataclass
 class Comparison:
-    """Compares some partitions of a backup with the cluster, and emits what the backup lacks."""
+    """Compares some partitions of a backup with the cluster.
+
+    Each record that the backup lacks is passed to ``write_line``.
+    """
 
     nodes: Nodes
     #: The backup's index before this run.
@@ -241,7 +254,11 @@ class Comparison:
     # Comparing ----------------------------------------------------------------------------------
 
     def _drop_past_buckets(self, trees: Iterable[Tree]) -> None:
-        """Remove from the index the time buckets that any replica has already dropped (rule 5)."""
+        """Remove past time buckets from the backup's index (rule 5).
+
+        A time bucket groups records by their expiry or purge time. It is removed as soon as any
+        replica has dropped it.
+        """
         for tree in trees:
             for family, first in (
                 (EXPIRING, tree.first_expiring_bucket),
@@ -263,7 +280,7 @@ class Comparison:
                     self._changed_ranges.add(erased_range)
 
     def _is_current_range(self, tree_range: TreeRange) -> bool:
-        """Return whether a Merkle tree range still exists. Nodes drop past time buckets."""
+        """Return False for a time bucket that the nodes have dropped, and True for other ranges."""
         return (
             tree_range.number >= self._first_current_bucket[tree_range.partition, tree_range.family]
         )
@@ -330,10 +347,10 @@ class Comparison:
             await self._fetch_merged_records(node, differing_ids)
 
     async def _resolve_absent_records(self) -> None:
-        """Find out why some records of the backup were not found on any node, and update the index.
+        """Find out why some backed-up records are on no node, and update the backup's index.
 
-        A record that was purged, or has moved to another Merkle tree range, is removed from its old
-        range in the index. A document that the cluster has lost stays in the backup (rule 4).
+        A record is removed from its Merkle tree range in the index if it was purged, or if it now
+        belongs to another range. A document that the cluster has lost stays in the backup (rule 4).
         """
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
@@ -378,7 +395,7 @@ class Comparison:
                     self._set_record_digest(tree_range, document_id, None)
 
     def _range_digests(self, tree: Tree) -> dict[TreeRange, int]:
-        """Return the digests of a Merkle tree's non-empty leaves and current time buckets."""
+        """Return a digest for each non-empty leaf and current time bucket of a Merkle tree."""
         width = len(tree.leaves) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaves)
         leaves = enumerate(digests, tree.partition * width)
@@ -502,7 +519,7 @@ class Comparison:
 
 
 def _erased_ids_range(bucket: TreeRange) -> TreeRange:
-    """Return the key under which the backup's index lists a time bucket's erased documents."""
+    """Return the index key that lists the erased documents among a bucket of tombstones."""
     return replace(bucket, family=ERASED_FAMILY)
 
 
@@ -528,8 +545,8 @@ async def compare(
 ) -> Differences:
     """Compare a backup with the live cluster, without changing either.
 
-    For each record that differs, the timestamps decide the cause: either the record changed after
-    the backup was taken, or the backup missed it.
+    A record that differs counts as ``changed`` if it was written after the backup was taken. An
+    older record counts as ``missing``, because the backup should have it.
 
     Args:
         report: The progress callback. It receives the number of partitions just compared.

@@ -1,9 +1,9 @@
 """Removes obsolete document content from every file of a backup.
 
 Content is *obsolete* when the cluster no longer stores it: the document was erased, has expired,
-was purged after a delete, or was replaced by a new document with the same key. The content's
-SHA-256 and fingerprint are removed too. The record's digest in the index is also removed, because
-short content could be brute-forced from it.
+was purged after a delete, or was replaced by a new document with the same key. Hashes of the
+content are removed too, because short content could be brute-forced from them. These are the
+SHA-256 and fingerprint in the data file, and the record's digest in the index.
 
 Rules
 -----
@@ -14,12 +14,12 @@ Rules
    (``cluster.backup.comparing``, rule 4).
 3. Tombstones stay, without content. A restore needs them if the cluster's disks are old copies that
    still have the deleted documents.
-4. Only the backup's files determine what is removed. A run examines the layers that it has not
-   processed yet (``erasure_applied``), and the parts in which content may have expired or been
-   purged by now (``review_at_ms``). One write of the manifest switches to the new files, so after a
-   crash the next run finds the same work.
-5. A part's index lists every document whose content is in that part, unless the document has an
-   expiry or purge time. So only the parts that hold obsolete content are read and rewritten.
+4. Removal is crash-safe, because it depends only on the backup's files, and a single write of the
+   manifest switches to the rewritten files. A run examines each layer whose ``erasure_applied``
+   flag is not set. It also examines each part whose ``review_at_ms`` has passed, because content in
+   it may have expired or been purged.
+5. Only the parts that hold obsolete content are read and rewritten. Content with an expiry or purge
+   time is found through ``review_at_ms``. All other content is listed in the part's index.
 """
 
 import re
@@ -48,9 +48,10 @@ _NO_DIGESTS: Final[frozenset[int]] = frozenset()
 def remove_obsolete_content(
     storage: Storage, manifest: Manifest, now_ms: int
 ) -> tuple[list[Layer], int]:
-    """Write new versions of the backup files that hold erased, expired or purged content.
+    """Rewrite the backup files with erased, expired or purged documents, omitting that content.
 
-    Returns the layers to put into the manifest, and the number of lines that lost their content.
+    Returns the updated layers for the manifest, and the number of records whose content was
+    removed.
     """
     erasure = _ObsoleteContentRemover(storage, manifest, now_ms)
     erasure.plan()
@@ -66,7 +67,8 @@ def remove_obsolete_content(
 class _ObsoleteContentRemover:
     """Removes erased, expired and purged content from a backup.
 
-    Call ``plan`` once to find that content, and then ``rewrite_part`` for each part.
+    Call ``plan`` once to find that content. Then call ``rewrite_part`` for each ``Part`` (a data
+    file and its index file).
     """
 
     def __init__(self, storage: Storage, manifest: Manifest, now_ms: int) -> None:
@@ -112,11 +114,13 @@ class _ObsoleteContentRemover:
     def _mark_outdated_index_files(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
     ) -> None:
-        """Mark for rewriting the index files that list an outdated version of a document.
+        """Find the index files that list an outdated version of a document, to rewrite them later.
 
         Args:
-            keep: The documents to look for. Maps each id to the digests of its versions that stay.
-            buckets: The time buckets to search, in addition to the documents' Merkle tree leaves.
+            keep: Maps the id of each document to check to the digests of its versions that are not
+                outdated.
+            buckets: The time buckets to search. The documents' Merkle tree leaves are always
+                searched.
         """
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
         for tree_range in [*leaves, *buckets] if keep else ():
@@ -211,7 +215,10 @@ class _ObsoleteContentRemover:
         return part
 
     def _lines_with_obsolete_flag(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
-        """For each line of a data file, yield (decoded line, JSON, whether to remove content)."""
+        """Yield (decoded line, raw JSON, is_obsolete) for each line of a backup's data file.
+
+        ``is_obsolete`` is True if the line's document content must be removed.
+        """
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
         ):
@@ -273,10 +280,10 @@ class _ObsoleteContentRemover:
 
 
 def _digests_to_keep(newest: Line) -> frozenset[int] | None:
-    """Return the digests of a document's versions that may stay in the backup.
+    """Return the digests that identify which versions of a document may stay in the backup.
 
-    ``newest`` is the document's newest line. Returns None if all versions stay, as they do after an
-    ordinary delete (rule 1).
+    ``newest`` is the document's latest backed-up state. Returns None if all versions may stay, as
+    after a delete without erasure (rule 1).
     """
     if newest.purged:
         return _NO_DIGESTS
@@ -297,7 +304,10 @@ def _record_digest(line: Line) -> int:
 
 
 def _tombstone_json(line: Line) -> bytes:
-    """Return a deleted document's JSON line without its content, or b"" if it is not deleted."""
+    """Return the JSON line of a deleted document's tombstone, which has no content.
+
+    Returns b"" if the document is not deleted.
+    """
     if line.deleted_at_ms is None:
         return b""
     tombstone = Line(line.id, deleted_at_ms=line.deleted_at_ms, delete_at_ms=line.delete_at_ms)

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Loading an export restores the same content and the remaining TTL. A document that the format
-   cannot represent exactly is skipped and counted.
+1. Loading an export restores each document's content and remaining TTL. If the export format cannot
+   represent a document exactly, the document is skipped and counted.
 2. Each document is exported with an idempotency key, so two documents with the same content stay
    separate. If the original key is not stored, a key is derived from the document's id.
 3. With ``--with-ids``, the backup's lines are exported unchanged, and ``stele load --with-ids``
@@ -96,14 +96,16 @@ def open_export(
     with_ids: bool = False,
     with_bom: bool = False,
 ) -> Iterator[DocumentWriter]:
-    """Yield a function that writes one document. The target appears only once it is complete.
+    """Open an export, and yield a function that writes one document to it.
+
+    The target file or directory appears only once the export is complete.
 
     Args:
         target: A new file, a new directory for the text format, or "-" for standard output.
-        with_ids: Whether to write the backup's full lines instead of the input format of ``stele
-            load``.
-        with_bom: Whether CSV starts with a byte-order mark. Without one, Excel assumes a legacy
-            encoding.
+        with_ids: Whether to write complete backup records, including ids. Otherwise the input
+            format of ``stele load`` is written.
+        with_bom: Whether CSV starts with a byte-order mark. Without the mark, Excel assumes a
+            legacy encoding.
     """
     if str(target) == "-":
         if isinstance(sys.stdout, TextIOWrapper):

@@ -1,19 +1,20 @@
 """Reads and writes a backup's index, which lists the id and digest of every record.
 
-Records are grouped by *tree range*: a leaf or a time bucket of the nodes' Merkle trees. A backup
-run compares the nodes' digests with the index. That finds the few ranges that differ, and the new
-records in them, without reading the data of earlier runs. Only ``stele backup`` needs the index;
-all documents can be read without it.
+Records are grouped by *tree range*: a leaf or a time bucket of the nodes' Merkle trees. A time
+bucket holds the records that expire or are purged in one time interval. A backup run compares the
+nodes' range digests with the index, and so finds new records without reading the data files of
+earlier runs. Only ``stele backup`` needs the index; all documents can be read without it.
 
 Rules
 -----
-1. Each part of a layer has an index file. For each range that the part changed, the file has one
-   entry, which lists all records of that range. A range's newest entry supersedes its older ones.
+1. Each data file has an index file. The index file has one entry for each range that the data file
+   changed. An entry lists all records of its range. A range's newest entry supersedes its older
+   ones.
 2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. An entry without records means that the range has become empty.
 4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have one
-   extra family, ERASED_FAMILY. Such a range lists the erased documents of the DELETED bucket with
-   the same number, so that a stale replica can't bring their content back.
+   extra family, ERASED_FAMILY. Range N of that family lists which tombstones in DELETED bucket N
+   belong to erased documents. This keeps a stale replica from bringing their content back.
 
     file    := count(4) range*count record*
     range   := family(1) partition(2) number(8) digest(8) records(4)
@@ -81,7 +82,9 @@ class Index:
         }
 
     def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[TreeRange]:
-        """Return a partition's time buckets for expiring and deleted documents, even if empty.
+        """Return a partition's time buckets, including empty ones.
+
+        A time bucket groups documents by expiry time, or tombstones by purge time.
 
         Args:
             changed_in: Names of index files. If given, return only the buckets whose newest entry
@@ -124,8 +127,8 @@ class Index:
         """Return the numbers of documents and of tombstones in the backup.
 
         Args:
-            first_expiring: The number of the current time bucket. Documents in earlier buckets have
-                expired, and are not counted.
+            first_expiring: Documents with a TTL are grouped into numbered buckets by expiry time.
+                Those in buckets before this number have expired, and are not counted.
         """
         documents = deletions = 0
         for ranges in self._entries_by_partition.values():
@@ -178,7 +181,7 @@ def _read_records(storage: Storage, entry: _RangeEntry) -> RecordDigests:
 
 
 def digest_of(records: RecordDigests) -> int:
-    """Return the XOR of the records' digests, which is the digest of their Merkle tree range."""
+    """Return the digest of a Merkle tree range: the XOR of the digests of its records."""
     return reduce(xor, records.values(), 0)
 
 

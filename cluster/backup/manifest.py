@@ -1,7 +1,7 @@
 """Reads and writes ``manifest.json``, which lists the files of a backup.
 
-The manifest is replaced last, so it names only complete files. Times are milliseconds since 1970,
-and counts are numbers of lines unless stated otherwise.
+The manifest is written after the files that it lists, so it never lists an incomplete file. Times
+are Unix milliseconds. Unless stated otherwise, counts are numbers of JSON lines in data files.
 """
 
 import hashlib
@@ -33,7 +33,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """A piece of a backup layer: one data file and its index file, for a range of partitions."""
+    """One data file of a backup and its index file, which cover a range of partitions."""
 
     first_partition: int
     last_partition: int
@@ -50,7 +50,7 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Layer(msgspec.Struct, frozen=True):
-    """The changes that one backup run added. A merged layer holds the changes of several runs."""
+    """One increment of a backup: the changes that one run added, or several runs if merged."""
 
     #: Up to this layer, the backup has every write that was acknowledged before this time.
     complete_to_ms: int
@@ -108,7 +108,10 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def newest_layers(self) -> list[Layer]:
-        """The newest layer of each ``Layer.kind``. These decide whether the backup is complete."""
+        """The newest layer of each kind, which together determine whether the backup is complete.
+
+        The kinds are "records" and, in backups of older releases, "deletions".
+        """
         return list({layer.kind: layer for layer in self.layers}.values())
 
     def files(self) -> list[File]:
@@ -143,9 +146,11 @@ def checksum_file(name: str, file: IO[bytes]) -> File:
 
 
 def deletion_coverage_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
-    """Return a function that maps a partition to the time up to which its deletes are backed up.
+    """Return a function that reports how current a partition's backed-up deletes are.
 
-    The time is in milliseconds. It is 0 for a partition that no backup run has read completely.
+    Given a partition, the function returns a time in Unix milliseconds. The backup has every delete
+    in that partition before this time. The time is 0 if no backup run has read the partition
+    completely.
     """
     complete = [
         (layer.complete_to_ms, frozenset(layer.doubtful))
@@ -183,9 +188,10 @@ def read_manifest(location: Location) -> Manifest | None:
 
 
 def write_manifest(location: Location, manifest: Manifest) -> Manifest:
-    """Replace the manifest atomically. This commits the files that it lists to the backup.
+    """Replace the manifest atomically, which makes the listed files part of the backup.
 
-    Returns the manifest as written. Its format version is the lowest that can hold its records.
+    The manifest gets the lowest format version that supports all backed-up records. Returns the
+    manifest as written.
     """
     versions = (part.record_version for layer in manifest.layers for part in layer.parts)
     manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))

@@ -2,10 +2,11 @@
 
 Rules
 -----
-1. Each layer is in partition order, so all layers are read in parallel, one partition at a time.
-   Memory holds the ids of one partition and a limited amount of its content; the rest is spooled to
-   disk.
-2. The last line of an id wins. A line marked ``purged`` removes the document.
+1. Each layer (the files of one backup run) is sorted by partition. So the reader takes one
+   partition from all layers before it moves on to the next. It keeps that partition's ids and some
+   of its content in memory, and spools the remaining content to disk.
+2. If several JSON lines have the same document id, the last line wins. A line marked ``purged``
+   removes the document.
 3. Readers take no lock, and a backup run deletes the files that it has replaced. A reader that
    finds a file missing continues with the new manifest.
 """
@@ -57,11 +58,10 @@ class Backup:
             yield from (line for line in lines if not line.purged)
 
     def by_partition(self) -> Iterator[tuple[int, Iterator[Line]]]:
-        """Yield each partition's number and the newest line of each of its documents.
+        """Yield (partition number, newest state of each document in it) for each partition.
 
+        Consume each inner iterator before requesting the next partition, which invalidates it.
         Raises BackupError if a file cannot be read.
-
-        The lines of a partition are valid only until the next partition is requested.
         """
         manifest, first = self.manifest, 0
         while True:
@@ -90,7 +90,10 @@ class Backup:
             yield file, fault
 
     def _newer_manifest(self, manifest: Manifest) -> Manifest | None:
-        """Reread the manifest. Return it if a backup run has replaced files, or else None."""
+        """Reread the manifest, and return it if a concurrent backup run has replaced files.
+
+        Returns None otherwise.
+        """
         current = read_manifest(self.storage) if self.may_change_concurrently else None
         if current is None or current.cluster_id != manifest.cluster_id:
             return None
@@ -118,7 +121,10 @@ class Backup:
 
 
 def _last_line_per_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) -> Iterator[Line]:
-    """Return the last line of each document id in ``rows``. Large input overflows to ``spool``."""
+    """Return only the last line for each document id in ``rows``.
+
+    Lines that exceed the memory limit are kept in the temporary file ``spool``.
+    """
     #: A line, or its offset in the spool.
     last: dict[str, Line | int] = {}
     size = 0
@@ -161,7 +167,7 @@ def document_id_of(line: Line) -> DocumentId:
 
 
 def check_file(storage: Storage, file: File) -> str:
-    """Return how a file differs from its entry in the manifest, or "" if it is intact."""
+    """Check a file's size and checksum. Return the mismatch as text, or "" if it is intact."""
     try:
         with storage.open(file.name) as stream:
             actual = checksum_file(file.name, stream)

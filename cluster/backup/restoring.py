@@ -40,14 +40,14 @@ BatchSender = Callable[[str, Batch], Awaitable[RestoreResult]]
 
 
 class RestoreError(Exception):
-    """A restore cannot continue. The message is a sentence without a full stop."""
+    """A restore cannot continue. The message gives the reason, with no final period."""
 
 
 class RestoreItem(msgspec.Struct, frozen=True):
     """A document or tombstone to restore.
 
-    The backup has every delete that happened in this document's partition before
-    ``complete_to_ms``.
+    ``complete_to_ms`` states how current the backup is for the document's partition: every delete
+    before that time was backed up.
     """
 
     line: Line
@@ -55,7 +55,7 @@ class RestoreItem(msgspec.Struct, frozen=True):
 
 
 def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[RestoreItem]]:
-    """Return iterators over a backup's live documents and its tombstones, in restore order.
+    """Return two iterators over a backup: (live documents, tombstones). Restore them in order.
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """

@@ -4,12 +4,13 @@ Credentials, region and endpoint come from boto3's usual sources, such as the AW
 
 Rules
 -----
-1. A lock excludes other writers. It needs no conditional writes, which some servers lack. A writer
-   creates its own lock object and then lists all lock objects. Listings are strongly consistent, so
-   if two writers do this at once, at least one sees the other's object and backs off.
+1. A lock allows only one writer at a time. The lock does not use conditional writes, because some
+   S3 servers lack them. A writer creates its own lock object and then lists all lock objects.
+   Listings are strongly consistent, so if two writers do this at once, at least one sees the
+   other's object and backs off.
 2. The lock's holder rewrites its lock object periodically. A lock object that is older than
    LOCK_TTL_S, by the server's clock, was left by a process that died.
-3. If the holder could not renew its lock for half of that time, it stops writing and deleting,
+3. If the holder could not renew its lock for half of LOCK_TTL_S, it stops writing and deleting,
    because another writer may have taken over.
 """
 

@@ -56,11 +56,17 @@ class Storage(ABC):
 
     @abstractmethod
     def read_at(self, name: str, offset: int, size: int) -> bytes:
-        """Read up to ``size`` bytes of an index file, from ``offset``. Small reads are cheap."""
+        """Read up to ``size`` bytes of an index file, starting at ``offset``.
+
+        This is cheap even for remote storage, which caches index files locally.
+        """
 
     @abstractmethod
     def create(self, name: str) -> IO[bytes]:
-        """Open a new file for writing and reading. The caller commits it, and then closes it."""
+        """Open a new file for writing and reading.
+
+        The caller must pass the file to ``commit``, and then close it.
+        """
 
     @abstractmethod
     def commit(self, name: str, file: IO[bytes]) -> None:

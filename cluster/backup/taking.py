@@ -4,18 +4,18 @@ Partitions are read in *groups* of consecutive partitions, which limits memory u
 
 Rules
 -----
-1. The run's time is recorded before anything is read. Every write that was acknowledged earlier is
-   on a replica or in a hint by then, so it is found. Only a document that is deleted during the run
-   may be missing, along with its tombstone. This host's clock may be ahead of the nodes' clocks,
-   which timestamp the deletes, so the run's time is the earlier of this host's time and the nodes'
-   time.
+1. A run records its start time before it reads anything. It finds every write that was acknowledged
+   earlier, because such a write is on a replica or in a hint. If a document is deleted during the
+   run, both the document and its tombstone may be missing. The nodes timestamp the deletes, and
+   this host's clock may be ahead of theirs. So the start time is read from whichever clock is
+   behind.
 2. Several groups are read concurrently, from different nodes. They are written in order.
 3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
 4. Each part (a data file and its index) is added to the manifest as soon as it is durable. The
    partitions that have not been read yet are marked as incomplete (``doubtful``). An interrupted
    run therefore needs no cleanup: the next run finds what is missing, as usual.
 5. A run ends by removing the content that the cluster no longer holds (``cluster.backup.erasing``).
-6. Files that the manifest does not name may hold such content, so a run removes them promptly:
+6. Files that the manifest does not name may still hold erased content. So a run deletes those files
    before it starts, and after each step that replaces files.
 """
 
@@ -89,8 +89,8 @@ async def take_backup(
     """Back up a cluster: add its changes to an existing backup, or start a new backup.
 
     Args:
-        report: The progress callback. It receives the numbers of partitions and of new lines that
-            were just written.
+        report: The progress callback. Its arguments are the number of partitions just finished, and
+            the number of records written for them.
     """
     storage = storage_at(location)
     async with _locked(storage):
@@ -206,10 +206,10 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Mani
 
 
 def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
-    """Add a layer to the manifest, and write the manifest.
+    """Add a layer (the result of a backup run) to the manifest, and write the manifest.
 
-    If the new layer is complete, it makes two kinds of earlier layers redundant, and they are
-    dropped: empty layers, and the tombstone-only layers that older releases wrote.
+    If the run read the whole cluster, redundant earlier layers are dropped. These are the empty
+    layers, and the tombstone-only layers that older releases wrote.
     """
     # A complete layer covers everything that empty layers and journals of deletions recorded.
     layers = [

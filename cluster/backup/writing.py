@@ -2,18 +2,21 @@
 
 Rules
 -----
-1. Lines are in partition order, and within a partition in the order in which they were found.
-   ``PartitionGroup`` sorts them, a few partitions at a time.
-2. A part is closed when it is large enough, and when the run finishes or fails. It is then durable
-   and part of the backup. Until then, readers ignore its files.
+1. A data file has one JSON line per record. The lines are sorted by partition, and within a
+   partition they stay in the order in which they were found. ``PartitionGroup`` sorts them, a few
+   partitions at a time.
+2. A *part* (a data file and its index file) is closed when it is large enough, and when the run
+   finishes or fails. It is then durable and part of the backup. Until then, readers ignore its
+   files.
 3. The number of files stays small, even after years. When there are more than LAYERS_MAX layers,
-   the newest ones are merged. Going from newer to older, a layer is included if it is no larger
-   than the total of those already included. A line is thus rewritten only a few times, however many
-   runs there are.
-4. A merged layer counts as complete only if the newest of the layers in it was complete. Layers
-   that are newer than the last complete layer are therefore merged only with each other.
-5. A layer has one line for each id. If a run finds a stale copy first and its erasure later, the
-   content is never written to the backup.
+   the newest ones are merged. The merge starts with the two newest layers, and keeps adding the
+   next older layer while that is no larger than the layers chosen so far. A line is thus rewritten
+   only a few times, however many runs there are.
+4. A layer is *complete* if its run read all nodes and partitions. A merged layer is complete only
+   if its newest source layer was. So the layers after the last complete layer are merged only with
+   each other.
+5. A layer has one line for each id. If a run first reads a document from a stale replica and then
+   learns that it was erased, the content is never written to the backup.
 """
 
 from collections import Counter, defaultdict
@@ -46,7 +49,7 @@ _MERGE_GROUP_COUNT: Final = 64
 
 @dataclass
 class PartitionGroup:
-    """Buffers the changed lines of consecutive partitions, and returns them in partition order."""
+    """Buffers the new backup records of consecutive partitions, and sorts them by partition."""
 
     #: The directory in which compressed lines are spooled. None: the system's default.
     temp_directory: Path | None
@@ -100,7 +103,7 @@ class PartitionGroup:
         self._buffered_bytes = 0
 
     def drain_frames(self) -> Iterator[bytes]:
-        """Yield the lines as zstd frames, and close the group."""
+        """Yield the buffered lines as compressed zstd frames, and then close this group."""
         if self._frame_extents:
             self._compress()
             for partition, frames in sorted(self._frame_extents.items()):
@@ -123,9 +126,9 @@ class PartitionGroup:
         self.close()
 
     def _drop_superseded_lines(self, partition: int, lines: bytes) -> bytes:
-        """Drop each line that is superseded by a later line for the same document.
+        """Remove outdated JSON lines from ``lines``, keeping only each document's last line.
 
-        A partition's ``lines`` must be passed in the order in which they were written.
+        The caller must pass a partition's blocks of lines in the order in which they were written.
         """
         superseded = self._superseded_counts.get(partition)
         if superseded is None:
@@ -145,7 +148,10 @@ class PartitionGroup:
 
 @dataclass
 class LayerWriter(AbstractContextManager["LayerWriter"]):
-    """Writes the files of one backup layer. Leaving its context commits the unfinished files."""
+    """Writes the files of one backup layer (the changes of one run).
+
+    Leaving the ``with`` block commits the files that are still open.
+    """
 
     storage: Storage
     #: The name of the layer's directory.
@@ -243,7 +249,10 @@ def earliest_nonzero_time(a_ms: int, b_ms: int) -> int:
 
 
 def layers_to_merge(layers: Sequence[Layer]) -> list[Layer]:
-    """Return the small recent layers to merge if there are too many layers, or an empty list."""
+    """Return the small recent backup layers that should be merged into one.
+
+    Returns an empty list while the backup does not have too many layers.
+    """
     complete = [position for position, layer in enumerate(layers, 1) if layer.is_complete]
     complete_count = complete[-1] if complete else 0
     return _newest_small_layers(layers[:complete_count]) or _newest_small_layers(

@@ -51,7 +51,10 @@ _OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
 
 
 class _Readiness(msgspec.Struct):
-    """A ``/readyz`` response, reduced to one field because the full type is slow to import."""
+    """The ``ready`` field of a ``/readyz`` response.
+
+    The type for the full response is not used, because its module is slow to import.
+    """
 
     ready: bool
 
@@ -78,7 +81,7 @@ def client_options(retry_for_s: float) -> Options:
 def find_usable_nodes(
     var: ClusterDirectory, tenant: str, retry_for_s: float
 ) -> tuple[dict[str, str], Options]:
-    """Probe the nodes. Return the usable ones as {URL: node id}, and the options for a client.
+    """Probe the nodes, and return ({URL: node id} of the usable nodes, client options).
 
     In a large cluster, only an evenly spaced sample of the nodes is probed.
     """

@@ -256,7 +256,7 @@ def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
 
 
 def describe_completeness(manifest: Manifest) -> str:
-    """Return a sentence that states up to which time a backup is complete."""
+    """Return a sentence with the time up to which a backup contains all writes."""
     if not manifest.complete_to_ms:
         return "no run of this backup has reached enough nodes to be complete"
     return f"the backup is complete up to {format_time(manifest.complete_to_ms)} UTC"
@@ -278,7 +278,10 @@ def completeness_fields(manifest: Manifest) -> dict[str, object]:
 
 
 def warn_if_incomplete(layers: Sequence[Layer], console: Console) -> bool:
-    """Print the nodes that could not be read. Returns whether the backup may be incomplete."""
+    """Warn about nodes and partitions that a backup run could not read.
+
+    Returns whether the backup may be incomplete.
+    """
     for layer in layers:
         for node, reason in layer.unread.items():
             print_text(console, f"{node} was not read completely: {reason}")

@@ -1,4 +1,7 @@
-"""``stele clocks``: shows the nodes' clocks, and confirms a jump (``kvnode.clocks``)."""
+"""``stele clocks``: shows the nodes' clocks, and lets the operator confirm a clock jump.
+
+``kvnode.clocks`` explains why a jump needs confirmation.
+"""
 
 from typing import Annotated
 

@@ -155,9 +155,10 @@ def _check_id_or_key(document: object, key: str | None) -> None:
 
 
 def parse_acks(response: Answer) -> dict[str, int]:
-    """Parse the ``Stele-Acks`` header of a write.
+    """Parse the ``Stele-Acks`` header of a write's response.
 
-    It counts the acknowledgements received and required, the replicas, and the hints.
+    The header has four counts: acknowledgements received, acknowledgements required, replicas and
+    hints.
     """
     match = _ACKS_HEADER_PATTERN.fullmatch(response.headers["stele-acks"])
     assert match is not None, response.headers["stele-acks"]

@@ -166,8 +166,8 @@ def _describe_new_cluster(
     """Describe a new cluster's files, and the commands to run next.
 
     Args:
-        converted: The old cluster's directory, if ``--from`` converted a local cluster whose nodes
-            stay on this host. Otherwise None.
+        converted: The directory of the local cluster that ``--from`` converted. It is None if no
+            cluster was converted, or if the nodes move to other hosts.
     """
     pairs = list(zip(files, hosts, strict=True))
     # For a large cluster, show one host as an example. `-o json` lists them all.

@@ -314,9 +314,9 @@ def check_region(settings: ClusterSettings, region: str) -> str:
 
 
 def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> NodeSettings:
-    """Return the node that stores a region's staged layout change.
+    """Return the node that stores a region's staged (not yet committed) layout change.
 
-    If ``region`` is None, use the only region that has a staged change.
+    If ``region`` is None, the region is detected. Only one region may have a staged change then.
     """
     regions = [check_region(settings, region)] if region else settings.region_names
     first_members = [jobs.layout_change_initiator(settings, name) for name in regions]
@@ -348,8 +348,9 @@ def _print_layout(
     """Print a region's layout, and any staged change.
 
     Args:
-        view: The node report whose layout is printed.
-        views: The reports of all responding nodes. Only one of them includes the staged change.
+        view: The layout to print, as one node reported it.
+        views: The reports of all responding nodes. They are searched for the staged change, which
+            only one node stores.
     """
     own = view.own_layout
     call.console.print(_partition_share_table(own.members, view.region, {}, show_all=show_all))

@@ -304,7 +304,10 @@ def _id_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
 def _print_result(
     call: Invocation, scan: InputScan, loader: sending.Loader, seconds: float, failure: str
 ) -> None:
-    """Print how many documents were loaded. ``failure`` is the error that stopped the load."""
+    """Print how many documents were loaded.
+
+    ``failure`` is the error that stopped the load early, if there was one.
+    """
     counts = {
         "created": loader.created_count,
         "already_there": loader.already_stored_count,
@@ -345,7 +348,7 @@ def _print_result(
 
 
 def _rejections_as_json(**rejections: Rejections) -> dict[str, object]:
-    """Return the count and the first rejections of each kind, for JSON output."""
+    """Summarise rejected input for JSON output: a count and the first examples per keyword."""
     return {
         name: {
             "count": group.count,

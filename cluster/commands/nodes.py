@@ -58,9 +58,10 @@ def up(
 
 
 def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
-    """Return lines that state how many nodes run the native core, and why the others do not.
+    """Describe how many nodes use the native (C++) core, and why the other nodes do not.
 
-    This uses the nodes' own reports, because they may run another installation than this command.
+    The nodes report this themselves, because they may run a different installation of Stele than
+    this command does.
     """
     statuses = [view.status for view in views if view.status]
     running = sum(status.uses_native_core for status in statuses)
@@ -175,7 +176,10 @@ def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> l
 
 
 def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
-    """Stop nodes as the first step of a restart. After Ctrl-C, explain how to start them."""
+    """Stop nodes as the first step of a restart.
+
+    If the user presses Ctrl-C, the message explains how to start the nodes again.
+    """
     with interruptible(f"run `stele start {' '.join(nodes)}` to start the stopped nodes"):
         launch.stop(call.var, nodes, call.console, kill=False)
 

@@ -93,9 +93,10 @@ class Reporter:
 def path(argument: str) -> Path:
     """Parse a path argument in which ``-`` means standard input or output.
 
-    A real file named ``-`` is given as ``./-``. Its absolute path is returned, because ``Path``
-    would shorten it to ``-``. Do not rename this function: help pages show its name as the
-    argument's type.
+    A user writes ``./-`` for a real file named ``-``. ``Path`` would shorten that to ``-``, so this
+    function returns the file's absolute path.
+
+    Do not rename this function: help pages show its name as the argument's type.
     """
     parsed = Path(argument)
     if argument == "-":
@@ -106,7 +107,10 @@ def path(argument: str) -> Path:
 
 
 def _resolve_cluster_option(context: typer.Context, var: Path) -> Path:
-    """Return the value of ``--cluster``. If it is given twice, the later value wins."""
+    """Return the value of ``--cluster``.
+
+    The option may precede or follow the subcommand. If it is given twice, the second value wins.
+    """
     source = context.get_parameter_source("var")
     is_explicit = source is not None and source.name == "COMMANDLINE"
     return var if is_explicit or context.obj is None else Path(context.obj)

@@ -41,7 +41,7 @@ MediaTypeOption = Annotated[
 
 
 def attributes_from_options(media_type: str | None) -> dict[str, Any] | None:
-    """Return the document attributes for ``--media-type``, or None if it was not given."""
+    """Return the document attributes that store the value of ``--media-type``, or None."""
     return None if media_type is None else {"media_type": media_type}
 
 

@@ -123,7 +123,10 @@ def _declaration_result(
 
 
 def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView]) -> list[str]:
-    """Wait briefly for nodes to learn a region's new state. Return those that have not."""
+    """Wait briefly for gossip to spread a region's new state.
+
+    Returns the ids of the nodes that still do not know the state.
+    """
     notified_nodes = [node for node in settings.node if node.id in responses.received]
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:

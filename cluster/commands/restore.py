@@ -54,7 +54,10 @@ _COUNT_LABELS: Final = {
 
 
 def location(argument: str) -> str:
-    """Parse a backup's path or URL. Help pages show this function's name as the argument type."""
+    """Parse an argument that is a backup's path or URL.
+
+    Do not rename this function: help pages show its name as the argument's type.
+    """
     return argument if is_url(argument) else str(path(argument))
 
 
@@ -146,7 +149,7 @@ def open_source(argument: str | Path) -> Iterator[Backup]:
 
 
 def check_intact(backup: Backup) -> None:
-    """Verify all data files first, so that nothing is restored from a corrupt backup."""
+    """Verify a backup's data files before a restore, so that no corrupt data is restored."""
     for file, fault in backup.verify_files():
         if fault and not file.name.endswith(INDEX_SUFFIX):
             raise UsageError(

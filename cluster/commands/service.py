@@ -84,7 +84,10 @@ def unit(
 
 
 def unit_text(program: str, file: Path = DEFAULT_NODE_FILE, mounted: Sequence[Path] = ()) -> str:
-    """Return the systemd unit. It refuses to start unless each path in ``mounted`` is mounted."""
+    """Return the text of the systemd unit.
+
+    The service starts only if each path in ``mounted`` is a mount point.
+    """
     names = {
         _TEMPLATE_PROGRAM_PATH: program,
         str(DEFAULT_NODE_FILE): str(file),

@@ -98,7 +98,10 @@ def show_status(
 
 
 def _sync_files_and_survey(call: Invocation, *, full: bool = False) -> HealthSnapshot:
-    """Check the cluster's health. If the operator file is outdated, update it and check again."""
+    """Check the cluster's health.
+
+    If the operator's local cluster files turn out to be outdated, update them and check again.
+    """
     snapshot = survey_cluster(call, full=full)
     responding = [view.node for view in snapshot.views if view.status]
     is_complete = len(responding) == len(snapshot.views) and not members_missing_from_file(

@@ -137,9 +137,10 @@ def node_table(
     """Build a table with one row per node, or one row per zone if the cluster is large.
 
     Args:
-        locate: Returns the id, region and zone of an item.
-        columns: For each heading, a function that formats the cell for one or several nodes.
-        text_columns: The headings of the text columns.
+        items: One value for each node.
+        locate: Returns the node id, region and zone of an item.
+        columns: Maps each heading to a function that formats a cell from the row's items.
+        text_columns: The headings of the left-aligned columns. All others hold numbers.
     """
     numbers = ["nodes", *(name for name in columns if name not in text_columns)]
     if show_all or len(items) <= LARGE_CLUSTER_NODES:

@@ -58,10 +58,10 @@ def finalize(call: Invocation) -> None:
 
 
 def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
-    """Send an upgrade request to a node that supports it. Raises Unreachable if no node runs.
+    """Send an upgrade request to a node that supports it.
 
-    If every running node is too old to support the request, this function builds the result itself,
-    and lists those nodes as outdated.
+    If every running node is too old to support the request, return a locally built result that
+    lists those nodes as outdated. Raises Unreachable if no node is running.
     """
     nodes = call.settings.node
     running = Responses(nodes, routes.readiness).received

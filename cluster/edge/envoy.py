@@ -89,7 +89,7 @@ def envoy_configuration(
 
 
 def envoy_nodes(settings: ClusterSettings, region: str) -> JsonObject:
-    """Return the endpoints for a region's listener, as an Envoy endpoint discovery (EDS) file."""
+    """Return an Envoy endpoint discovery (EDS) file with the nodes that serve a region."""
     kind = f"{_TYPE_URL_PREFIX}.config.endpoint.v3.ClusterLoadAssignment"
     return {"resources": [{"@type": kind, **_load_assignment(settings, region)}]}
 

@@ -10,13 +10,19 @@ JsonObject = dict[str, Any]
 
 
 def reply_mappers(cors_origins: Sequence[str]) -> list[JsonObject]:
-    """Return the mappers for ``local_reply_config``. Envoy applies the first one that matches."""
+    """Return the rules that turn Envoy's own error responses into JSON errors.
+
+    They are the ``mappers`` of ``local_reply_config``. Envoy applies the first rule that matches.
+    """
     problems = [_problem_mapper(when, problem, {}) for when, problem in _filters_and_problems()]
     return [*_cors_mappers(cors_origins), *problems] if cors_origins else problems
 
 
 def header_matcher(name: str, value: str | None) -> JsonObject:
-    """Return an Envoy matcher for a header with this exact value, or with any value if None."""
+    """Return an Envoy matcher for a header with exactly this value.
+
+    If ``value`` is None, the matcher only requires the header to be present.
+    """
     return {"name": name} | (
         {"present_match": True} if value is None else {"string_match": {"exact": value}}
     )

@@ -211,11 +211,13 @@ def _statistics_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) 
 
 
 def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section:
-    """Return the backend to use while no node is ready. It has all nodes that are still serving.
+    """Return the fallback backend, which HAProxy uses while no node passes ``/readyz``.
+
+    The backend routes to the nodes that pass the weaker check ``/readyz?serving``.
 
     A node with a DNS name is listed twice. The second entry keeps the address that the name had
-    when HAProxy started. It is needed for names that are only in ``/etc/hosts``, because HAProxy
-    drops those after ``_DNS_HOLD_TIME``.
+    when HAProxy started. This is needed for names that are only in ``/etc/hosts``, because HAProxy
+    drops their addresses after ``_DNS_HOLD_TIME``.
     """
     return f"backend {_fallback_backend_name(region)}", [
         *_health_check_lines(settings, policy.SERVING_PATH),
@@ -264,8 +266,8 @@ def _server_line(
 def _error_response(problem: Problem) -> str:
     """Return the ``http-error`` line that makes HAProxy send this JSON error body.
 
-    HAProxy allows one error response per status, so the 503 reads its JSON field ``outcome`` from
-    an HAProxy variable.
+    HAProxy allows only one error body per status code. The ``outcome`` field of a 503 (whether a
+    write may have been applied) varies, so it is filled in from an HAProxy variable.
     """
     kind = "string"
     if problem is policy.UNAVAILABLE:

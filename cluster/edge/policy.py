@@ -2,21 +2,27 @@
 
 ``cluster.edge.envoy`` and ``cluster.edge.haproxy`` turn these rules into configurations.
 
-Rules
------
-1. A request goes to the nodes of its region, and to another region only if none of them is
-   available. Its region is the one in the ``Stele-Region`` header, or else the listener's.
-2. The load balancer polls each node's ``/readyz``. Between checks, it briefly ejects a node whose
-   connections fail. An error response never ejects a node, because a 503 describes the whole
-   cluster. A node that is cut off from the others reports that on ``/readyz``. While no node is
-   ready, requests go to the nodes that are still serving, because a single node may still accept
-   creates and reads.
-3. Only idempotent requests are retried. A read-once request (take), or a create without an
-   idempotency key, is retried only if no byte can have reached a node. Reads, deletes, puts and
-   creates with a key are retried on another node if the connection breaks, the node returns 503, or
-   it is slow to respond.
+Rules for routing
+-----------------
+1. A request goes to the nodes of the region in its ``Stele-Region`` header, or by default to those
+   of the listener's region. It goes to another region only if none of these nodes is available.
+2. The load balancer polls each node's ``/readyz``, which also fails if the node is cut off from the
+   others. Between polls, it briefly ejects a node whose connections fail. An error response never
+   ejects a node, because a 503 describes the whole cluster. If no node passes ``/readyz``, requests
+   go to the nodes that pass the weaker check ``/readyz?serving``, because even an isolated node may
+   accept creates and reads.
+
+Rules for retries and timeouts
+------------------------------
+3. Reads, deletes, puts and creates with an idempotency key are idempotent. They are retried on
+   another node if the connection breaks, the node returns 503, or the node is slow to respond. A
+   take (read-once request) or a create without a key is not idempotent. It is retried only if no
+   byte can have reached a node.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
 5. Nodes enforce deadlines. The load balancer times out later than any node does.
+
+Rules for errors and security
+-----------------------------
 6. The load balancer's own error responses have the same form as a node's: a JSON problem object
    whose ``outcome`` field states whether a write may have been applied.
 7. In front of a secure cluster, the load balancer accepts HTTPS and forwards the clients' tokens.
@@ -177,8 +183,9 @@ def response_timeout_s(settings: ClusterSettings) -> float:
 def upstream_idle_timeout_s(settings: ClusterSettings) -> float:
     """Return how long the load balancer keeps an idle connection to a node.
 
-    It must close the connection before the node does. Otherwise a create without a key, which can't
-    be retried, could be sent on a connection that is being closed.
+    The load balancer must close an idle connection before the node does. Otherwise it could send a
+    request just as the node closes the connection. A create without an idempotency key would then
+    fail, because it can't be retried.
     """
     return settings.http.idle_timeout_s * 0.8
 

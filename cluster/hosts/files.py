@@ -13,8 +13,9 @@ Rules
    Running hosts do not need the updated files, because nodes learn addresses by gossip. If settings
    are changed on the hosts, they are copied back into these files (``members.sync_files``).
 3. Files of other clusters in the same directory are left alone.
-4. Some host names, such as a load balancer's, are in every node's certificate. They are stored
-   nowhere else. A new certificate gets the names that all existing certificates share.
+4. Some host names, such as a load balancer's, are in every node's certificate. These names are not
+   stored separately. So a new certificate gets the names that all existing certificates have in
+   common.
 """
 
 import shutil
@@ -154,7 +155,10 @@ def _write_node_file(
 
 
 class ClusterFiles:
-    """The directory of a secure cluster. Raises UsageError if the cluster is not secure."""
+    """Reads and updates the node files, operator files and CA key of a secure cluster.
+
+    The constructor raises UsageError if the cluster is not secure.
+    """
 
     def __init__(self, var: ClusterDirectory) -> None:
         if not var.settings().secure:
@@ -204,10 +208,10 @@ class ClusterFiles:
                 yield path, settings, bundle
 
     def find_host(self, name: str) -> tuple[str, list[str]]:
-        """Return (host name, node ids) for the name of a host or of one of its nodes.
+        """Look up a host by its name or by the id of one of its nodes.
 
-        If no node file matches, ``name`` is assumed to be a host with a single node of the same
-        name.
+        Returns (host name, ids of the host's nodes). If no node file matches, ``name`` is treated
+        as a host with a single node of the same name.
         """
         for path, bundle in self.node_files():
             nodes = [credentials.name for credentials in bundle.credentials]
@@ -289,7 +293,7 @@ class ClusterFiles:
         return renewed
 
     def renew_operator(self) -> None:
-        """Replace the certificate in the operator's own file."""
+        """Replace the certificate in the credentials file of the operator who runs this command."""
         path = self._directory.cluster_file
         bundle, settings = read_trust_bundle(path), read_cluster_file(path)
         assert bundle is not None
@@ -300,7 +304,7 @@ class ClusterFiles:
         )
 
     def new_operator(self, name: str) -> Path:
-        """Create the operator file for another person, and return its path."""
+        """Create a credentials file for an additional operator, and return its path."""
         if not is_valid_name(name):
             raise UsageError(f"{name!r} is not a valid operator name: {NAME_RULE}.")
         path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{FILE_SUFFIX}"

@@ -105,9 +105,10 @@ def add_local_nodes(
 def add_host(
     var: ClusterDirectory, spec: HostSpec, per_host: int, console: Console
 ) -> tuple[Path, list[str]]:
-    """Create a new host's node file, and stage its nodes to join a secure cluster.
+    """Create a new host's node file, and prepare the layout change that adds the host's nodes.
 
-    Returns the path of the node file and the ids of the nodes.
+    The change is only staged; ``admit_nodes`` commits it. Returns the path of the node file and the
+    ids of the nodes.
     """
     files = ClusterFiles(var)
     sync_files(var, var.settings().node, console)
@@ -137,7 +138,7 @@ def add_host(
 
 
 def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -> LayoutView:
-    """Wait for staged nodes to start, commit the layout change, and wait until it finishes."""
+    """Wait for new nodes to start, commit the layout change that adds them, and wait for it."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
@@ -159,7 +160,10 @@ def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -
 
 
 def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tuple[Path, list[str]]:
-    """Create the node file for a lost host's replacement, and announce its address."""
+    """Create the node file for a host that replaces a lost host, and announce the new address.
+
+    Returns the path of the node file and the ids of the host's nodes.
+    """
     files = ClusterFiles(var)
     stem, names = files.find_host(spec.name)
     sync_files(var, [node for node in var.settings().node if node.id not in names], console)
@@ -264,7 +268,7 @@ def _changed_settings(
 
 
 def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> None:
-    """Remove nodes from the cluster's files. They must be stopped, and must not be members."""
+    """Remove nodes from the cluster's files. They must be stopped and no longer members."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     # A host's name stands for all of its nodes.
     names = [node.id for node in nodes]

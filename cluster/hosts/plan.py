@@ -221,7 +221,10 @@ def plan_new_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) 
 def plan_replacement(
     settings: ClusterSettings, names: Sequence[str], file: str, spec: HostSpec
 ) -> tuple[ClusterSettings, Host]:
-    """Move the named nodes to a replacement host. Returns the new settings and that host."""
+    """Plan the move of the named nodes to a replacement host.
+
+    Returns the updated cluster settings and the replacement host.
+    """
     all_nodes = {
         node.id: msgspec.structs.replace(node, host=spec.host) if node.id in names else node
         for node in settings.node

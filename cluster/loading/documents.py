@@ -5,8 +5,8 @@ Rules
 1. Content is stored unchanged or not at all: nothing is trimmed, truncated or guessed.
 2. A document without an idempotency key gets one that is derived from its content, TTL and
    attributes. The same content therefore has the same key in every run and file, and is stored
-   once. With ``--keep-equal``, the keys of duplicates are numbered. ``derive_key`` must never
-   change, because repeating a load relies on it.
+   once. With ``--keep-equal``, each duplicate gets a counter in its key, and so is stored too.
+   ``derive_key`` must never change, because repeating a load relies on it.
 3. Input that the server would reject is rejected here, where its file and line are known.
 """
 
@@ -79,7 +79,7 @@ class UnreadableFile(Rejection, frozen=True, gc=False):
 
 
 class Rejections(msgspec.Struct):
-    """Counts rejected inputs, and keeps only the first ones because there may be millions."""
+    """Counts rejected inputs. Only the first ``LISTED_MAX`` are kept, as there may be millions."""
 
     LISTED_MAX: ClassVar = 1000
     count: int = 0
@@ -117,7 +117,8 @@ def derive_key(
     """Derive an idempotency key from a document's content, TTL and attributes.
 
     Args:
-        earlier: The number of equal documents before this one, if duplicates are kept.
+        earlier: The number of identical documents that precede this one. It gives each duplicate
+            its own key, for ``--keep-equal``.
     """
     lifetime = "" if ttl_seconds is None else f"-{ttl_seconds}s"
     number = f"-{earlier + 1}" if earlier else ""
@@ -141,10 +142,11 @@ def build_document(
 
     Args:
         content: The bytes, which must be UTF-8 unless ``binary`` is set.
-        key: The key from the file. If it is None, a key is derived.
-        raw: Whether the format has no escapes. A NUL byte then indicates a binary file.
-        binary: Whether any bytes are allowed.
-        names: The file's names for the key and TTL fields, for error messages.
+        key: The idempotency key from the file. If it is None, a key is derived from the content.
+        raw: True if the file format has no escape sequences. A NUL byte in such content suggests
+            that the file is binary.
+        binary: Whether the content may be arbitrary bytes.
+        names: The names of the key and TTL fields in the file, for error messages.
     """
     seconds = None if ttl is None else parse_ttl(ttl)
     reason = ""

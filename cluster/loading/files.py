@@ -151,7 +151,7 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
 def _walk_files(directory: Path) -> Iterator[Source]:
     """Yield a directory's files recursively.
 
-    Symlinks come last, so that a file which also has a link is found under its real name first.
+    Symlinks come last, so that a file is found under its real name before any link to it.
     """
     folders, links, entered = [directory], deque[Path](), set[Path]()
     while folders or links:
@@ -240,7 +240,10 @@ def read_documents(
 
 
 def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedItem]:
-    """Append a counter to the derived keys of equal documents, so that each of them is stored."""
+    """Give identical documents different idempotency keys, so that all of them are stored.
+
+    Each duplicate's derived key gets a counter. Keys that the user chose are not changed.
+    """
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
@@ -307,5 +310,5 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
 
 
 def digest(text: str) -> bytes:
-    """Return a short hash of a string, which takes less memory to keep than the string."""
+    """Return a short hash of a string, for storing in place of the string to save memory."""
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()

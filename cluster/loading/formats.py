@@ -50,7 +50,7 @@ class InputFormat(StrEnum):
 
 
 class InputOptions(msgspec.Struct, frozen=True):
-    """The user's options for reading files. For an option that is None, the value is detected."""
+    """The user's options for reading files. Options that are None are detected from the file."""
 
     file_format: InputFormat | None = None
     #: A name that ``canonical_encoding`` has returned.
@@ -206,9 +206,10 @@ def _is_fortune_separator(line: bytes) -> bool:
 def _read_lines_or_fortunes(
     file: str, lines: Iterable[Line], limit: int, *, per_line: bool
 ) -> Iterator[Document | Rejection]:
-    """Yield one document per line if ``per_line`` is set, or else one per fortune.
+    """Split a text file into documents.
 
-    In a fortune file, the texts are separated by lines that contain only ``%``.
+    If ``per_line`` is set, each line is a document. Otherwise the file is in the format of the Unix
+    program fortune, where lines that contain only ``%`` separate the documents.
     """
     first, text = 1, bytearray()
     for number, line in lines:

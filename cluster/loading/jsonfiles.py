@@ -8,11 +8,12 @@ Rules
    once per file.
 2. Commas after objects and before a closing brace are ignored. Before the first object, lines that
    start with ``#`` or ``//`` are comments.
-3. In JSON lines, a malformed line is skipped. In the other forms the start of the next object is
-   uncertain, so reading stops.
+3. In JSON lines, a malformed line is skipped. In an array or among concatenated objects, reading
+   stops at a syntax error, because the start of the next object is uncertain.
 4. Without ``--column``, an object may also have ``attributes``, and ``"encoding": "base64"`` for
    binary content, as in the HTTP API.
-5. Invalid UTF-8 is decoded to lone surrogates, and content with those is rejected.
+5. Content with invalid UTF-8 is rejected. It is detected by the lone surrogates that decoding
+   leaves in its place.
 """
 
 import base64
@@ -73,7 +74,8 @@ def read_lines(
     """Yield a document or a rejection for each line of a JSON lines file.
 
     Args:
-        field: The content field that the user chose with ``--column``. Others are then ignored.
+        field: The name of the content field, if the user chose it with ``--column``. Unknown fields
+            are then ignored instead of rejected.
     """
     has_started, reported = False, set[str]()
     for number, line in lines:

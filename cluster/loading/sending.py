@@ -8,8 +8,8 @@ Rules
    other replicas.
 3. A load keeps no state. After an interruption the user repeats the command, and the keys identify
    the documents that are already stored.
-4. Creates use a strict quorum. Two strict quorums always overlap, so a repeated create is
-   recognised even if a node was down during the first one.
+4. Creates use a strict quorum, in which hints do not count. Two strict quorums always overlap, so a
+   repeated create is recognised even if a node was down during the first one.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ Clients = Sequence[stele.AsyncClient]
 
 
 class LoadError(CommandError):
-    """The load cannot continue. The message is a sentence without a full stop."""
+    """The load cannot continue. The message gives the reason, with no final period."""
 
 
 def create_clients(urls: Sequence[str], options: Options) -> Clients:
@@ -184,7 +184,10 @@ class Loader:
     async def _read_back(
         self, client: stele.AsyncClient, ids: list[str]
     ) -> dict[str, stele.Document | stele.SteleError]:
-        """Read documents, retrying missing ones because their replicas may be restarting."""
+        """Read back documents that were just stored.
+
+        A missing document is requested again, because its replicas may be restarting.
+        """
         deadline_s = time.monotonic() + self.retry_for_s
         results: dict[str, stele.Document | stele.SteleError] = {}
         while ids:

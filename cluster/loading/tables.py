@@ -8,9 +8,9 @@ Rules
    mistaken for the header.
 2. The separator is detected from the header. For a single column it is a comma, or a tab if the
    file's extension says so.
-3. A row with more cells than columns is rejected: one of its values contains the separator, and it
-   is uncertain where that value ends. Trailing empty cells are accepted, unless they directly
-   follow the content.
+3. A row with more cells than the header is rejected: one of its values contains the separator, and
+   it is uncertain where that value ends. Extra empty cells at the end of a row are accepted only if
+   the last column is not the content, which could itself end in separators.
 4. After a misplaced quote the row boundaries are uncertain, so reading stops.
 """
 

@@ -66,7 +66,10 @@ def prepare_edge(var: ClusterDirectory, settings: ClusterSettings) -> None:
 
 
 def edge_command(var: ClusterDirectory) -> list[str]:
-    """Return the command line for this cluster's Envoy. Raises FileNotFoundError if missing."""
+    """Return the command line that runs this cluster's Envoy.
+
+    Raises FileNotFoundError if Envoy is not installed.
+    """
     envoy = find_envoy()
     if envoy is None:
         raise FileNotFoundError(
@@ -88,7 +91,10 @@ def _write_node_lists(var: ClusterDirectory, settings: ClusterSettings) -> None:
 
 
 def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]:
-    """Return Envoy's command line. Envoy logs to stderr, or to ``log``, which SIGUSR1 reopens."""
+    """Return the command line that runs Envoy with the configuration ``file``.
+
+    Envoy logs to the file ``log``, or to stderr if that is None. SIGUSR1 makes it reopen the file.
+    """
     return [
         str(envoy),
         *("--config-path", str(file.resolve())),

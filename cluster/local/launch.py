@@ -259,7 +259,10 @@ def _check_matches_existing(
 def start_with_rollback(
     var: ClusterDirectory, names: Sequence[str], console: Console
 ) -> Iterator[list[StartingProcess]]:
-    """Start the named processes that are not running. Stop them if the ``with`` block raises."""
+    """Start those of the named processes that are not running yet.
+
+    If the ``with`` block raises an exception, the newly started processes are stopped again.
+    """
     running = [name for name in dict.fromkeys(names) if processes.find(var, name)]
     stopped = [name for name in dict.fromkeys(names) if name not in running]
     if not stopped:
@@ -312,7 +315,7 @@ def _check_and_prepare_start(
 
 
 def _nodes_among(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
-    """Return the settings of the named processes that are nodes, and not the load balancer."""
+    """Return the settings of the nodes in ``names``, skipping the load balancer."""
     return nodes_by_name(var, [name for name in names if name != EDGE])
 
 

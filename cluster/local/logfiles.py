@@ -7,9 +7,9 @@ Rules
 3. After the log is renamed, its process keeps writing to the old file until it is signalled to
    reopen the log, even if a new file exists already. So the old file is followed too, until it is
    deleted or rotated again.
-4. After ``copytruncate`` the file is read from its start. The size does not reveal a truncation,
-   because the file may have grown past the old offset again. Instead, the bytes before that offset
-   are compared with those last read.
+4. After logrotate's ``copytruncate`` has emptied the file, it is read from its start. The file's
+   size does not reveal the truncation, because the file may have grown past the read position
+   again. So the reader checks whether the bytes before that position have changed.
 """
 
 import os

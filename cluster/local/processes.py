@@ -13,9 +13,10 @@ Rules
    node's directory.
 3. Stopping a process needs no supervisor. If the supervisor was killed, its nodes keep running and
    all commands still find them.
-4. Each process has its own session, so neither Ctrl-C nor a closed terminal affects it.
-5. A process in another container or on another machine does not count as stopped. The command fails
-   instead.
+4. Each process runs in its own Unix session (``setsid``), so neither Ctrl-C nor a closed terminal
+   affects it.
+5. A process that runs in another container or on another machine cannot be inspected. Commands then
+   fail, instead of assuming that it has stopped.
 """
 
 import fcntl
@@ -150,8 +151,8 @@ def command_line(pid: int) -> list[bytes]:
     """Return a process's command line, or an empty list if it has exited or is a zombie.
 
     During exec, the kernel shows no command line for a few milliseconds, so this function retries.
-    It does not retry for a process without memory, such as a kernel thread, which never has a
-    command line.
+    Processes without an address space, such as kernel threads, never have a command line and are
+    not retried.
     """
     deadline_s = time.monotonic() + _EXEC_TIMEOUT_S
     while not (command := _read_proc_file(pid, "cmdline")):
@@ -207,9 +208,9 @@ def read_pid_file(var: ClusterDirectory, name: str) -> int | None:
 def supervisor_pid(var: ClusterDirectory) -> int | None:
     """Return the supervisor's pid, or None if there is none. Raises ProcessInaccessible.
 
-    If a background supervisor belongs to another installation of Stele, this function kills it and
-    returns None. Nodes started from now on then run this installation's code. Running nodes are not
-    affected.
+    Side effect: a background supervisor from another installation of Stele is killed, and None is
+    returned. This ensures that nodes started later run this installation's code. Running nodes are
+    not affected.
     """
     pid = lock_holder(var.supervisor_lock_file)
     command = command_line(pid) if pid else []
@@ -297,8 +298,8 @@ def stop(
 ) -> dict[str, bool]:
     """Stop the named processes, and kill those that are still running after ``grace_s``.
 
-    Returns, by name, whether the process had to be killed. With ``stop_signal`` set to SIGTERM, a
-    node first leaves the load balancers' rotation.
+    Returns {process name: whether it had to be killed}. If ``stop_signal`` is SIGTERM, each node
+    first lets the load balancers move its traffic elsewhere.
     """
     running_now = {name: process for name in names if (process := find(var, name)) is not None}
     for process in running_now.values():

@@ -75,7 +75,10 @@ class StartingProcess:
     is_non_member: bool = False
 
     def progress_markers(self) -> set[str]:
-        """Return strings that describe the startup state. Any new string counts as progress."""
+        """Return strings that describe the process's startup state.
+
+        The caller compares them between polls. A new string means that the startup is progressing.
+        """
         if self.process is None:
             return {f"{self.id} {self.unready_reason}"}
         line = _NUMBER_OR_TIME_PATTERN.sub(
@@ -133,8 +136,8 @@ def initialise_nodes(
 def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     """Have the supervisor start processes, and return them by name once they exist.
 
-    The supervisor also adopts running processes, such as nodes that an older release started. The
-    processes may start even if this call is interrupted.
+    If a process is already running, for example because an older release started it, the supervisor
+    starts to supervise it. The processes may start even if this call is interrupted.
     """
     var.supervisor_lock_file.parent.mkdir(exist_ok=True)
     if processes.supervisor_pid(var) is None:

@@ -6,9 +6,10 @@ Rules
 2. Signals are forwarded to all processes. After a stop signal, the supervisor waits for all of them
    to exit, and then exits. A closed terminal counts as a stop signal, unless ``nohup`` is in use.
 3. If the supervisor is killed, the nodes keep running, except under systemd or in a container. The
-   next supervisor adopts them.
-4. In a local cluster, a pid file means that a process should run (``cluster.local.processes``), and
-   SIGUSR2 means that a command is waiting for it. A lock allows only one supervisor per directory.
+   next supervisor finds these nodes, and supervises (*adopts*) them.
+4. In a local cluster, a ``stele`` command requests a process by creating its pid file
+   (``cluster.local.processes``). The command then sends SIGUSR2, so that the supervisor starts the
+   process at once. A lock allows only one supervisor per directory.
 5. On a host of a secure cluster, a node without a database gets an empty one. That is correct for a
    new cluster. If the disk was lost, the node's peers detect it, and the node is rebuilt before it
    serves (``kvnode.services.membership.checkin``).
@@ -72,7 +73,7 @@ def node_signals_blocked() -> Iterator[None]:
 
 @dataclass
 class Supervisor:
-    """Keeps processes running."""
+    """Starts child processes, and restarts them after a delay if they exit."""
 
     #: Returns the names of the processes that should run now.
     names_to_run: Callable[[], Collection[str]]

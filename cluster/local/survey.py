@@ -167,7 +167,10 @@ def collect_findings(
     edge: EdgeView | None = None,
     extra_findings: Sequence[Finding] = (),
 ) -> list[Finding]:
-    """Return all findings, worst first: about nodes, links between them, and local disks."""
+    """Return all diagnosed problems, worst first.
+
+    They concern the nodes, the connections between nodes, and this machine's disks.
+    """
     any_fenced = any(view.status and view.status.fenced_partitions for view in views)
     owners = _replicas_by_region(settings, views) if any_fenced else None
     return diagnose(
@@ -233,7 +236,10 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
 
 
 def never_ready_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
-    """If the running nodes can never become ready, return the cause and the fix, or else ""."""
+    """Explain why the running nodes can never become ready, and how to fix that.
+
+    Returns "" if they may still become ready.
+    """
     findings = collect_findings(var, settings, query_nodes(var, settings.node))
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""

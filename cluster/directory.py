@@ -325,9 +325,11 @@ class ClusterDirectory:
 
 def _list_entries(directory: Path) -> list[Path]:
     """List a directory, without file system entries such as ``lost+found``."""
-    from kvnode.storage.disk import FILESYSTEM_ENTRIES
+    from kvnode.storage.disk import FILESYSTEM_METADATA_ENTRIES
 
-    return sorted(path for path in directory.iterdir() if path.name not in FILESYSTEM_ENTRIES)
+    return sorted(
+        path for path in directory.iterdir() if path.name not in FILESYSTEM_METADATA_ENTRIES
+    )
 
 
 def has_database(directory: Path) -> bool:

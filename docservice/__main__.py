@@ -24,7 +24,7 @@ from kvnode.errors import ConfigError
 from kvnode.process import ProgramContext, run_program
 from kvnode.security.certificates import CHECK_INTERVAL_S
 from kvnode.streams import protect_standard_streams
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
 
@@ -78,7 +78,7 @@ def _create_cluster_client(process: Process, region: str, file: Path) -> Cluster
     return ClusterClient(
         cluster_id=settings.cluster_id,
         secret=process.secret,
-        rings=rings_of(settings),
+        rings=build_initial_rings(settings),
         region=region,
         addresses={node.node_id: (node.host, node.rpc_port) for node in nodes},
         lifecycle=settings.lifecycle,

@@ -34,7 +34,7 @@ from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.mapped import (
-    BUS_ERROR,
+    SIGBUS_MESSAGE,
     describe_unreadable_table,
     last_fatal_signal,
     record_fatal_signals,
@@ -47,7 +47,7 @@ from kvnode.storage.recovery.replacement import (
 )
 from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.nodes import DrainState
 from kvnode.views.pasting import RemoteCommandStyle
@@ -105,7 +105,7 @@ def _open_engine(
     def release_ballast() -> None:
         log.warning("disk.filled", detail="a write ran out of space; releasing the ballast file")
         try:
-            disk.release()
+            disk.release_ballast()
         except OSError as error:
             raise CannotStart(
                 f"the disk is full, and the ballast file that reserves space in {directory} "
@@ -132,8 +132,8 @@ def _open_engine(
         asyncio.get_running_loop(),
         fsync=storage.fsync,
         failed=on_write_failure,
-        make_room=release_ballast,
-        space_changed=on_disk_full_changed,
+        release_space=release_ballast,
+        on_out_of_space_changed=on_disk_full_changed,
     )
 
 
@@ -165,10 +165,10 @@ def _check_tables_after_crash(directory: Path, log: Log) -> None:
     try:
         if fault := last_fatal_signal(directory):
             detail = f"the previous process was killed by a signal: {fault}"
-            if fault == BUS_ERROR:
+            if fault == SIGBUS_MESSAGE:
                 detail += "; a disk read may have failed, so all tables are being checked"
             log.error("node.crashed", detail=detail)
-        if fault == BUS_ERROR and (corruption := describe_unreadable_table(directory)):
+        if fault == SIGBUS_MESSAGE and (corruption := describe_unreadable_table(directory)):
             mark_corrupt(directory, corruption)
         record_fatal_signals(directory)
     except OSError as error:
@@ -216,7 +216,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
     return Node(
         settings,
         own,
-        rings_of(settings),
+        build_initial_rings(settings),
         process.secret,
         engine=_open_engine(directory, identity, storage, disk, log),
         disk=disk,
@@ -275,7 +275,10 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
             local_replica=node.coordinator,
         ) as data:
             draining = node.background.drain
-            draining.get_request_counts = lambda: (int(process.traffic().requests), data.in_flight)
+            draining.get_request_counts = lambda: (
+                int(process.traffic().requests),
+                data.requests_in_flight,
+            )
             draining.get_recent_client_addresses = data.lingering_addresses
             data.shed_clients_while(lambda: draining.state is not DrainState.SERVING)
             await node.run()

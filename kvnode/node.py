@@ -75,7 +75,7 @@ from kvnode.storage.identity import (
 )
 from kvnode.topology.ids import DocumentId, NodeId, apply_tenant_mask, mask_of_tenant
 from kvnode.topology.layout import Layout
-from kvnode.topology.rings import Rings, Version
+from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.tracing import Tracer
 
@@ -439,7 +439,10 @@ class Node:
             return False
         lifecycle = self.settings.lifecycle
         retention_s = lifecycle.tombstone_retention_s + 2 * lifecycle.clock_skew_max_s
-        return self.gossip.membership.silent_s(node, self.clock.monotonic_s()) > retention_s
+        return (
+            self.gossip.membership.seconds_since_activity(node, self.clock.monotonic_s())
+            > retention_s
+        )
 
     # Callbacks for the transport, which is built before the components that they use.
 
@@ -449,7 +452,7 @@ class Node:
     def _on_unresponsive(self, peer: NodeId) -> None:
         self.gossip.peer_unresponsive(peer)
 
-    def _on_handshake_completed(self, peer: NodeId, versions: list[Version]) -> None:
+    def _on_handshake_completed(self, peer: NodeId, versions: list[LayoutVersion]) -> None:
         self.upgrade.peer_linked(peer)
         self.region_links.peer_linked(peer)
         self.layouts.peer_linked(peer, versions)

@@ -24,7 +24,7 @@ from tempfile import TemporaryFile
 from typing import IO, Final
 
 from cluster.errors import EXIT_USAGE, CommandError
-from kvnode.storage.disk import FILESYSTEM_ENTRIES, replace_file, sync_directory
+from kvnode.storage.disk import FILESYSTEM_METADATA_ENTRIES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
@@ -126,7 +126,7 @@ class Directory(Storage):
         replace_file(self.path / name, content)
 
     def top_level_names(self) -> set[str]:
-        return {path.name for path in self.path.iterdir()} - FILESYSTEM_ENTRIES
+        return {path.name for path in self.path.iterdir()} - FILESYSTEM_METADATA_ENTRIES
 
     def remove_layer_files(self, *, keep: Collection[str]) -> None:
         kept_layers = {name.partition("/")[0] for name in keep}

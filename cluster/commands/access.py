@@ -33,7 +33,7 @@ from docservice.client import Options, Retrying
 from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
-from kvnode.config.commands import DEFAULT_ROOT
+from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.views.formatting import LARGE_CLUSTER_NODES
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
@@ -107,7 +107,7 @@ class DocumentInvocation(Invocation):
 
     def __init__(
         self,
-        var: ClusterDirectoryOption = DEFAULT_ROOT,
+        var: ClusterDirectoryOption = DEFAULT_CLUSTER_DIRECTORY,
         output: OutputOption = OutputFormat.TABLE,
         consistency: Annotated[
             str | None,

@@ -18,7 +18,7 @@ from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.encodings import canonical_encoding
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import create_console, print_json, print_text
-from kvnode.config.commands import DEFAULT_ROOT
+from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.config.ports import PORT_MAX
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import parse_document_id
@@ -50,7 +50,7 @@ class Reporter:
     example by adding ``--var DIR``, so that they apply to the cluster that the user chose.
     """
 
-    var = ClusterDirectory(DEFAULT_ROOT)
+    var = ClusterDirectory(DEFAULT_CLUSTER_DIRECTORY)
 
     def __init__(self, output: OutputOption = OutputFormat.TABLE) -> None:
         self.is_json = output is OutputFormat.JSON
@@ -133,7 +133,9 @@ class Invocation(Reporter):
     """The shared options of a command that acts on a cluster: its directory and output format."""
 
     def __init__(
-        self, var: ClusterDirectoryOption = DEFAULT_ROOT, output: OutputOption = OutputFormat.TABLE
+        self,
+        var: ClusterDirectoryOption = DEFAULT_CLUSTER_DIRECTORY,
+        output: OutputOption = OutputFormat.TABLE,
     ) -> None:
         super().__init__(output)
         self.var = ClusterDirectory(var)
@@ -195,7 +197,7 @@ def complete_node(context: typer.Context, incomplete: str) -> list[str]:
     """Return the node ids that start with ``incomplete``, for shell completion."""
     directory = context.params.get("var") or context.find_root().params.get("cluster")
     try:
-        nodes = ClusterDirectory(directory or DEFAULT_ROOT).settings().node
+        nodes = ClusterDirectory(directory or DEFAULT_CLUSTER_DIRECTORY).settings().node
     except (UsageError, ConfigError):
         return []
     return [node.id for node in nodes if node.id.startswith(incomplete)]

@@ -7,7 +7,7 @@ from cluster.admin import api, fanout, routes
 from cluster.admin.api import Request
 from cluster.admin.fanout import Responses, Unreachable, first_response
 from cluster.commands.options import Invocation
-from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_NODES
 
@@ -72,9 +72,9 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
         if not all(map(_lacks_upgrade_route, reachable)):
             raise
     outdated = [
-        Participant(node.id, node.region, "outdated", OLDEST_FORMAT)
+        ProcessUpgradeStatus(node.id, node.region, "outdated", OLDEST_FORMAT)
         if node.id in running
-        else Participant(node.id, node.region, "down", None)
+        else ProcessUpgradeStatus(node.id, node.region, "down", None)
         for node in nodes
     ]
     return UpgradeView(OLDEST_FORMAT, NEWEST_FORMAT, finalized=False, nodes=outdated)

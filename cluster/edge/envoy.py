@@ -77,7 +77,8 @@ def envoy_configuration(
         },
         "static_resources": {
             "listeners": [
-                _listener(settings, listener, secure) for listener in ports.listeners(settings)
+                _listener(settings, listener, secure)
+                for listener in ports.load_balancer_listeners(settings)
             ],
             "clusters": [
                 _upstream_cluster(settings, region, secure)

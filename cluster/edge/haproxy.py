@@ -68,7 +68,10 @@ def haproxy_configuration(settings: ClusterSettings, secure: EdgeTlsFiles | None
         ("global", [f"tune.bufsize {_REQUEST_BYTES_MAX}", *key_lookup]),
         *([_RESOLVERS_SECTION] if any(is_dns_name(node.host) for node in settings.node) else []),
         _defaults_section(settings, secure),
-        *(_frontend_section(settings, listener, secure) for listener in ports.listeners(settings)),
+        *(
+            _frontend_section(settings, listener, secure)
+            for listener in ports.load_balancer_listeners(settings)
+        ),
         _statistics_section(settings, secure),
         *(
             (f"backend {policy.backend_name(region)}", _backend_lines(settings, region))

@@ -18,7 +18,7 @@ from cluster.edge.envoy import envoy_configuration, envoy_nodes
 from cluster.edge.policy import READY_PATH, backend_name
 from cluster.local import processes
 from kvnode.config.commands import quote_path
-from kvnode.config.ports import listeners
+from kvnode.config.ports import load_balancer_listeners
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings, host_and_port
 from kvnode.views.cluster import EdgeView, NodeState
@@ -52,7 +52,7 @@ def edge_url(settings: ClusterSettings, port: int | None = None) -> str:
 
 def region_urls(settings: ClusterSettings) -> dict[str, str]:
     """Return the load balancer's URL for each region."""
-    _, *regional = listeners(settings)
+    _, *regional = load_balancer_listeners(settings)
     return {listener.region: edge_url(settings, listener.port) for listener in regional}
 
 
@@ -148,7 +148,7 @@ def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
 
 def edge_readiness(settings: ClusterSettings, timeout_s: float) -> Readiness:
     """Query whether the load balancer can serve requests. Raises NoResponse."""
-    edge = _edge_as_node_settings(settings, listeners(settings)[0].port)
+    edge = _edge_as_node_settings(settings, load_balancer_listeners(settings)[0].port)
     with open_response(edge, READY_PATH, timeout_s) as response:
         ready = response.status == http.HTTPStatus.OK
     return Readiness(ready=ready, reasons=[] if ready else ["no node accepts requests"])

@@ -112,7 +112,7 @@ class Connection(ClientSocket):
         admission = (
             Admission.CLOSED_WITHOUT_RESPONSE
             if listener.draining
-            else listener.limit.admit(self, listener.now_s)
+            else listener.connection_limit.admit(self, listener.now_s)
         )
         if admission is Admission.CLOSED_WITHOUT_RESPONSE:
             self._is_closing = True
@@ -175,7 +175,7 @@ class Connection(ClientSocket):
 
     # Methods that the listener calls.
 
-    def check(self) -> None:
+    def check_deadlines(self) -> None:
         """Enforce the read, write and authentication deadlines; close if the node is draining."""
         listener = self._listener
         now_s, http = listener.now_s, listener.http
@@ -296,7 +296,9 @@ class Connection(ClientSocket):
             reserved = self._reserve_pipeline_memory(command, arguments)
             if not reserved:
                 return False
-        if listener.in_flight < listener.requests_max or not isinstance(command, KeyCommand):
+        if listener.requests_in_flight < listener.requests_max or not isinstance(
+            command, KeyCommand
+        ):
             outcome = dispatcher.run(client, command, arguments)
         else:
             message = "TRYAGAIN the node is serving too many requests (http.requests_max)"
@@ -316,7 +318,7 @@ class Connection(ClientSocket):
         slot, key = _ReplySlot(reserved), _single_key(command, arguments)
         self._reply_slots.append(slot)
         self._busy_keys.add(key)
-        listener.in_flight += 1
+        listener.requests_in_flight += 1
         slot.work = start(outcome, partial(self._on_reply, slot, key))
         return True
 
@@ -336,7 +338,7 @@ class Connection(ClientSocket):
             _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments)) + self._dispatcher.content_bytes_max
         )
         capacity = self._listener.capacity
-        has_room = 2 * (capacity.held_bytes + size) <= capacity.held_bytes_max
+        has_room = 2 * (capacity.reserved_bytes + size) <= capacity.reserved_bytes_max
         return (
             size
             if has_room and self._command_memory.resize(self._command_memory.size + size)
@@ -367,7 +369,7 @@ class Connection(ClientSocket):
 
         ``reply`` is None if the command was cancelled, which aborts the connection.
         """
-        self._listener.in_flight -= 1
+        self._listener.requests_in_flight -= 1
         self._busy_keys.discard(key)
         slot.reply, slot.work = reply or b"", None
         if reply is None:

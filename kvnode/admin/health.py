@@ -269,7 +269,10 @@ def _link_problem(node: Node) -> str:
         peer
         for peer in node.peers
         if disconnected_s(node, peer)
-        >= max(DISCONNECTED_WARNING_S, membership.silent_s(peer, now_s) + _GOSSIP_MARGIN_S)
+        >= max(
+            DISCONNECTED_WARNING_S,
+            membership.seconds_since_activity(peer, now_s) + _GOSSIP_MARGIN_S,
+        )
         and peer in membership.up
         and peer not in refused
     ]

@@ -260,8 +260,8 @@ def _region_ring(node: Node, region: str) -> nodes.RegionRing:
             )
             for member in region_layout.members
         ],
-        under_replicated=region_ring.under_replicated(node.is_up),
-        quorum_share=round(region_ring.quorum_share(quorum, node.is_up), 4),
+        under_replicated=region_ring.count_under_replicated_partitions(node.is_up),
+        quorum_share=round(region_ring.fraction_of_partitions_with_quorum(quorum, node.is_up), 4),
         owners=region_ring.owners,
     )
 
@@ -302,7 +302,9 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         incarnation=gossiped.incarnation,
         heartbeat=gossiped.heartbeat,
         ring_epoch=gossiped.ring_epoch,
-        since_heartbeat_s=round(node.gossip.membership.silent_s(name, node.clock.monotonic_s()), 3),
+        since_heartbeat_s=round(
+            node.gossip.membership.seconds_since_activity(name, node.clock.monotonic_s()), 3
+        ),
     )
 
 

@@ -7,8 +7,8 @@ Rules
    other clients are unaffected. Connections, parsed requests, events and spans are not counted,
    because they are small and limited in number.
 2. When the machine is low on memory, large requests are rejected, and the connection limit drops to
-   CONNECTIONS_MIN, regardless of the settings. Otherwise the kernel would kill the process, which
-   would close all connections. Existing connections are still served.
+   LOW_MEMORY_CONNECTIONS_MAX, regardless of the settings. Otherwise the kernel would kill the
+   process, which would close all connections. Existing connections are still served.
 3. A shortage raises a warning but does not fail the health check. A shortage may hit all nodes at
    once. If they failed the check, the load balancer would remove them all, and even connected
    clients would get no service.
@@ -23,15 +23,15 @@ from kvnode.topology.settings import HttpSettings
 from kvnode.views.nodes import CapacityView
 
 #: This many connections are accepted however low memory is, so that reads remain possible.
-CONNECTIONS_MIN: Final = 128
+LOW_MEMORY_CONNECTIONS_MAX: Final = 128
 #: At least this many connections beyond the limit can stay open to receive an error response.
 REJECTION_SLOTS_MIN: Final = 64
 #: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
 MEMORY_HEADROOM_BYTES: Final = 64 * 1024 * 1024
 #: Requests up to this size are accepted however low memory is. Rejecting one would cost as much.
-SMALL_REQUEST_BYTES: Final = 64 * 1024
+ALWAYS_ACCEPTED_REQUEST_BYTES: Final = 64 * 1024
 #: How long a rejection keeps its warning active.
-WARNING_TTL_S: Final = 30.0
+SHORTAGE_WARNING_DURATION_S: Final = 30.0
 _MIB: Final = 1024 * 1024
 
 
@@ -46,8 +46,8 @@ class Capacity:
     """Tracks and limits the connections and memory that a process's clients are using.
 
     Args:
-        memory_left: Returns how many more bytes the process can allocate, or None if that is
-            unknown.
+        read_available_memory: Returns how many more bytes the process can allocate, or None if that
+            is unknown.
         rejection_slots_max: How many connections beyond the limit may stay open just long enough to
             receive an error response.
     """
@@ -56,61 +56,61 @@ class Capacity:
         self,
         http: HttpSettings,
         now_s: Callable[[], float],
-        memory_left: Callable[[], int | None] = lambda: None,
+        read_available_memory: Callable[[], int | None] = lambda: None,
         rejection_slots_max: int = REJECTION_SLOTS_MIN,
     ) -> None:
         self.connections_max = http.connections_max
         self.rejection_slots_max = rejection_slots_max
-        self.held_bytes_max = http.memory_bytes_max
-        self.held_bytes = 0
+        self.reserved_bytes_max = http.memory_bytes_max
+        self.reserved_bytes = 0
         #: Returns the number of connections, including those that are being rejected or closed. The
         #: listener sets this.
         self.connection_count: Callable[[], int] = lambda: 0
-        self.evicted_count = 0
+        self.evicted_connection_count = 0
         self.rejection_counts = dict.fromkeys(Resource, 0)
         self._last_rejection_at_s = dict.fromkeys(Resource, -inf)
         self._now_s = now_s
-        self.memory_left = memory_left
+        self.read_available_memory = read_available_memory
         self._available_memory_bytes: int | None = None
 
     def measure_memory(self) -> None:
-        self._available_memory_bytes = self.memory_left()
+        self._available_memory_bytes = self.read_available_memory()
 
     @property
     def effective_connections_max(self) -> int:
         """The current connection limit, which is lower while memory is short (rule 2)."""
-        if self._has_memory(0):
+        if self._has_available_memory(0):
             return self.connections_max
-        return min(self.connections_max, CONNECTIONS_MIN)
+        return min(self.connections_max, LOW_MEMORY_CONNECTIONS_MAX)
 
     def reserve_memory(self, size: int) -> bool:
         """Reserve ``size`` bytes for a client, and return whether that succeeded.
 
         A failure is counted as a rejection for lack of memory.
         """
-        if self.held_bytes + size > self.held_bytes_max or (
-            size > SMALL_REQUEST_BYTES and not self._has_memory(size)
+        if self.reserved_bytes + size > self.reserved_bytes_max or (
+            size > ALWAYS_ACCEPTED_REQUEST_BYTES and not self._has_available_memory(size)
         ):
             self.count_rejection(Resource.MEMORY)
             return False
-        self.held_bytes += size
+        self.reserved_bytes += size
         return True
 
     def release_memory(self, size: int) -> None:
-        self.held_bytes -= size
-        assert self.held_bytes >= 0
+        self.reserved_bytes -= size
+        assert self.reserved_bytes >= 0
 
     def count_rejection(self, resource: Resource) -> None:
         self.rejection_counts[resource] += 1
         # A machine-wide shortage is reported by ``shortage_warnings`` for as long as it lasts.
-        if resource is not Resource.MEMORY or self._has_memory(0):
+        if resource is not Resource.MEMORY or self._has_available_memory(0):
             self._last_rejection_at_s[resource] = self._now_s()
 
     @property
     def shortage_warnings(self) -> dict[Resource, str]:
         """A warning message for each resource that is running out."""
-        since_s, warnings = self._now_s() - WARNING_TTL_S, {}
-        if not self._has_memory(0):
+        since_s, warnings = self._now_s() - SHORTAGE_WARNING_DURATION_S, {}
+        if not self._has_available_memory(0):
             warnings[Resource.MEMORY] = (
                 "is rejecting large requests and new clients: only "
                 f"{(self._available_memory_bytes or 0) // _MIB:,} MiB of memory are left"
@@ -118,7 +118,7 @@ class Capacity:
         elif self._last_rejection_at_s[Resource.MEMORY] > since_s:
             warnings[Resource.MEMORY] = (
                 "recently rejected large requests: clients reached their memory limit of "
-                f"{self.held_bytes_max // _MIB:,} MiB"
+                f"{self.reserved_bytes_max // _MIB:,} MiB"
             )
         if self._last_rejection_at_s[Resource.CONNECTIONS] > since_s:
             warnings[Resource.CONNECTIONS] = (
@@ -136,18 +136,18 @@ class Capacity:
         return CapacityView(
             connections=self.connection_count(),
             connections_max=self.connections_max,
-            buffered_bytes=self.held_bytes,
-            buffered_bytes_max=self.held_bytes_max,
+            buffered_bytes=self.reserved_bytes,
+            buffered_bytes_max=self.reserved_bytes_max,
             memory_left_bytes=self._available_memory_bytes,
             rejections_by_resource={
                 resource.value: count for resource, count in self.rejection_counts.items()
             },
-            closed_idle_connections=self.evicted_count,
+            closed_idle_connections=self.evicted_connection_count,
             problem=self.warning_text,
             exhausted_resources=[resource.value for resource in Resource if resource in troubles],
         )
 
-    def _has_memory(self, size: int) -> bool:
+    def _has_available_memory(self, size: int) -> bool:
         return (
             self._available_memory_bytes is None
             or self._available_memory_bytes >= MEMORY_HEADROOM_BYTES + size

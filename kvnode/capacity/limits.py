@@ -30,29 +30,29 @@ from kvnode.errors import CannotStart
 from kvnode.log import Log
 from kvnode.topology.settings import ClusterSettings
 
-_PROC: Final = Path("/proc")
-_CGROUPS: Final = Path("/sys/fs/cgroup")
+_PROC_DIRECTORY: Final = Path("/proc")
+_CGROUP_DIRECTORY: Final = Path("/sys/fs/cgroup")
 #: The ``memory.stat`` entries that the kernel cannot reclaim, for cgroup v2 and v1.
 _UNRECLAIMABLE_STATS_V2: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
 _UNRECLAIMABLE_STATS_V1: Final = ("total_rss",)
 #: In cgroup v1, a limit of at least this size means unlimited.
-_UNLIMITED_BYTES: Final = 1 << 60
+_CGROUP_UNLIMITED_BYTES: Final = 1 << 60
 #: LevelDB may use the file limit divided by this for its tables.
 _LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
 #: REJECTION_SLOTS_MIN rejected clients.
-_RESERVED_FILES: Final = 192
+_RESERVED_FILE_DESCRIPTORS: Final = 192
 #: If descriptors allow, a full accept backlog of clients can be rejected at once.
 _REJECTION_SLOTS_MAX: Final = 1024
 #: A node that cannot serve this many concurrent clients does not start.
-_CONNECTIONS_MIN: Final = 16
+_CONNECTIONS_REQUIRED_TO_START: Final = 16
 
 
 class MemoryMonitor:
     """Measures the memory available to this process. It reads the limits only once, at start-up."""
 
-    def __init__(self, proc: Path = _PROC, groups: Path = _CGROUPS) -> None:
-        self._proc = proc
+    def __init__(self, proc: Path = _PROC_DIRECTORY, groups: Path = _CGROUP_DIRECTORY) -> None:
+        self._proc_directory = proc
         #: For each cgroup with a limit: the limit, its ``memory.stat``, and the entries that count.
         self._cgroup_limits = list(_cgroups_with_memory_limit(proc, groups))
         limits = (
@@ -66,7 +66,7 @@ class MemoryMonitor:
         return max(0, min(available)) if available else None
 
     def _available_bytes_per_limit(self) -> Iterator[int]:
-        for line in _read_lines(self._proc / "meminfo"):
+        for line in _read_lines(self._proc_directory / "meminfo"):
             if line.startswith("MemAvailable:"):
                 yield int(line.split()[1]) * 1024
         for limit, stat, entries in self._cgroup_limits:
@@ -75,7 +75,7 @@ class MemoryMonitor:
         if self._address_space_bytes_max == self._data_segment_bytes_max == resource.RLIM_INFINITY:
             return
         size, _, _, _, _, data, _ = map(
-            int, "".join(_read_lines(self._proc / "self/statm")).split()
+            int, "".join(_read_lines(self._proc_directory / "self/statm")).split()
         )
         for limit, pages in (
             (self._address_space_bytes_max, size),
@@ -112,7 +112,7 @@ def _cgroups_with_memory_limit(
             group = top
         for ancestor in (group, *group.parents):
             limit = "".join(_read_lines(ancestor / limit_file))
-            if limit.isdigit() and int(limit) < _UNLIMITED_BYTES:
+            if limit.isdigit() and int(limit) < _CGROUP_UNLIMITED_BYTES:
                 yield int(limit), ancestor / "memory.stat", entries
             if ancestor == top:
                 break
@@ -140,7 +140,12 @@ def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> in
         peers: The number of file descriptors to reserve for connections to other nodes.
         tables: Whether to reserve file descriptors for LevelDB's table files.
     """
-    return limit - (limit // _LEVELDB_FILE_LIMIT_DIVISOR if tables else 0) - peers - _RESERVED_FILES
+    return (
+        limit
+        - (limit // _LEVELDB_FILE_LIMIT_DIVISOR if tables else 0)
+        - peers
+        - _RESERVED_FILE_DESCRIPTORS
+    )
 
 
 def rejection_slots_within_file_limit(
@@ -192,7 +197,7 @@ def fit_to_file_limit(
         f"http.connections_max = {wanted} needs {needed} files: run `ulimit -n {needed}` as root "
         f"in the shell that starts the process, or set LimitNOFILE={needed} in its systemd unit"
     )
-    if available < min(wanted, _CONNECTIONS_MIN):
+    if available < min(wanted, _CONNECTIONS_REQUIRED_TO_START):
         raise CannotStart(
             f"this process may open {limit} files, which is too few to serve clients; {remedy}"
         )

@@ -33,7 +33,7 @@ DEADLINE_CHECK_INTERVAL_S: Final = 0.25
 MEMORY_CHECK_INTERVAL_S: Final = 1.0
 #: The number of checks within the shortest timeout, which is thus exceeded by at most a quarter.
 _DEADLINE_CHECKS_PER_TIMEOUT: Final = 4
-_BACKLOG: Final = 1024
+_LISTEN_BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
 _LINGERING_CLIENTS_MAX: Final = 8
 #: The fraction of ``rejection_slots_max`` at which the oldest rejected connection is closed.
@@ -47,7 +47,7 @@ class Client(Protocol):
 
     @property
     def idle_since_s(self) -> float | None: ...
-    def check(self) -> None: ...
+    def check_deadlines(self) -> None: ...
     def evict(self) -> None: ...
     def close_now(self) -> None: ...
     def drain(self) -> None: ...
@@ -110,7 +110,7 @@ class ConnectionLimit:
             since_s, client = self._eviction_candidates.pop()
             if client.idle_since_s == since_s:
                 self.closing_connections[client] = None
-                self._capacity.evicted_count += 1
+                self._capacity.evicted_connection_count += 1
                 client.evict()
                 return True
         return False
@@ -128,10 +128,10 @@ class ClientListener:
         self.capacity = capacity
         capacity.connection_count = lambda: len(self.connections)
         #: Decides whether a new connection is served.
-        self.limit = ConnectionLimit(capacity, self.connections)
+        self.connection_limit = ConnectionLimit(capacity, self.connections)
         #: The number of requests in flight.
-        self.in_flight = 0
-        self._all_closed: asyncio.Future[None] | None = None
+        self.requests_in_flight = 0
+        self._all_connections_closed: asyncio.Future[None] | None = None
         #: Whether the listener is stopping, and takes no more connections.
         self.draining = False
         #: Returns whether clients should move to other nodes, because this one is about to stop.
@@ -144,9 +144,9 @@ class ClientListener:
         #: deadlines, and takes no system call to read.
         self.now_s = self._last_memory_check_s = clock.monotonic_s()
         self._log = log
-        self._rejection_log = Sampler(per_s=1)
+        self._handshake_log_sampler = Sampler(per_s=1)
         self._servers: list[asyncio.Server | SecureServer] = []
-        self._next_tick: asyncio.TimerHandle | None = None
+        self._tick_timer: asyncio.TimerHandle | None = None
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
         self._tick_interval_s = min(
             DEADLINE_CHECK_INTERVAL_S, shortest_s / _DEADLINE_CHECKS_PER_TIMEOUT
@@ -171,7 +171,7 @@ class ClientListener:
         server: asyncio.Server | SecureServer
         self.tick()
         if tls is None:
-            server = await loop.create_server(new_connection, host, port, backlog=_BACKLOG)
+            server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
         else:
             server = SecureServer(
                 new_connection,
@@ -182,8 +182,8 @@ class ClientListener:
             )
             await server.start(host, port)
         self._servers.append(server)
-        if self._next_tick is None:
-            self._next_tick = loop.call_later(self._tick_interval_s, self._on_timer)
+        if self._tick_timer is None:
+            self._tick_timer = loop.call_later(self._tick_interval_s, self._on_timer)
         return int(server.sockets[0].getsockname()[1])
 
     @property
@@ -208,19 +208,19 @@ class ClientListener:
         for connection in tuple(self.connections):
             connection.cancel_and_close()
         await self._wait_until_all_closed()
-        if self._next_tick is not None:
-            self._next_tick.cancel()
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
         for server in self._servers:
             await server.wait_closed()
 
     async def _wait_until_all_closed(self) -> None:
         if self.connections:
-            self._all_closed = asyncio.get_running_loop().create_future()
-            await self._all_closed
+            self._all_connections_closed = asyncio.get_running_loop().create_future()
+            await self._all_connections_closed
 
     def log_failed_handshake(self, address: str, reason: str) -> None:
         """Log a client's failed TLS handshake, at a limited rate."""
-        unlogged = self._rejection_log.admit(self.now_s)
+        unlogged = self._handshake_log_sampler.admit(self.now_s)
         if unlogged is not None:
             extra = {"unlogged": unlogged} if unlogged else {}
             self._log.info("client.refused", client=address, reason=reason, **extra)
@@ -253,9 +253,13 @@ class ClientListener:
 
     def remove_connection(self, connection: Client) -> None:
         self.connections.pop(connection, None)
-        self.limit.closing_connections.pop(connection, None)
-        if not self.connections and self._all_closed is not None and not self._all_closed.done():
-            self._all_closed.set_result(None)
+        self.connection_limit.closing_connections.pop(connection, None)
+        if (
+            not self.connections
+            and self._all_connections_closed is not None
+            and not self._all_connections_closed.done()
+        ):
+            self._all_connections_closed.set_result(None)
 
     # The coarse clock
 
@@ -267,10 +271,10 @@ class ClientListener:
             self.capacity.measure_memory()
         self.closes_after_response = self.draining or self._should_shed_clients()
         for connection in tuple(self.connections):
-            connection.check()
+            connection.check_deadlines()
 
     def _on_timer(self) -> None:
-        self._next_tick = asyncio.get_running_loop().call_later(
+        self._tick_timer = asyncio.get_running_loop().call_later(
             self._tick_interval_s, self._on_timer
         )
         self.tick()

@@ -24,11 +24,11 @@ from kvnode.security.tokens import Grant, Reason, Rejected, Verifier
 INVALID_TOKENS_PER_S: Final = 100
 INVALID_TOKENS_PER_ADDRESS_PER_S: Final = 25
 #: How long an invalid token is rejected from the cache.
-INVALID_TOKEN_TTL_S: Final = 10.0
+INVALID_TOKEN_CACHE_TTL_S: Final = 10.0
 _VALID_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 _INVALID_CACHE_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The memory that a cache entry takes in addition to the token's text.
-_ENTRY_OVERHEAD_BYTES: Final = 512
+_CACHE_ENTRY_OVERHEAD_BYTES: Final = 512
 
 
 class TooManyInvalidTokens(Exception):
@@ -37,8 +37,8 @@ class TooManyInvalidTokens(Exception):
 
 class _InvalidToken(msgspec.Struct, frozen=True):
     reason: Reason
-    text: str
-    name: str
+    error_message: str
+    token_name: str
     cached_until_s: float
 
 
@@ -51,7 +51,7 @@ class TokenCache:
         self._valid_tokens: RecentCache[Grant] = RecentCache(_VALID_CACHE_BYTES_MAX)
         self._invalid_tokens: RecentCache[_InvalidToken] = RecentCache(_INVALID_CACHE_BYTES_MAX)
         #: The counts of invalid tokens in the current one-second window.
-        self._window_start_s = float("-inf")
+        self._rate_limit_window_start_s = float("-inf")
         self._invalid_count = 0
         self._invalid_count_by_address: dict[str, int] = {}
 
@@ -72,7 +72,7 @@ class TokenCache:
         now_s = self._clock.monotonic_s()
         invalid = self._invalid_tokens.get(token)
         if invalid is not None and now_s < invalid.cached_until_s:
-            raise Rejected(invalid.reason, invalid.text, invalid.name)
+            raise Rejected(invalid.reason, invalid.error_message, invalid.token_name)
         if self._is_rate_limited(address, now_s):
             raise TooManyInvalidTokens
         try:
@@ -83,11 +83,11 @@ class TokenCache:
                 self._invalid_count_by_address.get(address, 0) + 1
             )
             invalid = _InvalidToken(
-                error.reason, str(error), error.name, now_s + INVALID_TOKEN_TTL_S
+                error.reason, str(error), error.name, now_s + INVALID_TOKEN_CACHE_TTL_S
             )
-            self._invalid_tokens.put(token, invalid, len(token) + _ENTRY_OVERHEAD_BYTES)
+            self._invalid_tokens.put(token, invalid, len(token) + _CACHE_ENTRY_OVERHEAD_BYTES)
             raise
-        self._valid_tokens.put(token, grant, len(token) + _ENTRY_OVERHEAD_BYTES)
+        self._valid_tokens.put(token, grant, len(token) + _CACHE_ENTRY_OVERHEAD_BYTES)
         return grant
 
     def clear(self) -> None:
@@ -96,8 +96,8 @@ class TokenCache:
         self._invalid_tokens = RecentCache(_INVALID_CACHE_BYTES_MAX)
 
     def _is_rate_limited(self, address: str, now_s: float) -> bool:
-        if now_s - self._window_start_s >= 1.0:
-            self._window_start_s, self._invalid_count = now_s, 0
+        if now_s - self._rate_limit_window_start_s >= 1.0:
+            self._rate_limit_window_start_s, self._invalid_count = now_s, 0
             self._invalid_count_by_address.clear()
         address_count = self._invalid_count_by_address.get(address, 0)
         return (

@@ -6,20 +6,20 @@ import sys
 from pathlib import Path
 from typing import Final
 
-DEFAULT_ROOT: Final = Path("var")
+DEFAULT_CLUSTER_DIRECTORY: Final = Path("var")
 
 
 class LocalCommandStyle:
     """Rewrites suggested ``stele`` commands to address the local cluster in directory ``root``."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
+        self._cluster_directory = root
 
     def command(self, words: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
         command = f"{stele_program()} {words.partition(' ')[2]}"
-        if self._root != DEFAULT_ROOT:
-            command += f" --var {shlex.quote(str(self._root))}"
+        if self._cluster_directory != DEFAULT_CLUSTER_DIRECTORY:
+            command += f" --var {shlex.quote(str(self._cluster_directory))}"
         return f"`{command}`"
 
 

@@ -73,7 +73,7 @@ def _load_certificates(
     ]
     files = [path, *client_files]
 
-    def read() -> PresentedCertificates:
+    def read_certificates() -> PresentedCertificates:
         try:
             current = read_trust_bundle(path)
             if current is None:
@@ -84,7 +84,7 @@ def _load_certificates(
         except ConfigError as error:
             raise ValueError(str(error)) from error
 
-    def save(renewed: Credentials) -> None:
+    def save_renewed_credentials(renewed: Credentials) -> None:
         current = read_trust_bundle(path)
         assert current is not None, "its credentials are in use"
         updated = tuple(
@@ -94,6 +94,13 @@ def _load_certificates(
         write_credentials_file(path, read_cluster_file(path), replace(current, credentials=updated))
 
     try:
-        return Certificates(settings.cluster_id, bundle.authority, files, read, save, log)
+        return Certificates(
+            settings.cluster_id,
+            bundle.authority,
+            files,
+            read_certificates,
+            save_renewed_credentials,
+            log,
+        )
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path}: cannot use the certificates: {error}") from error

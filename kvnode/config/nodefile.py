@@ -21,7 +21,7 @@ from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 from kvnode.security.identity import Credentials, Redacted
 
-_TABLE_START: Final = re.compile(r"^(?=\[)", re.MULTILINE)
+_TABLE_START_PATTERN: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
 
 class TrustBundle(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,7 +80,7 @@ def read_tables_and_bundle(path: Path) -> tuple[dict[str, object], TrustBundle |
 
 def _parse_without_nodes(path: Path) -> dict[str, object]:
     text = read_text(path)
-    tables = _TABLE_START.split(text)
+    tables = _TABLE_START_PATTERN.split(text)
     try:
         return parse_toml(
             "".join(section for section in tables if not section.startswith("[[node]]")), path

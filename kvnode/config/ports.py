@@ -36,7 +36,7 @@ def redis_ports(
 def edge_ports(settings: ClusterSettings) -> Iterator[PortAssignment]:
     """Yield the load balancer's ports, if it is enabled."""
     if settings.edge.port:
-        for listener in listeners(settings):
+        for listener in load_balancer_listeners(settings):
             yield settings.edge.host, listener.port, listener.name
         yield settings.edge.host, settings.edge.admin_port, "edge.admin_port"
 
@@ -49,7 +49,7 @@ class Listener(msgspec.Struct, frozen=True):
     region: str
 
 
-def listeners(settings: ClusterSettings) -> list[Listener]:
+def load_balancer_listeners(settings: ClusterSettings) -> list[Listener]:
     """Return the load balancer's client ports: the default port, then one port per region.
 
     A region's port prefers the nodes of that region.

@@ -16,7 +16,7 @@ import msgspec
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import duration, size
 
-_WIDTH: Final = 96
+_LINE_WIDTH: Final = 96
 #: From this value on, the comments also give seconds and bytes in a larger unit.
 _LARGER_UNIT_THRESHOLD: Final = 120
 
@@ -29,15 +29,15 @@ _FILE_HEADER = """\
 cluster_id = {cluster_id}
 """
 
-_SECURE_TOML: Final = """
+_SECURE_SETTING_TEXT: Final = """
 # All connections use TLS, and clients and operators must authenticate.
 secure = true
 """
-_INSECURE_TOML: Final = """
+_INSECURE_SETTING_TEXT: Final = """
 # No authentication: anyone who can reach the nodes can read and delete every document.
 insecure = true
 """
-_INITIAL_FORMAT_TOML: Final = """
+_INITIAL_FORMAT_SETTING_TEXT: Final = """
 # The format that this cluster was created with. Do not edit: `stele upgrade finalize` raises the
 # format that is in use.
 initial_format = {}
@@ -45,7 +45,7 @@ initial_format = {}
 
 #: Nodes of earlier releases reject these keys. While a key has its default it is written as a
 #: comment, and so is a table with no other keys, which allows a rolling upgrade and a rollback.
-_NEW_KEYS: Final = frozenset(
+_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
     {
         "documents.content_bytes_max",
         "documents.object_ttl_s",
@@ -62,9 +62,9 @@ _NEW_KEYS: Final = frozenset(
 #: Example values for the keys that are unset by default.
 _EXAMPLE_VALUE_BY_KEY: Final = {"lifecycle.recovery_window_s": 86_400}
 #: These tables apply only to secure clusters.
-_SECURE_TABLES: Final = frozenset({"tls", "auth"})
+_SECURE_CLUSTER_ONLY_TABLES: Final = frozenset({"tls", "auth"})
 
-DESCRIPTIONS: Final = {
+SETTING_DESCRIPTIONS: Final = {
     "replication.copies": (
         "Replication factor (N): replicas of each document in each region, each on its own node."
     ),
@@ -225,7 +225,7 @@ DESCRIPTIONS: Final = {
     "auth.metrics_open": "Whether /metrics is served without a token.",
 }
 
-_TABLE_START: Final = re.compile(r"^(?=\[)", re.MULTILINE)
+_TABLE_START_PATTERN: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
 _NODES_COMMENT = """\
 
@@ -246,29 +246,33 @@ def render_cluster_file(settings: ClusterSettings) -> str:
     defaults = msgspec.to_builtins(ClusterSettings(cluster_id=settings.cluster_id, node=()))
     parts = [_FILE_HEADER.format(cluster_id=_format_toml(settings.cluster_id))]
     if settings.secure:
-        parts.append(_SECURE_TOML)
+        parts.append(_SECURE_SETTING_TEXT)
     if settings.insecure:
-        parts.append(_INSECURE_TOML)
+        parts.append(_INSECURE_SETTING_TEXT)
     # Earlier releases reject the key.
     if settings.initial_format != defaults["initial_format"]:
-        parts.append(_INITIAL_FORMAT_TOML.format(settings.initial_format))
+        parts.append(_INITIAL_FORMAT_SETTING_TEXT.format(settings.initial_format))
     for table, values in msgspec.to_builtins(settings).items():
-        if not isinstance(values, dict) or (table in _SECURE_TABLES and not settings.secure):
+        if not isinstance(values, dict) or (
+            table in _SECURE_CLUSTER_ONLY_TABLES and not settings.secure
+        ):
             continue
         unset = {
             key
             for key, value in values.items()
-            if f"{table}.{key}" in _NEW_KEYS and value == defaults[table][key]
+            if f"{table}.{key}" in _KEYS_UNKNOWN_TO_OLDER_RELEASES and value == defaults[table][key]
         }
         if unset == values.keys():
             parts.append(f"\n# [{table}]  # Uncomment this line too, to set a key below.\n")
         else:
             parts.append(f"\n[{table}]\n")
         for key, value in values.items():
-            default, description = defaults[table][key], DESCRIPTIONS[f"{table}.{key}"]
+            default, description = defaults[table][key], SETTING_DESCRIPTIONS[f"{table}.{key}"]
             if default is not None:
-                description += f" Default {_format_toml(default)}{_unit_hint(key, default)}."
-            parts += (f"# {line}\n" for line in textwrap.wrap(description, _WIDTH))
+                description += (
+                    f" Default {_format_toml(default)}{_format_in_larger_unit(key, default)}."
+                )
+            parts += (f"# {line}\n" for line in textwrap.wrap(description, _LINE_WIDTH))
             # TOML has no null, so the comment shows an example.
             example = _EXAMPLE_VALUE_BY_KEY[f"{table}.{key}"] if value is None else value
             parts.append(f"{'# ' if key in unset else ''}{key} = {_format_toml(example)}\n")
@@ -285,7 +289,7 @@ def replace_node_tables(
     ``before`` is the current list of nodes, and ``after`` is the new list. The result is wrong if
     the file lists its nodes in another TOML syntax, so the caller must parse and check it.
     """
-    tables = _TABLE_START.split(text)
+    tables = _TABLE_START_PATTERN.split(text)
     others = "".join(table for table in tables if not table.startswith("[[node]]"))
     node_tables = (table for table in tables if table.startswith("[[node]]"))
     written = dict(zip(before, node_tables, strict=False))
@@ -320,7 +324,7 @@ def _format_toml(value: object) -> str:
     return repr(value)
 
 
-def _unit_hint(key: str, value: object) -> str:
+def _format_in_larger_unit(key: str, value: object) -> str:
     """Return a size or duration in a larger unit, such as `` (64 MiB)`` or `` (3 h)``.
 
     The text is appended to a setting's comment. It is empty if the value is small.

@@ -30,12 +30,12 @@ from kvnode.errors import ConfigError
 _SHOWN_VALUE_LENGTH_MAX: Final = 60
 _TABLE_HEADER_PATTERN: Final = re.compile(r"\s*(?P<kind>\[\[?)\s*(?P<name>[\w-]+)\s*\]")
 _KEY_PATTERN: Final = re.compile(r"\s*([\w.-]+)\s*=")
-_ERROR_PATH: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
+_ERROR_PATH_PATTERN: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
 _PATH_SEGMENT_PATTERN: Final = re.compile(r"([^.\[\]]+)(?=[.\[]|$)|\[(\d+)\]")
 _FIELD_ERROR_PATTERN: Final = re.compile(
     r"Object (contains unknown|missing required) field `(.*?)`"
 )
-_DESCRIPTION_BY_PATTERN: Final = {
+_ALLOWED_VALUES_TEXT_BY_REGEX: Final = {
     r"^[0-9a-f]{32}\Z": "32 lower-case hexadecimal digits",
     r"^[a-z0-9][a-z0-9-]{0,31}\Z": "1 to 32 lower-case letters, digits and inner hyphens",
     r"^(https?://\S+)?\Z": 'a URL as "http://host:port", or empty',
@@ -124,7 +124,7 @@ def explain_validation_error(
         root: A struct type.
         text: The file's text, for finding the line number.
     """
-    location, field = _ERROR_PATH.search(str(error)), _FIELD_ERROR_PATTERN.match(str(error))
+    location, field = _ERROR_PATH_PATTERN.search(str(error)), _FIELD_ERROR_PATTERN.match(str(error))
     name = location["path"] if location else ""
     path = [int(index) if index else key for key, index in _PATH_SEGMENT_PATTERN.findall(name)]
     if field is None:
@@ -183,7 +183,7 @@ def _describe_type(expected: inspect.Type) -> str:
         case inspect.StrType(pattern=None):
             description = "text"
         case inspect.StrType(pattern=str(pattern)):
-            description = _DESCRIPTION_BY_PATTERN[pattern]
+            description = _ALLOWED_VALUES_TEXT_BY_REGEX[pattern]
         case inspect.LiteralType(values=values):
             description = " or ".join(json.dumps(value) for value in values)
         case inspect.UnionType(types=types):

@@ -13,7 +13,7 @@ from kvnode.config.template import render_cluster_file
 from kvnode.storage.disk import replace_file, write_synced
 from kvnode.topology.settings import ClusterSettings
 
-_FILE_HEADERS: Final = {
+_FILE_HEADER_BY_KIND: Final = {
     "node": "# Node file for {names}. Keep it secret: it grants access to all documents.\n",
     "service": "# Service file for {names}. Keep it secret: it grants access to all documents.\n",
     "operator": "# Operator file for {names}. Keep it secret: it controls the cluster.\n",
@@ -30,7 +30,7 @@ def render_credentials_file(settings: ClusterSettings, bundle: TrustBundle) -> s
     kind = bundle.credentials[0].kind
     names = ", ".join(credentials.name for credentials in bundle.credentials)
     parts = [
-        _FILE_HEADERS[kind].format(names=names),
+        _FILE_HEADER_BY_KIND[kind].format(names=names),
         render_cluster_file(settings),
         "\n# The cluster's CA certificate, with which its members verify each other.\n[trust]\n",
         f'authority = """\n{bundle.authority}"""\n',

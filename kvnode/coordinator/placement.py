@@ -195,13 +195,15 @@ class Placement:
         """Return the fraction of partitions that have at least ``required`` replicas up."""
         share = self._quorum_share_cache.get(required)
         if share is None:
-            share = self.ring.quorum_share(required, self._live_nodes.__contains__)
+            share = self.ring.fraction_of_partitions_with_quorum(
+                required, self._live_nodes.__contains__
+            )
             self._quorum_share_cache[required] = share
         return share
 
     def under_replicated(self) -> int:
         """Return the number of partitions that have a replica down."""
-        return self.ring.under_replicated(self._live_nodes.__contains__)
+        return self.ring.count_under_replicated_partitions(self._live_nodes.__contains__)
 
     def _fallbacks_of(self, partition: PartitionId) -> tuple[NodeId, ...]:
         found = self._fallbacks.get(partition)

@@ -37,8 +37,8 @@ from kvnode.errors import CorruptBlock, Refused, Unavailable
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import ACCESS_PREFIX, scan_prefix
-from kvnode.storage.rows import Row
+from kvnode.storage.keys import ACCESS_CONTROL_PREFIX, scan_prefix
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.backup import BACKUP_TIME_KEY, ENTRIES_PER_REQUEST_MAX
@@ -61,17 +61,17 @@ _QUOTA_KIND: Final = b"q"
 _ADDRESS_KIND: Final = b"n"
 _ISSUED_TOKENS_KIND: Final = b"i"
 #: The revocation cutoff.
-_REVOCATION_ROW: Final = Row(">Q")
+_REVOCATION_ROW: Final = RowFormat(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
 #: numeric order.
-_QUOTA_ROW: Final = Row(">Qdd")
+_QUOTA_ROW: Final = RowFormat(">Qdd")
 #: The timestamp and the three ports. The host follows as text.
-_ADDRESS_ROW: Final = Row(">QHHH")
+_ADDRESS_ROW: Final = RowFormat(">QHHH")
 #: The newest token's issue time, the latest expiry, and a bit for each scope. The key is
 #: "name/tenant"; neither part can contain a slash.
-_ISSUED_TOKENS_ROW: Final = Row(">QQB")
+_ISSUED_TOKENS_ROW: Final = RowFormat(">QQB")
 #: The time up to which the latest complete backup covers all writes.
-_BACKUP_TIME_ROW: Final = Row(">Q")
+_BACKUP_TIME_ROW: Final = RowFormat(">Q")
 _ROW_BY_KIND: Final = {
     _REVOCATION_KIND: _REVOCATION_ROW,
     _QUOTA_KIND: _QUOTA_ROW,
@@ -248,7 +248,7 @@ class AccessRegistry:
             merged.append((key, value))
             self._set_entry(key, value)
             if self._engine is not None:
-                self._engine.put(ACCESS_PREFIX + key, value)
+                self._engine.put(ACCESS_CONTROL_PREFIX + key, value)
         if any(key[:1] != _ISSUED_TOKENS_KIND for key, _ in merged):
             for call in self.change_callbacks:
                 call()
@@ -279,9 +279,9 @@ class AccessRegistry:
 
     def restore(self, now_s: int) -> None:
         assert self._engine is not None
-        for row_key, value in scan_prefix(self._engine, ACCESS_PREFIX):
+        for row_key, value in scan_prefix(self._engine, ACCESS_CONTROL_PREFIX):
             try:
-                key, _ = _validate_entry(row_key[len(ACCESS_PREFIX) :], value)
+                key, _ = _validate_entry(row_key[len(ACCESS_CONTROL_PREFIX) :], value)
             except ValueError as error:
                 raise CorruptBlock(
                     f"an entry of the access registry is corrupt: {error}"
@@ -305,7 +305,7 @@ class AccessRegistry:
             if key.startswith(_ISSUED_TOKENS_KIND):
                 self.issued.pop(_name_and_tenant(key[1:].decode()), None)
             if self._engine is not None:
-                self._engine.delete(ACCESS_PREFIX + key)
+                self._engine.delete(ACCESS_CONTROL_PREFIX + key)
         self._digest = None
         self._next_expiry_s = min((_expiry_s(key, value) for key, value in known), default=inf)
 

@@ -52,17 +52,17 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.identity import store_format, stored_format
 from kvnode.storage.keys import (
     COPY_DETECTION_KEY,
-    INCARNATION_PREFIX,
     LAYOUT_PREFIX,
+    PEER_INCARNATION_PREFIX,
     REGION_STATE_PREFIX,
-    incarnation_key,
     name_in_key,
     own_incarnation_key,
+    peer_incarnation_key,
     region_state_key,
     scan_prefix,
 )
 from kvnode.storage.notes import Note
-from kvnode.storage.rows import Row
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.formats import RECORD_V2_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
@@ -70,8 +70,8 @@ from kvnode.topology.rings import Rings
 INCARNATION_ID_BYTES: Final = 8
 #: The start of the row at ``COPY_DETECTION_KEY``: ``Incarnations.copy_detected_ms`` and
 #: ``Incarnations._incarnation_at_copy_detection``.
-_COPY_DETECTION_ROW: Final = Row(">QQ")
-_INCARNATION_ROW: Final = Row(f">Q{INCARNATION_ID_BYTES}s")
+_COPY_DETECTION_ROW: Final = RowFormat(">QQ")
+_INCARNATION_ROW: Final = RowFormat(f">Q{INCARNATION_ID_BYTES}s")
 #: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
 #: and the peer's name.
 _PEER_NOTE_KIND: Final = "peer"
@@ -187,7 +187,7 @@ class Incarnations:
 
     def when_peer_start_is_durable(self, peer: NodeId, done: Callable[[], None]) -> None:
         """Call ``done`` when a peer's newest incarnation is durable, even on a full disk."""
-        key = incarnation_key(peer)
+        key = peer_incarnation_key(peer)
         row, note = self._engine.latest(key), None
         if row is not None and row != self._engine.get(key):
             note = Note(
@@ -223,7 +223,9 @@ class Incarnations:
         listener would otherwise take it as proof that its own disk is current (rule 5).
         """
         if peers is None:
-            peers = [name_in_key(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
+            peers = [
+                name_in_key(key) for key, _ in scan_prefix(self._engine, PEER_INCARNATION_PREFIX)
+            ]
         stored = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in stored if incarnations]
         return [entry for entry in found if entry[0] != listener or not self.copy_detected_ms]
@@ -245,12 +247,12 @@ class Incarnations:
         The first is normally the last start that the peer reported itself. A newer one that was
         learned through gossip may follow.
         """
-        row = self._engine.latest(incarnation_key(peer))
+        row = self._engine.latest(peer_incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
     def _store(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
         self._engine.put(
-            incarnation_key(peer),
+            peer_incarnation_key(peer),
             b"".join(_INCARNATION_ROW.pack(*incarnation) for incarnation in incarnations),
         )
 
@@ -264,7 +266,7 @@ def decode_incarnations(row: bytes) -> list[Incarnation]:
 
 #: The limit on a declared state, far beyond what operators will reach.
 REGION_STATE_MAX: Final = (1 << 32) - 1
-_REGION_STATE_ROW: Final = Row(">Q")
+_REGION_STATE_ROW: Final = RowFormat(">Q")
 
 
 def is_gone(declared: int) -> bool:

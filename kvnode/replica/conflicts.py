@@ -19,13 +19,18 @@ from kvnode.ports import Clock
 from kvnode.record import Create
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import CONFLICT_PREFIX, conflict_key, number_in_key, salvage_prefix
-from kvnode.storage.rows import Row
+from kvnode.storage.keys import (
+    IDEMPOTENCY_CONFLICT_PREFIX,
+    idempotency_conflict_key,
+    number_in_key,
+    salvage_prefix,
+)
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, format_document_id
 
 ROWS_MAX: Final = 1000
 _FINGERPRINT_PREFIX_BYTES: Final = 8
-_CONFLICT_ROW: Final = Row(">16sQQ8sQ8s")
+_CONFLICT_ROW: Final = RowFormat(">16sQQ8sQ8s")
 
 
 class Conflict(msgspec.Struct, frozen=True):
@@ -77,7 +82,7 @@ class Conflicts:
         self.count = 0
 
     def restore(self) -> None:
-        for key, value in salvage_prefix(self._engine, CONFLICT_PREFIX):
+        for key, value in salvage_prefix(self._engine, IDEMPOTENCY_CONFLICT_PREFIX):
             number, conflict = number_in_key(key), Conflict(*_CONFLICT_ROW.unpack(value))
             is_erased = value == _encode(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
@@ -100,15 +105,16 @@ class Conflicts:
             return None
         self._add(self._next_row_number, conflict)
         self._engine.put(
-            conflict_key(self._next_row_number), _encode(self._next_row_number, conflict)
+            idempotency_conflict_key(self._next_row_number),
+            _encode(self._next_row_number, conflict),
         )
         self._next_row_number += 1
         self.count += 1
         while len(self._rows) > self._rows_max:
             oldest = next(iter(self._rows))
             self._deduplication_keys.pop(self._rows.pop(oldest).deduplication_key, None)
-            self._engine.delete(conflict_key(oldest))
-            self._residue.mark(CONFLICT_PREFIX)
+            self._engine.delete(idempotency_conflict_key(oldest))
+            self._residue.mark(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[Conflict], bool]) -> int:
@@ -120,8 +126,8 @@ class Conflicts:
         }
         for number, conflict in due.items():
             self._rows[number] = conflict
-            self._engine.put(conflict_key(number), _encode(number, conflict))
-            self._residue.mark(CONFLICT_PREFIX, conflict.met_at_ms)
+            self._engine.put(idempotency_conflict_key(number), _encode(number, conflict))
+            self._residue.mark(IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms)
         return len(due)
 
     def newest(self, limit: int) -> list[Conflict]:

@@ -46,8 +46,8 @@ import msgspec
 from kvnode.codec import DELETED, EXPIRING, HEADER_BYTES, LASTING, Family, Lifetime
 from kvnode.native import core
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import LEAVES, Bucket, leaf_change_key, leaves_key
-from kvnode.storage.rows import Row
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, leaf_change_key, leaf_snapshot_key
+from kvnode.storage.rows import RowFormat
 
 #: The number of children of an inner node.
 FANOUT: Final = 16
@@ -116,15 +116,15 @@ class HashForest:
     """The Merkle trees of all partitions.
 
     Args:
-        partitions: The number of partitions, a power of two and at most LEAVES.
+        partitions: The number of partitions, a power of two and at most MERKLE_LEAF_COUNT.
         bucket_ms: The duration of a time bucket.
     """
 
     def __init__(self, partitions: int, bucket_ms: int) -> None:
         self.partitions = partitions
         self.bucket_ms = bucket_ms
-        self._leaves_per_partition = LEAVES // partitions
-        self._leaves = array("Q", [0]) * LEAVES
+        self._leaves_per_partition = MERKLE_LEAF_COUNT // partitions
+        self._leaves = array("Q", [0]) * MERKLE_LEAF_COUNT
         #: The XOR of each partition's leaves.
         self._roots = array("Q", [0]) * partitions
         self._buckets: dict[Bucket, int] = {}
@@ -300,9 +300,9 @@ def digests_from_bytes(packed: bytes) -> list[int]:
 CHANGE_LOG_SLOTS: Final = 4096
 #: The number of leaves in each row of a snapshot.
 _LEAVES_PER_CHUNK: Final = 4096
-_BATCH_NUMBER_ROW: Final = Row(">Q")
-_SNAPSHOT_CHUNK_ROW: Final = Row(f">{1 + _LEAVES_PER_CHUNK}Q")
-_LEAF_CHANGE_ROW: Final = Row(">HQ")
+_BATCH_NUMBER_ROW: Final = RowFormat(">Q")
+_SNAPSHOT_CHUNK_ROW: Final = RowFormat(f">{1 + _LEAVES_PER_CHUNK}Q")
+_LEAF_CHANGE_ROW: Final = RowFormat(">HQ")
 
 
 class LeafLog:
@@ -325,7 +325,7 @@ class LeafLog:
         """Load the stored leaves into an empty forest.
 
         Args:
-            chunks: The values under LEAVES_PREFIX, in key order.
+            chunks: The values under LEAF_SNAPSHOT_PREFIX, in key order.
             changes: The values under LEAF_CHANGES_PREFIX.
 
         Raises:
@@ -362,7 +362,7 @@ class LeafLog:
             return
         if (
             self._last_batch_number - self._snapshot_batch_number >= CHANGE_LOG_SLOTS
-            or self._changes_since_snapshot >= LEAVES
+            or self._changes_since_snapshot >= MERKLE_LEAF_COUNT
         ):
             self._write_snapshot(forest)
             return
@@ -376,6 +376,6 @@ class LeafLog:
     def _write_snapshot(self, forest: HashForest) -> None:
         self._snapshot_batch_number, self._changes_since_snapshot = self._last_batch_number, 0
         number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
-        for chunk, first in enumerate(range(0, LEAVES, _LEAVES_PER_CHUNK)):
+        for chunk, first in enumerate(range(0, MERKLE_LEAF_COUNT, _LEAVES_PER_CHUNK)):
             packed = forest.pack_leaves(first, _LEAVES_PER_CHUNK)
-            self._engine.put(leaves_key(chunk), number + packed)
+            self._engine.put(leaf_snapshot_key(chunk), number + packed)

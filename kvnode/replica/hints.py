@@ -46,10 +46,10 @@ from kvnode.storage.keys import (
     PENDING_REPAIR_PREFIX,
     RECORD_PREFIX,
     document_id_of,
-    hint_id_tails_between,
     hint_key,
     hint_prefix,
     hint_target_of,
+    id_tails_in_hint_key_range,
     parse_pending_repair_key,
     partition_range,
     pending_repair_key,
@@ -203,7 +203,7 @@ class Hints:
             target_bytes + len(value) > self._settings.target_bytes_max
             or self.held_bytes + len(value) > self._settings.total_bytes_max
         )
-        if capped and (exceeds_limit or self._engine.full()):
+        if capped and (exceeds_limit or self._engine.is_overloaded()):
             self._record_lost_hint(target, partition, "overflow")
             done(False)
             return False
@@ -321,7 +321,7 @@ class Hints:
 
     def _record_unreadable_hints(self, target: NodeId, start: bytes, stop: bytes) -> None:
         """Count one lost hint for each partition that overlaps an unreadable key range."""
-        tails = hint_id_tails_between(target, start, stop)
+        tails = id_tails_in_hint_key_range(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
             if (target, partition) not in self._unreadable_partitions:
                 self._unreadable_partitions[target, partition] = None

@@ -57,10 +57,10 @@ import msgspec
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, Lifetime, time_bucket_of
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
-from kvnode.storage.rows import Row
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.settings import LifecycleSettings
 
-_PURGE_STATE_ROW: Final = Row(">QQQB")
+_PURGE_STATE_ROW: Final = RowFormat(">QQQB")
 
 
 class PurgeState(msgspec.Struct, frozen=True):

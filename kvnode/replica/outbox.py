@@ -40,26 +40,26 @@ from kvnode.ports import PAGE_BYTES, Clock, Salvage
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    CURSOR_PREFIX,
+    OUTBOX_CURSOR_PREFIX,
     OUTBOX_PREFIX,
     REGION_REPAIR_PREFIX,
-    cursor_key,
     number_in_key,
+    outbox_cursor_key,
     outbox_key,
     parse_pending_repair_key,
     pending_repair_key,
     prefix_end_key,
     scan_prefix,
 )
-from kvnode.storage.rows import Row
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: An entry: written_bytes, coordinated_ms, document_id. A whole record may follow.
-ENTRY_ROW: Final = Row(">QQ16s")
+ENTRY_ROW: Final = RowFormat(">QQ16s")
 #: A cursor: sequence, written_bytes, sent_watermark_ms.
-CURSOR_ROW: Final = Row(">QQQ")
+CURSOR_ROW: Final = RowFormat(">QQQ")
 #: A pending repair: since_ms.
-_REPAIR_ROW: Final = Row(">Q")
+_REPAIR_ROW: Final = RowFormat(">Q")
 _ENTRY_KEY_BYTES: Final = 9
 #: The limits on rows that are deleted at once, and read at once.
 _TRIM_ROWS_MAX: Final = 4096
@@ -386,15 +386,15 @@ class Outbox:
         In an existing database, a region without a cursor is new, and gets a full repair.
         """
         self.regions = tuple(region for region in self.regions if region not in gone)
-        rows = dict(scan_prefix(self._engine, CURSOR_PREFIX))
+        rows = dict(scan_prefix(self._engine, OUTBOX_CURSOR_PREFIX))
         for region, cursor in self.cursors.items():
-            row = rows.get(cursor_key(region))
+            row = rows.get(outbox_cursor_key(region))
             if row is not None:
                 cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms = CURSOR_ROW.unpack(
                     row
                 )
                 self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.sent_watermark_ms)
-        known = [region for region in self.regions if cursor_key(region) in rows]
+        known = [region for region in self.regions if outbox_cursor_key(region) in rows]
         self._find_sequence_bounds([self.cursors[region] for region in known])
         for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
             region, partition = parse_pending_repair_key(key)
@@ -441,7 +441,7 @@ class Outbox:
     def _put_cursor(self, region: str) -> None:
         cursor = self.cursors[region]
         row = CURSOR_ROW.pack(cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms)
-        self._engine.put(cursor_key(region), row)
+        self._engine.put(outbox_cursor_key(region), row)
 
 
 def _decode_entry(key: bytes, value: bytes) -> OutboxEntry:

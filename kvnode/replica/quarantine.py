@@ -18,10 +18,10 @@ from kvnode.ports import PAGE_BYTES, Clock
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
-from kvnode.storage.rows import Row
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId
 
-_COPY_HEADER: Final = Row(">QB")
+_COPY_HEADER: Final = RowFormat(">QB")
 _COPIES_PER_RESTORE_PAGE: Final = 1000
 
 

@@ -30,27 +30,27 @@ from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
     EXPIRY_INDEX_PREFIX,
     LEAF_CHANGES_PREFIX,
-    LEAVES_PREFIX,
+    LEAF_SNAPSHOT_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
     Bucket,
-    bucket_key,
-    bucket_of_key,
+    bucket_digest_key,
     document_id_of,
     expiry_index_key,
     expiry_index_prefix,
     first_key_of_leaf,
+    parse_bucket_digest_key,
     partition_range,
     prefix_end_key,
     record_key,
     salvage_prefix,
 )
-from kvnode.storage.rows import Row
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, partition_of
 
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
-_TOTALS_ROW: Final = Row(">QQQQQ")
+_TOTALS_ROW: Final = RowFormat(">QQQQQ")
 _EXPIRY_INDEX_VALUE: Final = struct.Struct(">Q")
 
 
@@ -79,7 +79,7 @@ class RecordStore:
         self._leaf_log = LeafLog(engine)
         #: The number of records that the current batch changes.
         self._changed_record_count = 0
-        engine.before_commit(self._write_batch_metadata)
+        engine.set_before_commit_hook(self._write_batch_metadata)
 
     # One record ---------------------------------------------------------------------------
 
@@ -387,8 +387,8 @@ class RecordStore:
             )
         self._presence = Presence(newest_ms)
         for key, value in salvage_prefix(self._engine, BUCKET_DIGEST_PREFIX):
-            self.forest.restore_bucket(bucket_of_key(key), int.from_bytes(value, "big"))
-        chunks = [value for _, value in salvage_prefix(self._engine, LEAVES_PREFIX)]
+            self.forest.restore_bucket(parse_bucket_digest_key(key), int.from_bytes(value, "big"))
+        chunks = [value for _, value in salvage_prefix(self._engine, LEAF_SNAPSHOT_PREFIX)]
         changes = [value for _, value in salvage_prefix(self._engine, LEAF_CHANGES_PREFIX)]
         try:
             self._leaf_log.restore(self.forest, chunks, changes)
@@ -408,7 +408,7 @@ class RecordStore:
         self.count = self.deleted_count = 0
         for prefix in (
             BUCKET_DIGEST_PREFIX,
-            LEAVES_PREFIX,
+            LEAF_SNAPSHOT_PREFIX,
             LEAF_CHANGES_PREFIX,
             EXPIRY_INDEX_PREFIX,
         ):
@@ -479,9 +479,9 @@ class RecordStore:
             self._leaf_log.put(self.forest, leaves)
         for bucket, digest in buckets:
             if digest:
-                self._engine.put(bucket_key(bucket), digest.to_bytes(8, "big"))
+                self._engine.put(bucket_digest_key(bucket), digest.to_bytes(8, "big"))
             else:
-                self._engine.delete(bucket_key(bucket))
+                self._engine.delete(bucket_digest_key(bucket))
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return changed
 

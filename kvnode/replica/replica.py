@@ -75,20 +75,20 @@ from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     CLOCK_CHECKPOINT_KEY,
-    LEAVES_PREFIX,
-    PURGE_PREFIX,
+    LEAF_SNAPSHOT_PREFIX,
+    PURGE_STATE_PREFIX,
     Bucket,
     layout_key,
     number_in_key,
-    purge_key,
+    purge_state_key,
     scan_prefix,
 )
-from kvnode.storage.rows import Row
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
-_CLOCK_CHECKPOINT_ROW: Final = Row(">qqQ")
+_CLOCK_CHECKPOINT_ROW: Final = RowFormat(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
 MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
@@ -148,7 +148,7 @@ class Replica:
     ) -> None:
         self._engine = engine
         #: Returns the open database of the native core, if there is one.
-        self.database = engine.native
+        self.database = engine.native_database_handle
         self._clock = clock
         self._owns_partition = owned
         self._partitions = partitions = settings.replication.partitions
@@ -248,7 +248,7 @@ class Replica:
 
     def require_write_capacity(self) -> None:
         """Raise Overloaded if too many writes are waiting for the disk."""
-        if self._engine.full():
+        if self._engine.is_overloaded():
             self.require_space()
             raise Overloaded(
                 "the disk cannot keep up with writes: retry shortly, with lower concurrency"
@@ -318,7 +318,7 @@ class Replica:
         engine.barrier(partial(batch.done, discrepancies), deferrable=batch.deferrable)
 
     def _resume_merge(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
-        if self._engine.full() or self._engine.is_closed:
+        if self._engine.is_overloaded() or self._engine.is_closed:
             batch.done(batch.discrepancies)
             return
         for index in positions:
@@ -534,7 +534,7 @@ class Replica:
         that is marked for rewriting (``kvnode.replica.residue``). Returns the number of bytes
         written. Raises NotExpunged, in which case the subranges stay marked.
         """
-        if LEAVES_PREFIX in slots:
+        if LEAF_SNAPSHOT_PREFIX in slots:
             self.records.drop_digest_history()
         self.residue.start_rewrite(slots)
         size_bytes = await self._engine.expunge(slots[0], stop)
@@ -591,7 +591,7 @@ class Replica:
         """Store a partition's purge progress, and whether it is fenced, in the current batch."""
         if state != self.lifecycle.purge_state(partition):
             self._apply_purge_state(partition, state)
-            self._engine.put(purge_key(partition), state.encode())
+            self._engine.put(purge_state_key(partition), state.encode())
             if state.fenced:
                 self.probation.start(partition)
 
@@ -786,7 +786,7 @@ class Replica:
     @property
     def commit_s(self) -> float:
         """The recent average duration of a commit; 0 if there was none."""
-        return self._engine.commit_s()
+        return self._engine.average_commit_duration_s()
 
     async def durable(self) -> None:
         """Wait until all changes so far are durable."""
@@ -801,7 +801,7 @@ class Replica:
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
             self.clock_guard.restore(Checkpoint(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint)))
-        for key, value in scan_prefix(self._engine, PURGE_PREFIX):
+        for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
             self._apply_purge_state(number_in_key(key), decode_purge_state(value))
         self.residue.restore()
         self.hints.restore()
@@ -815,7 +815,7 @@ class Replica:
     async def rebuild_trees(self) -> None:
         """Rebuild the counts, Merkle trees and expiry index. Call this before serving."""
         for _ in self.records.rebuild():
-            if self._engine.full():
+            if self._engine.is_overloaded():
                 await self.durable()
         await self.durable()
 

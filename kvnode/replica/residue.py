@@ -30,16 +30,16 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
-    CONFLICT_PREFIX,
+    ERASURE_MARK_PREFIX,
     HINT_PREFIX,
+    IDEMPOTENCY_CONFLICT_PREFIX,
     IDENTITY_KEY,
-    LEAVES,
-    LEAVES_PREFIX,
+    LEAF_SNAPSHOT_PREFIX,
+    MERKLE_LEAF_COUNT,
     OUTBOX_PREFIX,
     QUARANTINE_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
-    RESIDUE_PREFIX,
     VOTE_PREFIX,
     first_key_of_leaf,
     prefix_end_key,
@@ -48,9 +48,9 @@ from kvnode.storage.keys import (
 
 #: The slots for rows other than records. Like all slots, each is named by its first key.
 NON_RECORD_SLOTS: Final = (
-    CONFLICT_PREFIX,
+    IDEMPOTENCY_CONFLICT_PREFIX,
     HINT_PREFIX,
-    LEAVES_PREFIX,
+    LEAF_SNAPSHOT_PREFIX,
     QUARANTINE_PREFIX,
     BUCKET_DIGEST_PREFIX,
     VOTE_PREFIX,
@@ -66,7 +66,7 @@ class Residue:
     def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:
         self._engine = engine
         self._clock = clock
-        self._leaves_per_slot = max(1, LEAVES // partitions // _SLOTS_PER_PARTITION)
+        self._leaves_per_slot = max(1, MERKLE_LEAF_COUNT // partitions // _SLOTS_PER_PARTITION)
         self._backdating_max_ms = round(deadline_s * 500)
         #: By slot, the time of its oldest drop that no rewrite in progress covers.
         self._dirty_since_ms: dict[bytes, int] = {}
@@ -96,7 +96,7 @@ class Residue:
         """
         tail = int.from_bytes(document_id[14:], "big")
         self.mark(first_key_of_leaf(tail - tail % self._leaves_per_slot), dropped_ms)
-        self.mark(LEAVES_PREFIX, dropped_ms)
+        self.mark(LEAF_SNAPSHOT_PREFIX, dropped_ms)
         self.mark(BUCKET_DIGEST_PREFIX, dropped_ms)
 
     def is_marked(self, slot: bytes) -> bool:
@@ -117,7 +117,7 @@ class Residue:
         if slot.startswith(RECORD_PREFIX):
             return first_key_of_leaf(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
         # The leaves, their changes and their total are under neighbouring prefixes.
-        return prefix_end_key(RECORD_TOTALS_KEY if slot == LEAVES_PREFIX else slot)
+        return prefix_end_key(RECORD_TOTALS_KEY if slot == LEAF_SNAPSHOT_PREFIX else slot)
 
     def start_rewrite(self, slots: Iterable[bytes]) -> None:
         """Record that a rewrite of these key ranges is starting. It may be a retry."""
@@ -141,8 +141,8 @@ class Residue:
         """
         gaps: list[tuple[bytes, bytes]] = []
         rows = {
-            key.removeprefix(RESIDUE_PREFIX): int.from_bytes(value, "big")
-            for key, value in salvage_prefix(self._engine, RESIDUE_PREFIX, gaps)
+            key.removeprefix(ERASURE_MARK_PREFIX): int.from_bytes(value, "big")
+            for key, value in salvage_prefix(self._engine, ERASURE_MARK_PREFIX, gaps)
         }
         previous = rows.pop(b"", None)
         self._dirty_since_ms = rows | self._dirty_since_ms
@@ -153,10 +153,10 @@ class Residue:
         if gaps or (incarnation > 1 and previous != incarnation - 1):
             for slot in (
                 *NON_RECORD_SLOTS,
-                *map(first_key_of_leaf, range(0, LEAVES, self._leaves_per_slot)),
+                *map(first_key_of_leaf, range(0, MERKLE_LEAF_COUNT, self._leaves_per_slot)),
             ):
                 self.mark(slot)
-        self._engine.put(RESIDUE_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))
+        self._engine.put(ERASURE_MARK_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))
 
     def _oldest_deletion_ms(self, slot: bytes) -> int | None:
         times = [
@@ -169,6 +169,6 @@ class Residue:
     def _store_mark(self, slot: bytes) -> None:
         since_ms = self._oldest_deletion_ms(slot)
         if since_ms is None:
-            self._engine.delete(RESIDUE_PREFIX + slot)
+            self._engine.delete(ERASURE_MARK_PREFIX + slot)
         else:
-            self._engine.put(RESIDUE_PREFIX + slot, since_ms.to_bytes(_UINT64_BYTES, "big"))
+            self._engine.put(ERASURE_MARK_PREFIX + slot, since_ms.to_bytes(_UINT64_BYTES, "big"))

@@ -45,11 +45,11 @@ from kvnode.storage.database import error_message_of
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
-    ACCESS_PREFIX,
+    ACCESS_CONTROL_PREFIX,
     HINT_PREFIX,
     IDENTITY_KEY,
-    INCARNATION_PREFIX,
     OWN_INCARNATION_PREFIX,
+    PEER_INCARNATION_PREFIX,
     PENDING_REPAIR_PREFIX,
     QUARANTINE_PREFIX,
     REGION_STATE_PREFIX,
@@ -58,7 +58,7 @@ from kvnode.storage.keys import (
     document_id_of,
     hint_target_of,
     partition_range,
-    purge_key,
+    purge_state_key,
     region_state_key,
     scan_prefix,
     scan_range,
@@ -68,10 +68,10 @@ from kvnode.storage.recovery.powercut import inspect_files, truncate_torn_batche
 from kvnode.storage.recovery.replacement import (
     OLD_DATABASE_DIRECTORY_PREFIX,
     RECOVERED_MARKER_NAME,
-    RECOVERY_COPY_NAME,
+    RECOVERY_WORKING_COPY_DIRECTORY,
 )
 from kvnode.system import SystemClock
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
 #: For each key prefix, a function that chooses between the new and the old row. For votes, the old
@@ -79,10 +79,10 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 #: wins.
 _ROW_CONFLICT_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
     VOTE_PREFIX: lambda _, old: old,
-    ACCESS_PREFIX: max,
+    ACCESS_CONTROL_PREFIX: max,
     REGION_STATE_PREFIX: max,
     **dict.fromkeys(
-        (QUARANTINE_PREFIX, PENDING_REPAIR_PREFIX, OWN_INCARNATION_PREFIX, INCARNATION_PREFIX),
+        (QUARANTINE_PREFIX, PENDING_REPAIR_PREFIX, OWN_INCARNATION_PREFIX, PEER_INCARNATION_PREFIX),
         lambda new, _: new,
     ),
 }
@@ -107,7 +107,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
 
     The node must be stopped. Raises CannotStart.
     """
-    synced, copy = settings.storage.fsync == "always", directory / RECOVERY_COPY_NAME
+    synced, copy = settings.storage.fsync == "always", directory / RECOVERY_WORKING_COPY_DIRECTORY
     try:
         for aside in reversed(find(directory, synced=synced)):
             shutil.rmtree(copy, ignore_errors=True)
@@ -170,7 +170,7 @@ async def merge_databases(
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
     for stored in (known, identity):
         stored.check(Identity(settings.cluster_id, own.id, settings.replication.partitions))
-    rings = rings_of(settings)
+    rings = build_initial_rings(settings)
     restore_layouts(old, rings)
     versions = rings.versions
     restore_layouts(new, rings)
@@ -186,7 +186,7 @@ async def merge_databases(
     states = []
     for partition in range(rings.partitions):
         current = replica.lifecycle.purge_state(partition)
-        before = decode_purge_state(old.get(purge_key(partition)) or PurgeState().encode())
+        before = decode_purge_state(old.get(purge_state_key(partition)) or PurgeState().encode())
         purged = await _merge_records(old, new, replica, partition, before)
         stays_fenced = (current.fenced or is_empty) and (before.fenced or purged or changed)
         state = current.advance(before.purged_up_to, before.newest_deleted_ms)
@@ -227,7 +227,7 @@ async def _merge_records(
         document_id = document_id_of(key)
         try:
             verify(document_id, encoded)
-            while new.full():
+            while new.is_overloaded():
                 await replica.durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:

@@ -25,11 +25,17 @@ from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CorruptRecord
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import LEAVES, VOTE_PREFIX, prefix_end_key, vote_key, vote_time_key
-from kvnode.storage.rows import Row
+from kvnode.storage.keys import (
+    MERKLE_LEAF_COUNT,
+    VOTE_PREFIX,
+    prefix_end_key,
+    vote_key,
+    vote_time_key,
+)
+from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import creation_time_ms
 
-_VOTE_TIME_ROW: Final = Row(">Q")
+_VOTE_TIME_ROW: Final = RowFormat(">Q")
 _DELETES_PER_BATCH_MAX: Final = 500
 
 
@@ -67,9 +73,11 @@ class Votes:
         """
         start, stop = VOTE_PREFIX, prefix_end_key(VOTE_PREFIX)
         while first := self._engine.salvage(start, stop, 1).pairs:
-            partition = int.from_bytes(first[0][0][1:3], "big") * partitions // LEAVES
-            tail = (partition + 1) * LEAVES // partitions
-            partition_stop = VOTE_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else stop
+            partition = int.from_bytes(first[0][0][1:3], "big") * partitions // MERKLE_LEAF_COUNT
+            tail = (partition + 1) * MERKLE_LEAF_COUNT // partitions
+            partition_stop = (
+                VOTE_PREFIX + tail.to_bytes(2, "big") if tail < MERKLE_LEAF_COUNT else stop
+            )
             if not owned(partition):
                 for key, _ in self._engine.salvage(
                     start, partition_stop, _DELETES_PER_BATCH_MAX

@@ -29,7 +29,7 @@ import msgspec
 from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.security.identity import subject_of
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
-from kvnode.topology.rings import Version
+from kvnode.topology.rings import LayoutVersion
 from kvnode.views.rejections import Rejection
 
 PROTOCOL_VERSION: Final = 2
@@ -76,7 +76,7 @@ class _Hello(msgspec.Struct, array_like=True):
     version: int
     cluster_id: str
     name: str
-    layouts: list[Version]
+    layouts: list[LayoutVersion]
     nonce: Annotated[bytes, msgspec.Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     release: Any = ""
     features: frozenset[str] = frozenset()
@@ -99,7 +99,7 @@ class Handshake:
         secret: bytes,
         cluster_id: str,
         name: str,
-        layouts: Sequence[Version],
+        layouts: Sequence[LayoutVersion],
         dialer: bool,
         nonce: bytes,
         release: str = "",
@@ -121,7 +121,7 @@ class Handshake:
         #: The name in the peer's HELLO, which may not be authenticated yet.
         self.claimed_name = ""
         #: The versions of the peer's layouts.
-        self.peer_layouts: list[Version] = []
+        self.peer_layouts: list[LayoutVersion] = []
         #: The optional protocol features that the peer supports.
         self.peer_features: frozenset[str] = frozenset()
         #: The peer's process id; empty if it sent none.

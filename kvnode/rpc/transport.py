@@ -55,7 +55,7 @@ from kvnode.security.listener import (
 )
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
-from kvnode.topology.rings import Version
+from kvnode.topology.rings import LayoutVersion
 from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, Rejection, classify
 
 DIAL_TIMEOUT_S: Final = 2.0
@@ -106,13 +106,13 @@ class Transport:
         name: str,
         cluster_id: str,
         secret: bytes,
-        layouts: Callable[[], Sequence[Version]],
+        layouts: Callable[[], Sequence[LayoutVersion]],
         addresses: Mapping[NodeId, tuple[str, int]],
         clock: Clock,
         entropy: Entropy,
         on_request: OnRequest,
         on_peer_change: OnPeerChange,
-        on_linked: Callable[[NodeId, list[Version]], None] = lambda *_: None,
+        on_linked: Callable[[NodeId, list[LayoutVersion]], None] = lambda *_: None,
         may_communicate: Callable[[NodeId], bool] = lambda _: True,
         on_refused: Callable[[str, str], None] = lambda *_: None,
         on_peer_unresponsive: Callable[[NodeId], None] = lambda _: None,

@@ -77,7 +77,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     return arguments
 
 
-def _create(arguments: argparse.Namespace) -> None:
+def _create_databases(arguments: argparse.Namespace) -> None:
     settings = read_cluster_file(arguments.cluster_file)
     for name, directory in zip(arguments.nodes, arguments.directories, strict=True):
         node = find_node(settings, name)
@@ -120,7 +120,7 @@ def main() -> int:
     protect_standard_streams()
     arguments = _parse_arguments(sys.argv[1:])
     try:
-        (arguments.act or _create)(arguments)
+        (arguments.act or _create_databases)(arguments)
     except (CannotStart, ConfigError, OSError) as error:
         from kvnode.log import process_log  # noqa: PLC0415
 

@@ -1,8 +1,8 @@
 """``Engine``: an ordered map of byte strings, with durable writes that share one fsync.
 
 This is group commit: writes are collected into a batch, and each batch is committed with one fsync.
-This module decides when to commit. A subclass does the writing (``_begin``): the LevelDB engine
-writes in a thread, and the simulation's engine writes after a timer.
+This module decides when to commit. A subclass does the writing (``_start_writing_batch``): the
+LevelDB engine writes in a thread, and the simulation's engine writes after a timer.
 
 Rules: when a commit starts
 ---------------------------
@@ -55,7 +55,7 @@ Changes = dict[bytes, bytes | None]
 COMMIT_INTERVAL_S: Final = 0.002
 DEFERRED_COMMIT_INTERVAL_S: Final = 0.008
 #: After concurrent load was last observed, more writes are expected for this long.
-_CONCURRENCY_WINDOW_S: Final = 0.02
+_CONCURRENT_LOAD_WINDOW_S: Final = 0.02
 #: A batch of this size is committed without a pause.
 _IMMEDIATE_COMMIT_BYTES: Final = 256 * 1024
 #: A batch with this many keys is committed without a pause if a client waits for it.
@@ -63,9 +63,9 @@ _IMMEDIATE_COMMIT_KEYS: Final = 8
 #: Pending bytes beyond which the engine reports itself full.
 PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
-_MOVING_AVERAGE_WEIGHT: Final = 0.1
+_COMMIT_AVERAGE_WEIGHT: Final = 0.1
 #: After this long without a commit, the average is considered out of date.
-_MOVING_AVERAGE_TTL_S: Final = 60.0
+_COMMIT_AVERAGE_TTL_S: Final = 60.0
 
 
 class NotExpunged(Exception):
@@ -84,7 +84,7 @@ class Engine(ABC):
     ) -> None:
         self._loop = loop
         self._on_failure = failed
-        self._before_commit: Callable[[], int] = int
+        self._before_commit_hook: Callable[[], int] = int
         self._pending: Changes = {}
         self._pending_bytes = 0
         self._pending_barriers: list[Callable[[], None]] = []
@@ -103,7 +103,7 @@ class Engine(ABC):
         #: Whether a client waits for the batch in flight, and whether it has deferrable writes too.
         self._in_flight_has_waiting_client = self._in_flight_has_deferrable_barrier = False
         #: Whether a commit has failed, so that no barrier fires any more.
-        self.broken = False
+        self.has_failed = False
         #: Whether commits wait for free space (rule 7).
         self.out_of_space = False
         self.is_closed = False
@@ -148,14 +148,14 @@ class Engine(ABC):
         """Estimate the disk space of the keys with start <= key < stop."""
 
     @abstractmethod
-    def _begin(self, changes: Changes) -> None:
-        """Start writing a batch. The subclass must later call ``finished`` in the event loop."""
+    def _start_writing_batch(self, changes: Changes) -> None:
+        """Start writing a batch, and later call ``on_commit_finished`` in the event loop."""
 
     @abstractmethod
-    def _release(self) -> None:
+    def _close_files(self) -> None:
         """Close the database's files."""
 
-    def native(self) -> object | None:
+    def native_database_handle(self) -> object | None:
         """Return the native core's database handle, or None if this engine does not use it."""
         return None
 
@@ -220,27 +220,27 @@ class Engine(ABC):
         """The size of the pending batch."""
         return self._pending_bytes
 
-    def full(self) -> bool:
+    def is_overloaded(self) -> bool:
         """Return whether the disk is so slow, or so full, that new writes should be rejected."""
         return self._pending_bytes > PENDING_BYTES_MAX or self.out_of_space
 
-    def commit_s(self) -> float:
+    def average_commit_duration_s(self) -> float:
         """Return the recent average duration of a commit; 0 if there was none recently."""
         return (
             self._average_commit_s
-            if self._loop.time() - self._commit_ended_s < _MOVING_AVERAGE_TTL_S
+            if self._loop.time() - self._commit_ended_s < _COMMIT_AVERAGE_TTL_S
             else 0.0
         )
 
     # Writing.
 
-    def before_commit(self, call: Callable[[], int]) -> None:
+    def set_before_commit_hook(self, call: Callable[[], int]) -> None:
         """Register the function that runs just before each commit, replacing any earlier one.
 
         Use it to write a frequently changed key, such as a count, only once per batch. ``call``
         must return how many records the batch changes.
         """
-        self._before_commit = call
+        self._before_commit_hook = call
 
     def put(self, key: bytes, value: bytes) -> None:
         """Add a new value to the pending batch. The last change of a key wins."""
@@ -280,7 +280,7 @@ class Engine(ABC):
                     self._reschedule_commit()
         elif self.batch_in_flight:
             self._barriers_in_flight.append(done)
-        elif not self.broken:
+        elif not self.has_failed:
             self._loop.call_soon(done)
 
     async def durable(self) -> None:
@@ -295,20 +295,20 @@ class Engine(ABC):
         if not self.is_closed:
             self.is_closed = True
             self.prepare_to_close()
-            if not self.broken:
+            if not self.has_failed:
                 await self.durable()
-            self._release()
+            self._close_files()
 
-    def finished(self, error: BaseException | None) -> None:
+    def on_commit_finished(self, error: BaseException | None) -> None:
         """Report that the batch in flight is durable or has failed. Call it in the event loop."""
-        if self.broken:
+        if self.has_failed:
             return
         if error is not None:
-            self.broken = True
+            self.has_failed = True
             self._on_failure(error)
             return
         self._commit_ended_s = self._loop.time()
-        self._average_commit_s += _MOVING_AVERAGE_WEIGHT * (
+        self._average_commit_s += _COMMIT_AVERAGE_WEIGHT * (
             self._commit_ended_s - self._commit_started_s - self._average_commit_s
         )
         had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable_barrier
@@ -336,7 +336,7 @@ class Engine(ABC):
         )
         if not is_large and (
             not self._has_waiting_client
-            or now_s - self._last_concurrent_load_s < _CONCURRENCY_WINDOW_S
+            or now_s - self._last_concurrent_load_s < _CONCURRENT_LOAD_WINDOW_S
         ):
             pause_s = (
                 self._commit_started_s
@@ -345,17 +345,17 @@ class Engine(ABC):
             )
         if pause_s > 0.0:
             self._is_commit_delayed = True
-            self._commit_start_handle = self._loop.call_later(pause_s, self._start)
+            self._commit_start_handle = self._loop.call_later(pause_s, self._start_commit)
         else:
-            self._start()
+            self._start_commit()
 
-    def _start(self) -> None:
+    def _start_commit(self) -> None:
         self._is_commit_delayed = False
-        if self.batch_in_flight or self.broken or not self._pending:
+        if self.batch_in_flight or self.has_failed or not self._pending:
             self._commit_start_handle = None
             return
         self._commit_started_s = self._loop.time()
-        self._records_in_flight = self._before_commit()
+        self._records_in_flight = self._before_commit_hook()
         # Cleared only now, or the puts of that callback would schedule another start.
         self._commit_start_handle = None
         self.batch_in_flight, self._pending = self._pending, {}
@@ -366,4 +366,4 @@ class Engine(ABC):
             self._has_deferrable_barrier,
         )
         self._has_waiting_client = self._has_deferrable_barrier = False
-        self._begin(self.batch_in_flight)
+        self._start_writing_batch(self.batch_in_flight)

@@ -38,13 +38,13 @@ from kvnode.storage.recovery.powercut import inspect_files
 _WRITE_BUFFER_BYTES: Final = 64 * 1024 * 1024
 #: Each node shrinks its buffer by a random amount up to this. Replicas get the same writes, so with
 #: equal buffers they would all flush at the same time, and every quorum would be slow.
-_BUFFER_JITTER_BYTES: Final = _WRITE_BUFFER_BYTES // 4
-_CACHE_BYTES: Final = 64 * 1024 * 1024
+_WRITE_BUFFER_JITTER_BYTES: Final = _WRITE_BUFFER_BYTES // 4
+_BLOCK_CACHE_BYTES: Final = 64 * 1024 * 1024
 _BLOOM_BITS_PER_KEY: Final = 10
 #: The size of one table. With 2 MiB, LevelDB's default, a node with 100 GB would have as many
 #: tables as LevelDB can keep open. Larger tables are no faster to read or to write, and a partition
 #: is compacted in whole tables.
-_TABLE_BYTES: Final = 8 * 1024 * 1024
+_TABLE_FILE_BYTES: Final = 8 * 1024 * 1024
 #: LevelDB's maximum, so that every table stays open. With 3.2 GB and 500 open tables, a read took
 #: 100 us of CPU time instead of 20. An open table does not always need a file descriptor: LevelDB
 #: memory-maps 1,000 tables, and uses a fifth of the file limit for others
@@ -53,7 +53,7 @@ _TABLE_BYTES: Final = 8 * 1024 * 1024
 _OPEN_TABLES_MAX: Final = 50_000
 
 #: The extra space needed to open a database, for new table indexes and the next commits.
-_OPEN_HEADROOM_BYTES: Final = 1024 * 1024
+_EXTRA_BYTES_NEEDED_TO_OPEN: Final = 1024 * 1024
 
 #: Matches LevelDB's message for an I/O error (EIO), and captures the file name.
 _IO_ERROR_PATTERN: Final = re.compile(
@@ -61,7 +61,7 @@ _IO_ERROR_PATTERN: Final = re.compile(
 )
 
 #: Files that every database has. If any of them is there, the directory holds a database.
-_DATABASE_FILES: Final = ("CURRENT", "MANIFEST-*", "*.log", "*.ldb")
+_DATABASE_FILE_PATTERNS: Final = ("CURRENT", "MANIFEST-*", "*.log", "*.ldb")
 
 
 def _open(directory: Path, **mode: bool) -> leveldb.DB:
@@ -69,10 +69,11 @@ def _open(directory: Path, **mode: bool) -> leveldb.DB:
         str(directory),
         paranoid_checks=True,
         bloom_filter_bits=_BLOOM_BITS_PER_KEY,
-        write_buffer_size=_WRITE_BUFFER_BYTES - _BUFFER_JITTER_BYTES * os.urandom(1)[0] // 256,
-        lru_cache_size=_CACHE_BYTES,
+        write_buffer_size=_WRITE_BUFFER_BYTES
+        - _WRITE_BUFFER_JITTER_BYTES * os.urandom(1)[0] // 256,
+        lru_cache_size=_BLOCK_CACHE_BYTES,
         max_open_files=_OPEN_TABLES_MAX,
-        max_file_size=_TABLE_BYTES,
+        max_file_size=_TABLE_FILE_BYTES,
         compression=None,
         **mode,
     )
@@ -100,7 +101,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
         if not (directory / "CURRENT").is_file():
             corruption: str | None = "its CURRENT file is missing"
         else:
-            with locked(directory):
+            with lock_database(directory):
                 corruption = inspect_files(directory).corruption
         if corruption is None and read_only:
             _sync_logs(directory)
@@ -135,11 +136,11 @@ def has_space_to_open(directory: Path) -> bool:
         # If the database is still open, LevelDB may be removing a log.
         with suppress(FileNotFoundError):
             copied_bytes += path.stat().st_size
-    return has_free_space(directory, copied_bytes + copied_bytes // 8 + _OPEN_HEADROOM_BYTES)
+    return has_free_space(directory, copied_bytes + copied_bytes // 8 + _EXTRA_BYTES_NEEDED_TO_OPEN)
 
 
 @contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def lock_database(directory: Path) -> Iterator[None]:
     """Take LevelDB's lock on a database, so that no other process can open it.
 
     This process must not have the database open either: a process loses its POSIX locks on a file
@@ -235,7 +236,7 @@ def is_disk_full_error(error: BaseException) -> bool:
 
 
 def _has_database(directory: Path) -> bool:
-    return any(next(directory.glob(files), None) for files in _DATABASE_FILES)
+    return any(next(directory.glob(files), None) for files in _DATABASE_FILE_PATTERNS)
 
 
 def _has_errno(error: BaseException, number: int) -> bool:

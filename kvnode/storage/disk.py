@@ -30,12 +30,12 @@ from typing import Final
 
 from kvnode.errors import CannotStart
 
-BALLAST_NAME: Final = "ballast"
+BALLAST_FILE_NAME: Final = "ballast"
 #: The errors that mean no space: a full disk, an exhausted quota, or a file size limit.
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 #: The entries that file systems and NAS devices create by themselves. A directory that contains
 #: only these counts as empty. They must not be moved.
-FILESYSTEM_ENTRIES: Final = frozenset(
+FILESYSTEM_METADATA_ENTRIES: Final = frozenset(
     {
         "lost+found",  # ext4
         *("System Volume Information", "$RECYCLE.BIN"),  # Windows
@@ -59,7 +59,7 @@ class DiskGuard:
 
     def __init__(self, directory: Path, *, ballast_bytes: int, low_bytes: int) -> None:
         self._directory = directory
-        self._ballast = directory / BALLAST_NAME
+        self._ballast_path = directory / BALLAST_FILE_NAME
         self._ballast_bytes = ballast_bytes
         self._min_free_bytes = low_bytes
         self.free_bytes = 0
@@ -74,10 +74,10 @@ class DiskGuard:
         """
         try:
             self.free_bytes = self._measure_free_bytes()
-            has_ballast = self._ballast.exists()
+            has_ballast = self._ballast_path.exists()
             spare_bytes = 0 if self.is_out_of_space else self.free_bytes - self._ballast_bytes
             if has_ballast and self.free_bytes < self._ballast_bytes // 2:
-                self._ballast.unlink()
+                self._ballast_path.unlink()
                 self.free_bytes = self._measure_free_bytes()
             elif not has_ballast and spare_bytes > max(
                 self._min_free_bytes, self._ballast_bytes // 2
@@ -104,9 +104,9 @@ class DiskGuard:
             msg = f"cannot check whether the files of {self._directory} are a copy: {error}"
             raise CannotStart(msg) from error
 
-    def release(self) -> None:
+    def release_ballast(self) -> None:
         """Delete the reserve file (ballast) to free space after a failed write. Raises OSError."""
-        self._ballast.unlink(missing_ok=True)
+        self._ballast_path.unlink(missing_ok=True)
 
     def _measure_free_bytes(self) -> int:
         stats = os.statvfs(self._directory)
@@ -115,7 +115,7 @@ class DiskGuard:
     def _allocate_ballast(self) -> None:
         if self._ballast_bytes == 0:
             return
-        descriptor = os.open(self._ballast, os.O_CREAT | os.O_WRONLY, 0o600)
+        descriptor = os.open(self._ballast_path, os.O_CREAT | os.O_WRONLY, 0o600)
         try:
             os.posix_fallocate(descriptor, 0, self._ballast_bytes)
             os.fsync(descriptor)
@@ -123,7 +123,7 @@ class DiskGuard:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
             # Another program took the space first. A later check tries again.
-            self._ballast.unlink()
+            self._ballast_path.unlink()
         finally:
             os.close(descriptor)
 

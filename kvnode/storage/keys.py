@@ -17,7 +17,7 @@ from kvnode.storage.commit import Engine
 from kvnode.topology.ids import DocumentId, NodeId
 
 #: The number of Merkle tree leaves over the whole key space, one for each 16-bit id tail.
-LEAVES: Final = 1 << 16
+MERKLE_LEAF_COUNT: Final = 1 << 16
 
 
 class Bucket(msgspec.Struct, frozen=True, order=True):
@@ -40,24 +40,24 @@ IDENTITY_KEY: Final = b"i"
 REPLACEMENT_MARKER_KEY: Final = b"d"
 RECORD_TOTALS_KEY: Final = b"n"
 BUCKET_DIGEST_PREFIX: Final = b"t"
-LEAVES_PREFIX: Final = b"l"
+LEAF_SNAPSHOT_PREFIX: Final = b"l"
 LEAF_CHANGES_PREFIX: Final = b"m"
 EXPIRY_INDEX_PREFIX: Final = b"e"
-PURGE_PREFIX: Final = b"f"
+PURGE_STATE_PREFIX: Final = b"f"
 PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
-INCARNATION_PREFIX: Final = b"b"
+PEER_INCARNATION_PREFIX: Final = b"b"
 COPY_DETECTION_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
-CURSOR_PREFIX: Final = b"a"
+OUTBOX_CURSOR_PREFIX: Final = b"a"
 REGION_REPAIR_PREFIX: Final = b"y"
 REGION_STATE_PREFIX: Final = b"g"
-CONFLICT_PREFIX: Final = b"c"
+IDEMPOTENCY_CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
-ACCESS_PREFIX: Final = b"u"
+ACCESS_CONTROL_PREFIX: Final = b"u"
 CLOCK_CHECKPOINT_KEY: Final = b"z"
-RESIDUE_PREFIX: Final = b"s"
+ERASURE_MARK_PREFIX: Final = b"s"
 
 
 def record_key(document_id: bytes) -> bytes:
@@ -89,7 +89,7 @@ def document_id_of(record_key: bytes) -> DocumentId:
 
 def partition_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
     """Return the key range (start, stop) of a partition's records."""
-    width = LEAVES // partitions
+    width = MERKLE_LEAF_COUNT // partitions
     return first_key_of_leaf(partition * width), first_key_of_leaf((partition + 1) * width)
 
 
@@ -110,7 +110,7 @@ def hint_target_of(hint_key: bytes) -> NodeId:
     return NodeId(hint_key[2 : 2 + hint_key[1]].decode())
 
 
-def hint_id_tails_between(target: NodeId, start: bytes, stop: bytes) -> range:
+def id_tails_in_hint_key_range(target: NodeId, start: bytes, stop: bytes) -> range:
     """Return the id tails that the key range ``start`` to ``stop`` covers in a node's hints.
 
     A tail is the last 16 bits of a document id, and determines the document's partition. Only hints
@@ -121,7 +121,9 @@ def hint_id_tails_between(target: NodeId, start: bytes, stop: bytes) -> range:
     if stop <= prefix or start >= prefix_end_key(prefix):
         return range(0)
     first = int.from_bytes(start[tail_at], "big") if start.startswith(prefix) else 0
-    last = int.from_bytes(stop[tail_at], "big") if stop.startswith(prefix) else LEAVES - 1
+    last = (
+        int.from_bytes(stop[tail_at], "big") if stop.startswith(prefix) else MERKLE_LEAF_COUNT - 1
+    )
     return range(first, last + 1)
 
 
@@ -147,33 +149,35 @@ def quarantine_key(document_id: bytes) -> bytes:
 def first_key_of_leaf(tail: int) -> bytes:
     """Return the first database key of a Merkle tree leaf.
 
-    A leaf covers the records whose ids end in the 16 bits ``tail``. For ``tail == LEAVES``, the
-    result is the key that follows all records.
+    A leaf covers the records whose ids end in the 16 bits ``tail``. If ``tail`` is
+    MERKLE_LEAF_COUNT, the result is the key that follows all records.
     """
     return (
-        RECORD_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else prefix_end_key(RECORD_PREFIX)
+        RECORD_PREFIX + tail.to_bytes(2, "big")
+        if tail < MERKLE_LEAF_COUNT
+        else prefix_end_key(RECORD_PREFIX)
     )
 
 
-def leaves_key(chunk: int) -> bytes:
-    return LEAVES_PREFIX + bytes((chunk,))
+def leaf_snapshot_key(chunk: int) -> bytes:
+    return LEAF_SNAPSHOT_PREFIX + bytes((chunk,))
 
 
 def leaf_change_key(slot: int) -> bytes:
     return LEAF_CHANGES_PREFIX + slot.to_bytes(2, "big")
 
 
-def bucket_key(bucket: Bucket) -> bytes:
-    return BUCKET_DIGEST_PREFIX + _bucket_bytes(bucket)
+def bucket_digest_key(bucket: Bucket) -> bytes:
+    return BUCKET_DIGEST_PREFIX + _encode_bucket(bucket)
 
 
-def bucket_of_key(key: bytes) -> Bucket:
+def parse_bucket_digest_key(key: bytes) -> Bucket:
     partition, number = int.from_bytes(key[2:4], "big"), int.from_bytes(key[4:], "big")
     return Bucket(Family(key[1]), partition, number)
 
 
 def expiry_index_prefix(bucket: Bucket) -> bytes:
-    return EXPIRY_INDEX_PREFIX + _bucket_bytes(bucket)
+    return EXPIRY_INDEX_PREFIX + _encode_bucket(bucket)
 
 
 def expiry_index_key(bucket: Bucket, document_id: bytes) -> bytes:
@@ -190,16 +194,16 @@ def name_in_key(key: bytes) -> NodeId:
     return NodeId(key[1:].decode())
 
 
-def purge_key(partition: int) -> bytes:
-    return PURGE_PREFIX + partition.to_bytes(2, "big")
+def purge_state_key(partition: int) -> bytes:
+    return PURGE_STATE_PREFIX + partition.to_bytes(2, "big")
 
 
 def probation_key(partition: int) -> bytes:
     return PROBATION_PREFIX + partition.to_bytes(2, "big")
 
 
-def incarnation_key(node: NodeId) -> bytes:
-    return INCARNATION_PREFIX + node.encode()
+def peer_incarnation_key(node: NodeId) -> bytes:
+    return PEER_INCARNATION_PREFIX + node.encode()
 
 
 def own_incarnation_key(number: int, incarnation_id: bytes) -> bytes:
@@ -211,8 +215,8 @@ def outbox_key(sequence: int) -> bytes:
     return OUTBOX_PREFIX + sequence.to_bytes(8, "big")
 
 
-def cursor_key(region: str) -> bytes:
-    return CURSOR_PREFIX + region.encode()
+def outbox_cursor_key(region: str) -> bytes:
+    return OUTBOX_CURSOR_PREFIX + region.encode()
 
 
 def region_state_key(region: str) -> bytes:
@@ -223,11 +227,11 @@ def layout_key(region: str) -> bytes:
     return LAYOUT_PREFIX + region.encode()
 
 
-def conflict_key(number: int) -> bytes:
-    return CONFLICT_PREFIX + number.to_bytes(8, "big")
+def idempotency_conflict_key(number: int) -> bytes:
+    return IDEMPOTENCY_CONFLICT_PREFIX + number.to_bytes(8, "big")
 
 
-def _bucket_bytes(bucket: Bucket) -> bytes:
+def _encode_bucket(bucket: Bucket) -> bytes:
     return (
         bytes((bucket.family,))
         + bucket.partition.to_bytes(2, "big")

@@ -39,7 +39,7 @@ from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import Note, read_notes, write_note
 from kvnode.storage.recovery.replacement import (
     OLD_DATABASE_DIRECTORY_PREFIX,
-    RECOVERY_COPY_NAME,
+    RECOVERY_WORKING_COPY_DIRECTORY,
     truncate_torn_writes,
 )
 from kvnode.storage.tables import Table, file_numbers, live_tables
@@ -68,9 +68,9 @@ class LevelDBEngine(Engine):
     Args:
         fsync: "always" syncs each batch, "interval" syncs every FSYNC_INTERVAL_S, and "os" never
             syncs.
-        make_room: Called when the disk is full, before the database is reopened.
-        space_changed: Called with each new value of ``out_of_space``. If it is None, the engine
-            fails instead of waiting for space.
+        release_space: Called when the disk is full, before the database is reopened.
+        on_out_of_space_changed: Called with each new value of ``out_of_space``. If it is None, the
+            engine fails instead of waiting for space.
 
     Raises:
         DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``.
@@ -83,29 +83,29 @@ class LevelDBEngine(Engine):
         *,
         fsync: str,
         failed: Callable[[BaseException], None],
-        make_room: Callable[[], None] = lambda: None,
-        space_changed: Callable[[bool], None] | None = None,
+        release_space: Callable[[], None] = lambda: None,
+        on_out_of_space_changed: Callable[[bool], None] | None = None,
     ) -> None:
         super().__init__(loop, failed)
         self._directory = directory
-        self._release_space = make_room
+        self._release_space = release_space
         #: Whether the batch in flight has already failed once because the disk was full.
         self._has_retried_on_full_disk = False
-        self._on_space_changed = space_changed
+        self._on_out_of_space_changed = on_out_of_space_changed
         self._space_check_timer: asyncio.TimerHandle | None = None
         #: The calls of ``barrier_or_note`` that are still waiting, each under a unique key.
-        self._waiting_notes: dict[object, tuple[Note | None, Callable[[], None]]] = {}
+        self._waiting_barriers_with_notes: dict[object, tuple[Note | None, Callable[[], None]]] = {}
         self._is_closing = False
         try:
             self._database, self._is_writable = open_database(directory), True
         except CannotStart as error:
             if not is_disk_full_error(error):
                 raise
-            make_room()
-            self._open()
+            release_space()
+            self._open_writable_or_read_only()
             if not self._is_writable:
                 self._wait_for_space(error)
-        self._fsync = fsync
+        self._fsync_policy = fsync
         self._last_fsync_s = time.monotonic()
         #: With fsync "interval", the timer that syncs the most recent batches.
         self._fsync_timer: asyncio.TimerHandle | None = None
@@ -113,8 +113,8 @@ class LevelDBEngine(Engine):
         self._write_done_eventfd = os.eventfd(0)
         self._writer = (core if leveldb is core else writer).Writer(self._write_done_eventfd)
         loop.add_reader(self._write_done_eventfd, self._on_batch_written)
-        self._compactor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
-        self._compaction: Future[Any] | None = None
+        self._compaction_executor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
+        self._last_compaction_task: Future[Any] | None = None
 
     def get(self, key: bytes) -> bytes | None:
         """Return the durable value. Raises CorruptBlock when a block fails its checksum."""
@@ -124,7 +124,7 @@ class LevelDBEngine(Engine):
             msg = f"LevelDB cannot read a key: {error}"
             raise CorruptBlock(msg) from error
 
-    def native(self) -> object | None:
+    def native_database_handle(self) -> object | None:
         return self._database if leveldb is core else None
 
     def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
@@ -195,7 +195,7 @@ class LevelDBEngine(Engine):
         """Compact all tables that overlap a key range, and return the number of bytes written."""
         if self.out_of_space:
             await self.durable()
-        before_bytes = self._written_bytes()
+        before_bytes = self._total_table_bytes_written()
         await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
         return self._bytes_written_since(before_bytes, start, stop)
 
@@ -219,7 +219,7 @@ class LevelDBEngine(Engine):
         """
         try:
             await self._wait_for_commits()
-            before_bytes = self._written_bytes()
+            before_bytes = self._total_table_bytes_written()
             await self._flush_logs()
             await self._rewrite_tables(start, stop)
             await self._remove_obsolete_tables()
@@ -284,13 +284,13 @@ class LevelDBEngine(Engine):
         await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
 
     def _require_writable(self) -> None:
-        if self._is_closing or self.broken:
+        if self._is_closing or self.has_failed:
             raise NotExpunged("the node is stopping")
         if self.out_of_space or not self._is_writable:
             raise NotExpunged("the disk is full: free up some space")
 
     async def _run_in_compactor(self, call: Callable[[], _T]) -> _T:
-        self._compaction = future = self._compactor.submit(call)
+        self._last_compaction_task = future = self._compaction_executor.submit(call)
         return await asyncio.wrap_future(future)
 
     def size_bytes(self, start: bytes, stop: bytes) -> int:
@@ -301,14 +301,16 @@ class LevelDBEngine(Engine):
         return [
             str(path)
             for path in paths
-            if path.name.startswith((OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_COPY_NAME))
+            if path.name.startswith(
+                (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_WORKING_COPY_DIRECTORY)
+            )
         ]
 
     def _bytes_written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
         # LevelDB's statistics are in MiB, and the range may be smaller than that.
-        return max(self.size_bytes(start, stop), self._written_bytes() - before_bytes)
+        return max(self.size_bytes(start, stop), self._total_table_bytes_written() - before_bytes)
 
-    def _written_bytes(self) -> int:
+    def _total_table_bytes_written(self) -> int:
         """Return the bytes written to tables since the database was opened, to within a MiB."""
         head, _, levels = self._database.get_property(b"leveldb.stats").decode().rpartition("-\n")
         assert "Write(MB)" in head
@@ -316,15 +318,15 @@ class LevelDBEngine(Engine):
 
     def prepare_to_close(self) -> None:
         self._is_closing = True
-        self._unthrottle()
+        self._stop_throttling_compactions()
         if self.out_of_space:
-            super().finished(ClosedWhileDiskFull())
+            super().on_commit_finished(ClosedWhileDiskFull())
 
-    def _unthrottle(self) -> None:
+    def _stop_throttling_compactions(self) -> None:
         if leveldb is core and not self._database.closed:
             self._database.unthrottle()
 
-    def _release(self) -> None:
+    def _close_files(self) -> None:
         for timer in (self._fsync_timer, self._space_check_timer):
             if timer is not None:
                 timer.cancel()
@@ -332,29 +334,29 @@ class LevelDBEngine(Engine):
         self._loop.remove_reader(self._write_done_eventfd)
         os.close(self._write_done_eventfd)
         self._close_database()
-        self._compactor.shutdown()
+        self._compaction_executor.shutdown()
 
     def _close_database(self) -> None:
         """Wait for any running compaction, and close the database."""
-        self._unthrottle()
-        concurrent.futures.wait([self._compaction] if self._compaction else [])
+        self._stop_throttling_compactions()
+        concurrent.futures.wait([self._last_compaction_task] if self._last_compaction_task else [])
         self._database.close()
 
-    def _begin(self, changes: Changes) -> None:
+    def _start_writing_batch(self, changes: Changes) -> None:
         if not self._is_writable:
             # ``_reopen`` will start this batch.
             return
         now_s = time.monotonic()
-        sync = self._fsync == "always" or (
-            self._fsync == "interval" and now_s - self._last_fsync_s >= FSYNC_INTERVAL_S
+        sync = self._fsync_policy == "always" or (
+            self._fsync_policy == "interval" and now_s - self._last_fsync_s >= FSYNC_INTERVAL_S
         )
         if sync:
             self._last_fsync_s = now_s
-        elif self._fsync == "interval" and self._fsync_timer is None:
-            self._fsync_timer = self._loop.call_later(FSYNC_INTERVAL_S, self._sync)
+        elif self._fsync_policy == "interval" and self._fsync_timer is None:
+            self._fsync_timer = self._loop.call_later(FSYNC_INTERVAL_S, self._force_fsync)
         self._writer.write(self._database, changes, sync)
 
-    def _sync(self) -> None:
+    def _force_fsync(self) -> None:
         """Force an fsync of the log by deleting the empty key, which never exists."""
         self._fsync_timer, self._last_fsync_s = None, -inf
         self.delete(b"")
@@ -362,15 +364,15 @@ class LevelDBEngine(Engine):
     def _on_batch_written(self) -> None:
         """Fetch the result of a batch from the writer thread, and complete the commit."""
         os.eventfd_read(self._write_done_eventfd)
-        self.finished(self._writer.result())
+        self.on_commit_finished(self._writer.result())
 
-    def finished(self, error: BaseException | None) -> None:
+    def on_commit_finished(self, error: BaseException | None) -> None:
         """Handle a completed write in the event loop. On a full disk, reopen and retry."""
         if error is None or not is_disk_full_error(error):
             self._has_retried_on_full_disk = False
             if self.out_of_space and error is None:
                 self._set_out_of_space(False)
-            super().finished(error)
+            super().on_commit_finished(error)
             return
         self._is_writable = False
         if self._has_retried_on_full_disk:
@@ -381,19 +383,21 @@ class LevelDBEngine(Engine):
 
     # Handling a full disk
 
-    def _open(self) -> None:
+    def _open_writable_or_read_only(self) -> None:
         """Open the database, or open it read-only if the disk is full. Raises CannotStart."""
         try:
             self._database, self._is_writable = open_database(self._directory), True
         except CannotStart as error:
-            if not (is_disk_full_error(error) and self._on_space_changed and can_open_read_only()):
+            if not (
+                is_disk_full_error(error) and self._on_out_of_space_changed and can_open_read_only()
+            ):
                 raise
             self._is_writable = False
             self._database = open_database(self._directory, read_only=True)
 
     def _reopen(self, error: BaseException) -> None:
         """Reopen the database and retry the batch in flight, or keep waiting for space."""
-        if self.broken:
+        if self.has_failed:
             return
         try:
             if not self.out_of_space:
@@ -402,44 +406,48 @@ class LevelDBEngine(Engine):
                 self._close_database()
                 # The page cache is intact, so only the last batch can be torn.
                 truncate_torn_writes(self._directory, synced=True)
-                self._open()
+                self._open_writable_or_read_only()
         except (CannotStart, OSError) as reason:
-            super().finished(reason)
+            super().on_commit_finished(reason)
             return
         if not self._is_writable:
             self._wait_for_space(error)
         elif self.batch_in_flight:
             # The time spent waiting for space must not count as disk latency.
             self._commit_started_s = self._loop.time()
-            self._begin(self.batch_in_flight)
+            self._start_writing_batch(self.batch_in_flight)
         else:
             self._set_out_of_space(False)
 
     def _wait_for_space(self, error: BaseException) -> None:
-        if self._on_space_changed is None:
-            super().finished(error)
+        if self._on_out_of_space_changed is None:
+            super().on_commit_finished(error)
         elif self._is_closing:
-            super().finished(ClosedWhileDiskFull())
+            super().on_commit_finished(ClosedWhileDiskFull())
         else:
             self._set_out_of_space(True)
             self._space_check_timer = self._loop.call_later(
                 SPACE_CHECK_INTERVAL_S, self._reopen, error
             )
-            while self._waiting_notes:
-                self._save_note(*self._waiting_notes.pop(next(iter(self._waiting_notes))))
+            while self._waiting_barriers_with_notes:
+                self._save_note(
+                    *self._waiting_barriers_with_notes.pop(
+                        next(iter(self._waiting_barriers_with_notes))
+                    )
+                )
 
     def _set_out_of_space(self, is_out: bool) -> None:
-        if self._on_space_changed is not None and is_out != self.out_of_space:
+        if self._on_out_of_space_changed is not None and is_out != self.out_of_space:
             self.out_of_space = is_out
-            self._on_space_changed(is_out)
+            self._on_out_of_space_changed(is_out)
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
         if self.out_of_space:
             self._save_note(note, done)
             return
         key = object()
-        self._waiting_notes[key] = note, done
-        self.barrier(lambda: done() if self._waiting_notes.pop(key, None) else None)
+        self._waiting_barriers_with_notes[key] = note, done
+        self.barrier(lambda: done() if self._waiting_barriers_with_notes.pop(key, None) else None)
 
     def _save_note(self, note: Note | None, done: Callable[[], None]) -> None:
         try:
@@ -448,7 +456,7 @@ class LevelDBEngine(Engine):
         except OSError as error:
             # Exit. Peers can start while this node is down, but not while they wait for its
             # response.
-            super().finished(error)
+            super().on_commit_finished(error)
         else:
             self._loop.call_soon(done)
 

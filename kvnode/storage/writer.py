@@ -17,8 +17,8 @@ class Writer:
     """
 
     def __init__(self, event: int) -> None:
-        self._event = event
-        self._error: Exception | None = None
+        self._done_eventfd = event
+        self._last_batch_error: Exception | None = None
         self._batches: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._thread = threading.Thread(
             target=self._write_queued_batches, name="leveldb-writer", daemon=True
@@ -33,7 +33,7 @@ class Writer:
 
     def result(self) -> Exception | None:
         """Return the last batch's error, or None if it succeeded."""
-        return self._error
+        return self._last_batch_error
 
     def close(self) -> None:
         """Finish all queued batches, and wait for the thread to exit."""
@@ -42,9 +42,9 @@ class Writer:
 
     def _write_queued_batches(self) -> None:
         while (batch := self._batches.get()) is not None:
-            self._error = None
+            self._last_batch_error = None
             try:
                 batch.write()
             except Exception as error:  # noqa: BLE001 (``result`` reports it)
-                self._error = error
-            os.eventfd_write(self._event, 1)
+                self._last_batch_error = error
+            os.eventfd_write(self._done_eventfd, 1)

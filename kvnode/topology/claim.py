@@ -80,7 +80,7 @@ _NodeMask = int
 _SourceNode = int
 _EMPTY_SLOT: Final = -1
 #: The possible costs of a single step.
-_STEP_COSTS: Final = (-1, 0, 1)
+_POSSIBLE_MOVE_COSTS: Final = (-1, 0, 1)
 #: For each cost, the nodes that may take a slot.
 _CandidatesByCost = tuple[_NodeMask, _NodeMask, _NodeMask]
 
@@ -93,7 +93,7 @@ class _SpreadLimits(msgspec.Struct, frozen=True):
     host_max: int
 
 
-def claim(
+def assign_owners(
     candidates: Sequence[NodeSettings],
     partitions: int,
     copies: int,
@@ -184,18 +184,18 @@ def _assign_partitions(
     def allowed_first_owners(partition: int, others: Sequence[int]) -> int:
         return owning[partition] & ~sum(1 << other for other in others)
 
-    low = [load // limits.owners for load in owners.loads]
-    high = [-(-load // limits.owners) for load in owners.loads]
+    low = [load // limits.owners for load in owners.partition_count_by_node]
+    high = [-(-load // limits.owners) for load in owners.partition_count_by_node]
     firsts = _Assignment(tuple(kept[:1] for kept in before), 1, low, allowed_first_owners)
     firsts.fill(low)
     firsts.fill(high)
     return tuple(
-        (first, *_in_previous_order(old, [owner for owner in new if owner != first]))
+        (first, *_keep_previous_owner_order(old, [owner for owner in new if owner != first]))
         for (first,), old, new in zip(firsts.holders, before, owners.holders, strict=True)
     )
 
 
-def _in_previous_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
+def _keep_previous_owner_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
     return [owner for owner in old if owner in new] + [owner for owner in new if owner not in old]
 
 
@@ -297,9 +297,9 @@ class _Assignment:
         """
         self._slots_per_partition = slots_per_partition
         self._allowed_nodes = allowed_nodes
-        self._previous_holders = [sum(1 << node for node in nodes) for nodes in before]
+        self._previous_holder_masks = [sum(1 << node for node in nodes) for nodes in before]
         self._has_previous_assignment = any(before)
-        self.loads = [0] * len(quotas)
+        self.partition_count_by_node = [0] * len(quotas)
         self.holders: list[list[int]] = [[] for _ in before]
         for partition, nodes in enumerate(before):
             holders = self.holders[partition]
@@ -308,12 +308,12 @@ class _Assignment:
                     len(holders) < slots_per_partition
                     and allowed_nodes(partition, holders) >> node & 1
                 )
-                if fits and self.loads[node] < quotas[node]:
+                if fits and self.partition_count_by_node[node] < quotas[node]:
                     holders.append(node)
-                    self.loads[node] += 1
+                    self.partition_count_by_node[node] += 1
         #: All partitions in the order of rule 6, with the cached results of
         #: ``_candidates_by_cost``.
-        self._partitions: dict[int, dict[_SourceNode, _CandidatesByCost]] = {
+        self._candidate_cache_by_partition: dict[int, dict[_SourceNode, _CandidatesByCost]] = {
             partition: {} for partition in range(len(before))
         }
         #: The partitions with an empty slot, in the same order, with the nodes that may take it.
@@ -324,7 +324,7 @@ class _Assignment:
         }
         #: The cache of ``_direct_candidates`` for the current cost: the nodes that can join a
         #: partition, keyed by the first such partition, and the nodes that can join none.
-        self._cached_cost = 0
+        self._cost_of_cached_candidates = 0
         self._cached_direct_candidates: dict[int, _NodeMask] = {}
         self._nodes_with_direct_move: _NodeMask = 0
         self._nodes_without_direct_move: _NodeMask = 0
@@ -335,8 +335,11 @@ class _Assignment:
         The caller must pass quotas that can be met within the host and zone limits. This method
         relies on that to find a node for each slot.
         """
-        empty = self._slots_per_partition * len(self.holders) - sum(self.loads)
-        missing = [max(0, quota - load) for quota, load in zip(quotas, self.loads, strict=True)]
+        empty = self._slots_per_partition * len(self.holders) - sum(self.partition_count_by_node)
+        missing = [
+            max(0, quota - load)
+            for quota, load in zip(quotas, self.partition_count_by_node, strict=True)
+        ]
         sinks = sum(1 << node for node, count in enumerate(missing) if count)
         cost = 0
         for _ in range(empty):
@@ -346,7 +349,7 @@ class _Assignment:
             # cheapest path. Most paths are found in this way.
             if found := self._direct_candidates(sinks, cost):
                 end = _draw_weighted_node(
-                    missing if found == sinks else _filter_missing_counts(found, missing)
+                    missing if found == sinks else _replicas_below_quota(found, missing)
                 )
                 first = next(
                     candidate
@@ -358,16 +361,16 @@ class _Assignment:
                 labels, last_steps = self._cheapest_paths(sinks)
                 best = min(labels[node] for node in _nodes_in_mask(sinks) if node in labels)
                 found = sum(1 << node for node in _nodes_in_mask(sinks) if labels.get(node) == best)
-                end, cost = _draw_weighted_node(_filter_missing_counts(found, missing)), best[0]
+                end, cost = _draw_weighted_node(_replicas_below_quota(found, missing)), best[0]
             self._apply_path(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
                 sinks ^= 1 << end
 
     def _candidates_by_cost(self, partition: int, source: _SourceNode) -> _CandidatesByCost:
-        known = self._partitions[partition]
+        known = self._candidate_cache_by_partition[partition]
         if source not in known:
-            holders, before = self.holders[partition], self._previous_holders[partition]
+            holders, before = self.holders[partition], self._previous_holder_masks[partition]
             others = [holder for holder in holders if holder != source]
             free = self._allowed_nodes(partition, others)
             if source != _EMPTY_SLOT:
@@ -384,11 +387,11 @@ class _Assignment:
             sinks: The nodes to consider, which are those below their quota of replicas.
             cost: The cost that the move must have: 1 if it copies data, and 0 if it does not.
         """
-        if cost not in _STEP_COSTS:
+        if cost not in _POSSIBLE_MOVE_COSTS:
             return 0
-        if cost != self._cached_cost:
+        if cost != self._cost_of_cached_candidates:
             (
-                self._cached_cost,
+                self._cost_of_cached_candidates,
                 self._cached_direct_candidates,
                 self._nodes_with_direct_move,
                 self._nodes_without_direct_move,
@@ -408,15 +411,15 @@ class _Assignment:
 
     def _invalidate_partition(self, partition: int) -> None:
         """Invalidate the cached results for a partition whose holders have changed."""
-        del self._partitions[partition]
-        self._partitions[partition] = {}
+        del self._candidate_cache_by_partition[partition]
+        self._candidate_cache_by_partition[partition] = {}
         self._nodes_with_direct_move ^= self._cached_direct_candidates.pop(partition, 0)
         self._unfilled_partitions.pop(partition, None)
         if len(self.holders[partition]) < self._slots_per_partition:
             takers = self._unfilled_partitions[partition] = self._candidates_by_cost(
                 partition, _EMPTY_SLOT
             )
-            self._nodes_without_direct_move &= ~takers[self._cached_cost + 1]
+            self._nodes_without_direct_move &= ~takers[self._cost_of_cached_candidates + 1]
 
     def _cheapest_paths(
         self, sinks: _NodeMask
@@ -433,16 +436,16 @@ class _Assignment:
         held = defaultdict[_SourceNode, list[int]](
             list, {_EMPTY_SLOT: list(self._unfilled_partitions)}
         )
-        for partition in self._partitions:
+        for partition in self._candidate_cache_by_partition:
             for source in self.holders[partition]:
                 held[source].append(partition)
-        every = (1 << len(self.loads)) - 1
+        every = (1 << len(self.partition_count_by_node)) - 1
         labels: dict[_SourceNode, tuple[int, int]] = {_EMPTY_SLOT: (0, 0)}
         labelled = defaultdict[tuple[int, int], _NodeMask](int)
         last_steps: dict[int, tuple[_SourceNode, int]] = {}
         frontier: list[_SourceNode] = [_EMPTY_SLOT]
         # One round per node is enough, because a cheapest path visits no node twice.
-        for _ in range(len(self.loads) + 1):
+        for _ in range(len(self.partition_count_by_node) + 1):
             improved: dict[_SourceNode, None] = {}
             for source in frontier:
                 cost, steps = labels[source]
@@ -451,7 +454,7 @@ class _Assignment:
                     for candidate in held[source]
                 ]
                 nearer = 0
-                for step in _STEP_COSTS:
+                for step in _POSSIBLE_MOVE_COSTS:
                     label = cost + step, steps + 1
                     left = every - sum(
                         nodes_at for other, nodes_at in labelled.items() if other <= label
@@ -483,9 +486,9 @@ class _Assignment:
             source, partition = last_steps[node]
             if source != _EMPTY_SLOT:
                 self.holders[partition].remove(source)
-                self.loads[source] -= 1
+                self.partition_count_by_node[source] -= 1
             self.holders[partition].append(node)
-            self.loads[node] += 1
+            self.partition_count_by_node[node] += 1
             self._invalidate_partition(partition)
             node = source
 
@@ -497,7 +500,7 @@ def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
         nodes ^= lowest
 
 
-def _filter_missing_counts(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
+def _replicas_below_quota(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
     """Return how many replicas each node is below its quota, or 0 if it is not in ``nodes``.
 
     ``nodes`` is a bit mask, and ``missing`` has the counts of all nodes.

@@ -20,16 +20,16 @@ NEWEST_FORMAT: Final = 5
 
 #: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is
 #: unknown for a process that is "down".
-Readiness = Literal["ready", "outdated", "down"]
+UpgradeReadiness = Literal["ready", "outdated", "down"]
 
 
-class Participant(msgspec.Struct, frozen=True):
+class ProcessUpgradeStatus(msgspec.Struct, frozen=True):
     """The upgrade status of one node or document service."""
 
     id: str
     #: Empty for a document service.
     region: str
-    state: Readiness
+    state: UpgradeReadiness
     #: The format that it uses; None if it is down or has no database.
     format: int | None
 
@@ -41,7 +41,7 @@ class UpgradeView(msgspec.Struct, frozen=True):
     #: The newest format that the responding node's release supports.
     newest_format: int
     finalized: bool
-    nodes: list[Participant]
+    nodes: list[ProcessUpgradeStatus]
 
-    def ids_in_state(self, state: Readiness) -> list[str]:
+    def ids_in_state(self, state: UpgradeReadiness) -> list[str]:
         return [node.id for node in self.nodes if node.state == state]

@@ -38,16 +38,16 @@ PartitionId = NewType("PartitionId", int)
 DOCUMENT_ID_BYTES: Final = 16
 #: Random bytes that ``uuid7`` consumes.
 UUID7_RANDOM_BYTES: Final = 10
-_RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
+_UUID7_RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
 #: The bits between time and tail that are random in a UUIDv7, and may be masked (rule 5).
 _MASKABLE_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 #: The HTTP header that identifies the cluster in admin API requests and responses.
 CLUSTER_HEADER: Final = "Stele-Cluster"
-_ID_SUFFIX_VALUES: Final = 1 << 16
+_ID_TAIL_VALUE_COUNT: Final = 1 << 16
 _MASK_HMAC_LABEL: Final = b"stele tenant "
-_CANONICAL_LENGTH: Final = 36
+_UUID_TEXT_LENGTH: Final = 36
 
 
 def partition_of(document_id: bytes, partitions: int) -> PartitionId:
@@ -71,10 +71,12 @@ def uuid7(
     The last 16 bits are chosen so that the id falls into ``partition``. A node can thus generate
     ids in its own partitions.
     """
-    width = _ID_SUFFIX_VALUES // partitions
+    width = _ID_TAIL_VALUE_COUNT // partitions
     drawn = int.from_bytes(random, "big")
     tail = partition * width + drawn % width
-    number = wall_ms << _RANDOM_BITS | drawn & _MASKABLE_BITS | _UUID7_VERSION_AND_VARIANT | tail
+    number = (
+        wall_ms << _UUID7_RANDOM_BITS | drawn & _MASKABLE_BITS | _UUID7_VERSION_AND_VARIANT | tail
+    )
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
 
 
@@ -131,7 +133,7 @@ def format_document_id(document_id: bytes) -> str:
 
 def parse_document_id(text: str) -> DocumentId | None:
     """Parse a canonical UUID in upper or lower case. Returns None for any other text."""
-    if len(text) != _CANONICAL_LENGTH or text[8:24:5] != "----":
+    if len(text) != _UUID_TEXT_LENGTH or text[8:24:5] != "----":
         return None
     try:
         # Unlike bytes.fromhex, a2b_hex rejects spaces.

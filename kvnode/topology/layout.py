@@ -47,14 +47,14 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from kvnode.topology.claim import claim
+from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.ring import MoveRoles, Owners, Ring
 from kvnode.topology.settings import NODES_MAX, NodeSettings
 
 _DIGEST_BYTES: Final = 8
 _OWNER_FIELD_NAMES: Final = ("old", "new", "target")
-_Index = Annotated[int, Meta(ge=0)]
+_MemberIndex = Annotated[int, Meta(ge=0)]
 
 
 class Phase(IntEnum):
@@ -141,7 +141,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     def is_stable(self) -> bool:
         return self.phase is Phase.STABLE
 
-    def order(self) -> tuple[int, bytes]:
+    def sort_key(self) -> tuple[int, bytes]:
         """Return a sort key that orders layouts from old to new: the epoch, then the digest."""
         return self.epoch, self.digest()
 
@@ -172,10 +172,10 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return msgspec.msgpack.encode(plain)
 
     def partitions_gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _partition_difference(self.new, self.old, node)
+        return _partitions_owned_only_in_first(self.new, self.old, node)
 
     def partitions_lost_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _partition_difference(self.old, self.new, node)
+        return _partitions_owned_only_in_first(self.old, self.new, node)
 
     def moves_left(self) -> int:
         """Return the number of replicas still to be moved, including those of this step."""
@@ -201,7 +201,9 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
 
 
-def _partition_difference(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
+def _partitions_owned_only_in_first(
+    here: Owners, there: Owners, node: NodeId
+) -> tuple[PartitionId, ...]:
     return tuple(
         PartitionId(partition)
         for partition, (replicas, others) in enumerate(zip(here, there, strict=True))
@@ -214,7 +216,7 @@ def decode_layout(encoded: bytes) -> Layout:
     plain = msgspec.msgpack.decode(encoded, type=dict[str, Any])
     ids = [member.id for member in msgspec.convert(plain.get("members"), list[NodeSettings])]
     for name in _OWNER_FIELD_NAMES:
-        owners = msgspec.convert(plain.get(name), list[list[_Index]])
+        owners = msgspec.convert(plain.get(name), list[list[_MemberIndex]])
         if any(index >= len(ids) for replicas in owners for index in replicas):
             raise ValueError("the layout assigns a partition to a node that is not a member")
         plain[name] = [[ids[index] for index in replicas] for replicas in owners]
@@ -242,11 +244,11 @@ def _check_owners(layout: Layout) -> None:
             raise ValueError(f"partition {partition} gains more than one owner in one step")
 
 
-def first_layout(
+def build_initial_layout(
     region: str, members: Sequence[NodeSettings], partitions: int, copies: int
 ) -> Layout:
     """Return the layout of a new region."""
-    owners = claim(members, partitions, copies)
+    owners = assign_owners(members, partitions, copies)
     return Layout(region, 1, Phase.STABLE, copies, tuple(members), owners, owners, owners)
 
 
@@ -288,7 +290,7 @@ def start_layout_change(
             f"{len(staying)} nodes would be left in region {layout.region}, "
             f"which keeps {layout.copies} copies of each document and needs a node for each copy"
         )
-    target = claim(staying, layout.partitions, layout.copies, layout.new)
+    target = assign_owners(staying, layout.partitions, layout.copies, layout.new)
     started = msgspec.structs.replace(
         layout,
         members=tuple(members),
@@ -296,7 +298,7 @@ def start_layout_change(
         joining=tuple(node.node_id for node in add),
         leaving=tuple(dict.fromkeys(remove)),
     )
-    first = _next_step(started)
+    first = _next_step_layout(started)
     # A leaving node that owns nothing may still have hints and an outbox to hand over.
     if first.is_stable and started.leaving:
         return msgspec.structs.replace(started, epoch=started.epoch + 1, phase=Phase.RETIRE)
@@ -312,11 +314,11 @@ def next_phase_layout(layout: Layout, done: Container[NodeId]) -> Layout | None:
     if layout.is_stable or not all(node in done for node in layout.ids):
         return None
     if layout.phase is Phase.RETIRE:
-        return _next_step(layout)
+        return _next_step_layout(layout)
     return msgspec.structs.replace(layout, epoch=layout.epoch + 1, phase=Phase(layout.phase + 1))
 
 
-def _next_step(layout: Layout) -> Layout:
+def _next_step_layout(layout: Layout) -> Layout:
     if layout.is_last_step:
         staying = tuple(member for member in layout.members if member.node_id not in layout.leaving)
         return msgspec.structs.replace(

@@ -33,7 +33,7 @@ The gossip exchange
 -------------------
 In one exchange, node A sends its ``digest``. Node B responds with the updates that A lacks
 (``updates_for_digest``), and with its own digest. A merges the updates, and sends those that B
-lacks. Nodes with equal ``summary`` hashes skip the exchange.
+lacks. Nodes with an equal ``state_hash`` skip the exchange.
 
 Source: Das, Gupta, Motivala, "SWIM", DSN 2002, section 4.2 (suspicion, incarnation); van Renesse et
 al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS 2008 (digests of
@@ -51,7 +51,7 @@ from msgspec import Meta
 from kvnode.topology.ids import NodeId
 
 #: The limit on rows per message.
-MEMBERS_MAX: Final = 1024
+MEMBERS_PER_MESSAGE_MAX: Final = 1024
 #: After this many intervals without contact, a member is queried, then suspected, then declared
 #: dead. A process has time to restart before it is suspected.
 INTERVALS_UNTIL_LIVENESS_QUERY: Final = 2.0
@@ -61,11 +61,11 @@ INTERVALS_UNTIL_DEAD: Final = 30.0
 #: intervals.
 QUERY_COOLDOWN_INTERVALS: Final = 10.0
 #: A longer gap between checks means that this process was paused.
-PROCESS_PAUSE_INTERVALS: Final = 5.0
-PROCESS_PAUSE_MIN_S: Final = 0.5
+PROCESS_PAUSE_THRESHOLD_INTERVALS: Final = 5.0
+PROCESS_PAUSE_THRESHOLD_MIN_S: Final = 0.5
 
-_Name = Annotated[NodeId, Meta(min_length=1, max_length=64)]
-_Count = Annotated[int, Meta(ge=0, lt=1 << 62)]
+_NodeName = Annotated[NodeId, Meta(min_length=1, max_length=64)]
+_NonNegativeInt = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
 class Status(IntEnum):
@@ -87,46 +87,48 @@ class LivenessQuery(
     It is sent when that member is unresponsive.
     """
 
-    node: _Name
+    node: _NodeName
     #: The number of times that the member has started; 0 if it has never been seen.
-    incarnation: _Count
+    incarnation: _NonNegativeInt
     #: A counter that increases within an incarnation.
-    heartbeat: _Count
+    heartbeat: _NonNegativeInt
 
     @property
     def heartbeat_version(self) -> tuple[int, int]:
         return self.incarnation, self.heartbeat
 
 
-class Version(LivenessQuery, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class MemberVersion(
+    LivenessQuery, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
+):
     """One entry of a gossip digest. It says how recent the sender's state of one member is."""
 
     status: Status
 
-    def order(self) -> tuple[int, int, int]:
+    def sort_key(self) -> tuple[int, int, int]:
         return *self.heartbeat_version, self.status
 
 
-class Member(Version, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class Member(MemberVersion, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """A gossip update: the full state of one member."""
 
     #: The epoch of the member's ring; 0 before its first heartbeat.
-    ring_epoch: _Count
+    ring_epoch: _NonNegativeInt
 
 
 #: The types to which ``msgspec.convert`` validates incoming gossip messages.
-Digest = Annotated[tuple[Version, ...], Meta(max_length=MEMBERS_MAX)]
-MemberUpdates = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_MAX)]
-LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_MAX)]
+Digest = Annotated[tuple[MemberVersion, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
+MemberUpdates = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
+LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 
 
 class MemberChanged(msgspec.Struct, frozen=True, gc=False):
-    """A change of a member's status. ``silent_s`` is how long the member had been inactive."""
+    """A change of a member's status. ``inactive_for_s`` is its time without activity."""
 
     node: NodeId
     before: Status
     after: Status
-    silent_s: float
+    inactive_for_s: float
 
 
 class Membership:
@@ -161,12 +163,12 @@ class Membership:
         }
         #: When each disconnected member last showed activity. After a refutation this may be in the
         #: future, which postpones the next liveness query.
-        self._silent_since_s = {peer: now_s for peer in self._members if peer != node}
+        self._inactive_since_s = {peer: now_s for peer in self._members if peer != node}
         #: By node, the (incarnation, heartbeat) in the latest liveness query.
         self._queried_heartbeats: dict[NodeId, tuple[int, int]] = {}
         #: The updates to push to the neighbours immediately.
         self._urgent_updates: dict[NodeId, Member] = {}
-        self._summary_hash = b""
+        self._cached_state_hash = b""
         #: The members that are alive, including this node. Use it only for membership tests.
         self.up = frozenset(self._members)
 
@@ -182,9 +184,9 @@ class Membership:
         """
         return self._members[self.node]
 
-    def silent_s(self, node: NodeId, now_s: float) -> float:
+    def seconds_since_activity(self, node: NodeId, now_s: float) -> float:
         """Return the seconds since a member last showed activity; 0 if it is connected."""
-        return max(0.0, now_s - self._silent_since_s.get(node, now_s))
+        return max(0.0, now_s - self._inactive_since_s.get(node, now_s))
 
     def set_members(self, nodes: Sequence[NodeId], now_s: float) -> None:
         """Replace the set of members. New ones count as alive until they time out."""
@@ -193,55 +195,55 @@ class Membership:
             node: self._members.get(node, Member(node, 0, 0, Status.ALIVE, 0))
             for node in sorted({*nodes, self.node})
         }
-        self._silent_since_s = {
-            peer: self._silent_since_s.get(peer, now_s)
+        self._inactive_since_s = {
+            peer: self._inactive_since_s.get(peer, now_s)
             for peer in self._members
-            if peer in self._silent_since_s or peer not in before
+            if peer in self._inactive_since_s or peer not in before
         }
-        self._summary_hash = b""
+        self._cached_state_hash = b""
         self._update_live_members()
 
     def on_connected(self, node: NodeId) -> None:
-        self._silent_since_s.pop(node, None)
+        self._inactive_since_s.pop(node, None)
         self._queried_heartbeats.pop(node, None)
 
     def on_disconnected(self, node: NodeId, now_s: float) -> None:
         if node in self._members:
-            self._silent_since_s[node] = now_s
+            self._inactive_since_s[node] = now_s
 
     def increment_heartbeat(self, ring_epoch: int) -> None:
         own = self.own_state()
-        self._set_own(
+        self._set_own_state(
             msgspec.structs.replace(own, heartbeat=own.heartbeat + 1, ring_epoch=ring_epoch)
         )
 
-    def _set_own(self, own: Member) -> None:
+    def _set_own_state(self, own: Member) -> None:
         if own.ring_epoch != self.own_state().ring_epoch:
             self._urgent_updates[self.node] = own
         self._members[self.node] = own
-        self._summary_hash = b""
+        self._cached_state_hash = b""
 
-    def summary(self) -> bytes:
+    def state_hash(self) -> bytes:
         """Return a hash of all members' states. Nodes with equal hashes can skip gossiping."""
-        if not self._summary_hash:
+        if not self._cached_state_hash:
             rows = msgspec.msgpack.encode(self.digest())
-            self._summary_hash = hashlib.blake2b(rows, digest_size=8).digest()
-        return self._summary_hash
+            self._cached_state_hash = hashlib.blake2b(rows, digest_size=8).digest()
+        return self._cached_state_hash
 
-    def digest(self) -> tuple[Version, ...]:
+    def digest(self) -> tuple[MemberVersion, ...]:
         """Return the version of each member's state, so that a peer can send newer states."""
         return tuple(
-            Version(known.node, known.incarnation, known.heartbeat, known.status)
+            MemberVersion(known.node, known.incarnation, known.heartbeat, known.status)
             for known in self.members()
         )
 
-    def updates_for_digest(self, digest: Iterable[Version]) -> tuple[Member, ...]:
+    def updates_for_digest(self, digest: Iterable[MemberVersion]) -> tuple[Member, ...]:
         """Return the members whose state is newer here than in a peer's ``digest``."""
-        theirs = {row.node: row.order() for row in digest}
+        theirs = {row.node: row.sort_key() for row in digest}
         return tuple(
             known
             for known in self.members()
-            if known.node not in theirs or known.order() > theirs[known.node]
+            if known.node not in theirs or known.sort_key() > theirs[known.node]
         )
 
     def answer_liveness_queries(self, queries: Iterable[LivenessQuery]) -> tuple[Member, ...]:
@@ -268,23 +270,23 @@ class Membership:
         changes: list[MemberChanged] = []
         for row in news:
             known = self._members.get(row.node)
-            if known is None or row.order() <= known.order():
+            if known is None or row.sort_key() <= known.sort_key():
                 continue
             if row.node == self.node:
                 self.refute(row.incarnation, row.heartbeat)
                 continue
-            silent_s = self.silent_s(row.node, now_s)
-            is_refuted = self._note_heartbeat(row, known, now_s)
+            inactive_for_s = self.seconds_since_activity(row.node, now_s)
+            is_refuted = self._restart_timeout_on_new_heartbeat(row, known, now_s)
             if is_refuted or (row.status, row.incarnation, row.ring_epoch) != (
                 known.status,
                 known.incarnation,
                 known.ring_epoch,
             ):
                 self._urgent_updates[row.node] = row
-            changes += self._replace_member(row, silent_s)
+            changes += self._replace_member(row, inactive_for_s)
         return changes
 
-    def _note_heartbeat(self, row: Member, known: Member, now_s: float) -> bool:
+    def _restart_timeout_on_new_heartbeat(self, row: Member, known: Member, now_s: float) -> bool:
         """Restart a member's failure timeout if the update ``row`` has a newer heartbeat.
 
         ``known`` is the member's current state. Returns whether the heartbeat answers a pending
@@ -296,9 +298,9 @@ class Membership:
         if has_newer_heartbeat and is_queried:
             del self._queried_heartbeats[row.node]
             since_s += QUERY_COOLDOWN_INTERVALS * self._interval_s
-        if row.node in self._silent_since_s:
-            before_s = self._silent_since_s[row.node]
-            self._silent_since_s[row.node] = (
+        if row.node in self._inactive_since_s:
+            before_s = self._inactive_since_s[row.node]
+            self._inactive_since_s[row.node] = (
                 since_s if has_newer_heartbeat else min(before_s, now_s)
             )
         return has_newer_heartbeat and is_queried
@@ -311,7 +313,7 @@ class Membership:
         own = self.own_state()
         if (incarnation, heartbeat) >= own.heartbeat_version:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
-            self._set_own(own)
+            self._set_own_state(own)
         self._urgent_updates[self.node] = own
 
     def pop_urgent_updates(self) -> tuple[Member, ...]:
@@ -330,8 +332,8 @@ class Membership:
         if query.heartbeat_version <= self._queried_heartbeats.get(query.node, ()):
             return False
         self._queried_heartbeats[query.node] = query.heartbeat_version
-        if query.node in self._silent_since_s:
-            self._silent_since_s[query.node] = min(self._silent_since_s[query.node], now_s)
+        if query.node in self._inactive_since_s:
+            self._inactive_since_s[query.node] = min(self._inactive_since_s[query.node], now_s)
         return True
 
     def due_liveness_queries(self, now_s: float) -> tuple[LivenessQuery, ...]:
@@ -342,7 +344,7 @@ class Membership:
         limit_s = INTERVALS_UNTIL_LIVENESS_QUERY * self._interval_s
         return self.liveness_queries_for(
             node
-            for node, since_s in self._silent_since_s.items()
+            for node, since_s in self._inactive_since_s.items()
             if now_s - since_s >= limit_s
             and node not in self._queried_heartbeats
             and self._members[node].status is Status.ALIVE
@@ -358,31 +360,33 @@ class Membership:
         """Mark unresponsive peers suspect or dead. Call once per interval, after ``receive``."""
         since_s = now_s - self._last_check_s
         self._last_check_s = now_s
-        if since_s > max(PROCESS_PAUSE_MIN_S, PROCESS_PAUSE_INTERVALS * self._interval_s):
-            for peer, silent_since_s in self._silent_since_s.items():
-                self._silent_since_s[peer] = min(silent_since_s + since_s, now_s)
+        if since_s > max(
+            PROCESS_PAUSE_THRESHOLD_MIN_S, PROCESS_PAUSE_THRESHOLD_INTERVALS * self._interval_s
+        ):
+            for peer, silent_since_s in self._inactive_since_s.items():
+                self._inactive_since_s[peer] = min(silent_since_s + since_s, now_s)
         changes: list[MemberChanged] = []
-        for peer in self._silent_since_s:
-            silent_s = self.silent_s(peer, now_s)
-            if silent_s < INTERVALS_UNTIL_SUSPECT * self._interval_s:
+        for peer in self._inactive_since_s:
+            inactive_for_s = self.seconds_since_activity(peer, now_s)
+            if inactive_for_s < INTERVALS_UNTIL_SUSPECT * self._interval_s:
                 continue
-            dead = silent_s >= INTERVALS_UNTIL_DEAD * self._interval_s
+            dead = inactive_for_s >= INTERVALS_UNTIL_DEAD * self._interval_s
             status = Status.DEAD if dead else Status.SUSPECT
             known = self._members[peer]
             if status > known.status:
                 changes += self._replace_member(
-                    msgspec.structs.replace(known, status=status), silent_s
+                    msgspec.structs.replace(known, status=status), inactive_for_s
                 )
         return changes
 
-    def _replace_member(self, member: Member, silent_s: float) -> list[MemberChanged]:
+    def _replace_member(self, member: Member, inactive_for_s: float) -> list[MemberChanged]:
         before, after = self._members[member.node].status, member.status
         self._members[member.node] = member
-        self._summary_hash = b""
+        self._cached_state_hash = b""
         if before == after:
             return []
         self._update_live_members()
-        return [MemberChanged(member.node, before, after, silent_s)]
+        return [MemberChanged(member.node, before, after, inactive_for_s)]
 
     def _update_live_members(self) -> None:
         self.up = frozenset(
@@ -390,7 +394,7 @@ class Membership:
         )
 
 
-def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
+def choose_gossip_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
     """Choose this round's gossip peers: a live one, and sometimes a suspect or dead one.
 
     Dead peers must be contacted too. Otherwise they could never show that they are alive, and the
@@ -414,7 +418,7 @@ def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
     return tuple(chosen)
 
 
-def to_wire(rows: Sequence[LivenessQuery]) -> tuple[tuple[str | int, ...], ...]:
+def encode_gossip_rows(rows: Sequence[LivenessQuery]) -> tuple[tuple[str | int, ...], ...]:
     """Convert gossip rows to plain tuples: (node, incarnation, heartbeat[, ...])."""
     plain: tuple[tuple[str | int, ...], ...] = msgspec.to_builtins(tuple(rows))
     return plain

@@ -31,7 +31,7 @@ import msgspec
 from kvnode.topology.ids import NodeId, PartitionId
 
 #: A partition tolerates this many failed fallback nodes. A longer list would only cost memory.
-FALLBACKS_MAX: Final = 99
+FALLBACK_NODES_MAX: Final = 99
 
 #: The primaries of each partition, in preference order.
 Owners = tuple[tuple[NodeId, ...], ...]
@@ -98,17 +98,19 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return 0 if move is None else len(self.voters(partition)) - len(move.readers)
 
     def partitions_of(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return tuple(self._partitions_of.get(node, ()))
+        return tuple(self._partitions_by_node.get(node, ()))
 
     @cached_property
-    def _partitions_of(self) -> dict[NodeId, list[PartitionId]]:
+    def _partitions_by_node(self) -> dict[NodeId, list[PartitionId]]:
         found = defaultdict[NodeId, list[PartitionId]](list)
         for partition, primaries in enumerate(self.owners):
             for node in primaries:
                 found[node].append(PartitionId(partition))
         return found
 
-    def quorum_share(self, required: int, is_up: Callable[[NodeId], bool]) -> float:
+    def fraction_of_partitions_with_quorum(
+        self, required: int, is_up: Callable[[NodeId], bool]
+    ) -> float:
         """Return the fraction of partitions in which at least ``required`` replicas are up.
 
         Only replicas that serve reads count. A partition with fewer such replicas than ``required``
@@ -121,7 +123,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
             served += sum(map(is_up, readers)) >= min(required, len(readers))
         return served / self.partitions
 
-    def under_replicated(self, is_up: Callable[[NodeId], bool]) -> int:
+    def count_under_replicated_partitions(self, is_up: Callable[[NodeId], bool]) -> int:
         """Return the number of partitions that have at least one replica down."""
         return sum(not all(map(is_up, primaries)) for primaries in self.owners)
 
@@ -143,10 +145,10 @@ def fallback_nodes(
     primaries = ring.primaries(partition)
     per_zone = Counter(zones[node] for node in primaries)
     others = [node for node in zones if node not in primaries]
-    if (count := len(others)) > FALLBACKS_MAX:
+    if (count := len(others)) > FALLBACK_NODES_MAX:
         others.sort()
         start = stable_hash(partition, "stand-ins")
-        steps = (index * count // FALLBACKS_MAX for index in range(FALLBACKS_MAX))
+        steps = (index * count // FALLBACK_NODES_MAX for index in range(FALLBACK_NODES_MAX))
         others = [others[(start + step) % count] for step in steps]
     others.sort(key=lambda node: (stable_hash(partition, node), node))
     ranks: dict[NodeId, int] = {}

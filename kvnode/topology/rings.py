@@ -4,12 +4,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.layout import Layout, decode_layout, first_layout
+from kvnode.topology.layout import Layout, build_initial_layout, decode_layout
 from kvnode.topology.ring import Ring
 from kvnode.topology.settings import ClusterSettings
 
 #: A region's name, with the epoch and the digest of its layout.
-Version = tuple[str, int, bytes]
+LayoutVersion = tuple[str, int, bytes]
 
 
 class Rings:
@@ -32,7 +32,7 @@ class Rings:
         #: The region of every node that was ever known, because a departed node may still be
         #: connected.
         self.region_of: Final = dict(region_of)
-        self._versions: dict[str, Version] = {}
+        self._versions: dict[str, LayoutVersion] = {}
         for layout in list(self.layouts.values()):
             self.adopt(layout)
 
@@ -60,7 +60,7 @@ class Rings:
                 f"but this cluster has {self.partitions}"
             )
         known = self.layouts.get(layout.region)
-        return layout if known is not None and layout.order() > known.order() else None
+        return layout if known is not None and layout.sort_key() > known.sort_key() else None
 
     @property
     def partitions(self) -> int:
@@ -93,16 +93,16 @@ class Rings:
         return [region for region in self.by_region if region != self.region_of[node]]
 
     @property
-    def versions(self) -> list[Version]:
+    def versions(self) -> list[LayoutVersion]:
         """The version of each region's layout. Nodes with equal versions agree on all owners."""
         return list(self._versions.values())
 
 
-def rings_of(settings: ClusterSettings) -> Rings:
+def build_initial_rings(settings: ClusterSettings) -> Rings:
     """Build the initial layouts and rings from the cluster file."""
     replication = settings.replication
     layouts = [
-        first_layout(
+        build_initial_layout(
             region,
             [node for node in settings.region_nodes(region) if not node.joins],
             replication.partitions,

@@ -34,7 +34,7 @@ Quorum = Literal["one", "quorum", "all"] | Annotated[int, Meta(ge=1)]
 
 
 #: An origin as browsers send it: in lower case, without a path or a default port.
-_Origin = Annotated[
+_CorsOrigin = Annotated[
     str,
     Meta(
         pattern=r"^(\*|(?!http://.*:80\Z|https://.*:443\Z)[a-z][a-z0-9+.-]*://[a-z0-9.:\[\]_-]+)\Z"
@@ -42,11 +42,11 @@ _Origin = Annotated[
 ]
 
 
-class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _SettingsTable(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A table of the cluster file. Unknown keys are errors."""
 
 
-class ReplicationSettings(_Table, frozen=True, kw_only=True):
+class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[replication]``: the replication factor, default quorums and partition count."""
 
     copies: Annotated[int, Meta(ge=1, le=9)] = 3
@@ -56,7 +56,7 @@ class ReplicationSettings(_Table, frozen=True, kw_only=True):
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)] = 256
 
 
-class DocumentSettings(_Table, frozen=True, kw_only=True):
+class DocumentSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[documents]``: the content size limit, and the default TTL of objects."""
 
     #: The limits are V1_CONTENT_BYTES_MAX and CONTENT_BYTES_MAX of ``kvnode.record``.
@@ -64,7 +64,7 @@ class DocumentSettings(_Table, frozen=True, kw_only=True):
     object_ttl_s: Annotated[int, Meta(ge=0, le=100 * 366 * 24 * 3600)] = 0
 
 
-class StorageSettings(_Table, frozen=True, kw_only=True):
+class StorageSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[storage]``: the fsync policy and the free space thresholds."""
 
     fsync: Literal["always", "interval", "os"] = "always"
@@ -74,7 +74,7 @@ class StorageSettings(_Table, frozen=True, kw_only=True):
     disk_low_bytes: _Bytes = 256 * 1024 * 1024
 
 
-class HintSettings(_Table, frozen=True, kw_only=True):
+class HintSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[hints]``: the limits of hinted handoff."""
 
     window_s: _PositiveSeconds = 10_800.0
@@ -83,7 +83,7 @@ class HintSettings(_Table, frozen=True, kw_only=True):
     rate_bytes_per_s: Annotated[int, Meta(ge=1024)] = 8 * 1024 * 1024
 
 
-class LifecycleSettings(_Table, frozen=True, kw_only=True):
+class LifecycleSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[lifecycle]``: tombstone retention, erasure, purging and the allowed clock skew."""
 
     tombstone_retention_s: _PositiveSeconds = 2_592_000.0
@@ -100,14 +100,14 @@ class LifecycleSettings(_Table, frozen=True, kw_only=True):
         return self.clock_skew_max_s / 2
 
 
-class AntiEntropySettings(_Table, frozen=True, kw_only=True):
+class AntiEntropySettings(_SettingsTable, frozen=True, kw_only=True):
     """``[antientropy]``: the interval and rate of repair within a region."""
 
     interval_s: _PositiveSeconds = 600.0
     rate_bytes_per_s: Annotated[int, Meta(ge=1024)] = 8 * 1024 * 1024
 
 
-class RegionSettings(_Table, frozen=True, kw_only=True):
+class RegionSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[regions]``: replication and repair between regions."""
 
     outbox_bytes_max: _Bytes = 1024 * 1024 * 1024
@@ -117,13 +117,13 @@ class RegionSettings(_Table, frozen=True, kw_only=True):
     compare_interval_s: _PositiveSeconds = 3_600.0
 
 
-class GossipSettings(_Table, frozen=True, kw_only=True):
+class GossipSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[gossip]``: the interval of failure detection."""
 
     interval_s: _PositiveSeconds = 1.0
 
 
-class HttpSettings(_Table, frozen=True, kw_only=True):
+class HttpSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[http]``: the timeouts and limits for clients, CORS, and trusted proxies."""
 
     request_timeout_ms: Annotated[int, Meta(ge=1, le=60_000)] = 5_000
@@ -133,11 +133,11 @@ class HttpSettings(_Table, frozen=True, kw_only=True):
     connections_max: Annotated[int, Meta(ge=1)] = 1024
     requests_max: Annotated[int, Meta(ge=1)] = 4096
     memory_bytes_max: Annotated[int, Meta(ge=32 * 1024 * 1024)] = 256 * 1024 * 1024
-    cors_origins: tuple[_Origin, ...] = ()
+    cors_origins: tuple[_CorsOrigin, ...] = ()
     trusted_proxies: tuple[str, ...] = ()
 
 
-class RedisSettings(_Table, frozen=True, kw_only=True):
+class RedisSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[redis]``: the optional listener for the Redis protocol."""
 
     enabled: bool = False
@@ -150,7 +150,7 @@ class RedisSettings(_Table, frozen=True, kw_only=True):
         return http_port + self.port_offset if self.enabled else None
 
 
-class TraceSettings(_Table, frozen=True, kw_only=True):
+class TraceSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[trace]``: trace sampling and export."""
 
     sample_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.001
@@ -160,20 +160,20 @@ class TraceSettings(_Table, frozen=True, kw_only=True):
     otlp_queue_max: Annotated[int, Meta(ge=1)] = 4096
 
 
-class LogSettings(_Table, frozen=True, kw_only=True):
+class LogSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[log]``: the rate at which document events are logged."""
 
     documents_per_s: Annotated[int, Meta(ge=0)] = 10
 
 
-class TlsSettings(_Table, frozen=True, kw_only=True):
+class TlsSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[tls]``: an optional separate certificate for the HTTP API."""
 
     certificate: str = ""
     key: str = ""
 
 
-class AuthSettings(_Table, frozen=True, kw_only=True):
+class AuthSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[auth]``: the external identity provider, and access to metrics."""
 
     jwks: str = ""
@@ -184,7 +184,7 @@ class AuthSettings(_Table, frozen=True, kw_only=True):
     metrics_open: bool = False
 
 
-class EdgeSettings(_Table, frozen=True, kw_only=True):
+class EdgeSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[edge]``: the load balancer's address, and how long a node drains before it stops."""
 
     host: str = "127.0.0.1"
@@ -193,7 +193,7 @@ class EdgeSettings(_Table, frozen=True, kw_only=True):
     drain_s: Annotated[float, Meta(ge=0)] = 2.0
 
 
-class NodeSettings(_Table, frozen=True, kw_only=True, dict=True):
+class NodeSettings(_SettingsTable, frozen=True, kw_only=True, dict=True):
     """``[[node]]``: one node's name, location and ports."""
 
     id: _Name
@@ -228,7 +228,7 @@ class NodeSettings(_Table, frozen=True, kw_only=True, dict=True):
         return self.http_port, self.rpc_port, self.ops_port
 
 
-class ClusterSettings(_Table, frozen=True, kw_only=True):
+class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     """The whole cluster file."""
 
     #: 32 hexadecimal digits, generated once. Nodes and directories of another cluster are rejected.
@@ -269,7 +269,7 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
         return {
             name: msgspec.json.decode(msgspec.json.encode(table))
             for name, table in found
-            if isinstance(table, _Table)
+            if isinstance(table, _SettingsTable)
         }
 
     @property

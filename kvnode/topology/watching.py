@@ -29,9 +29,9 @@ SMALL_CLUSTER_NODES_MAX: Final = 16
 #: In a larger cluster, idle links between regions may be closed (``kvnode.rpc.links``).
 FULL_MESH_NODES_MAX: Final = 33
 #: How many of a region's nodes monitor each remote region (rule 5).
-REGION_MONITOR_COUNT: Final = 3
+MONITORS_PER_REMOTE_REGION: Final = 3
 #: With two circles a node has at most four neighbours, and is cut off only if all of them fail.
-NEIGHBOUR_CIRCLE_COUNT: Final = 2
+NEIGHBOUR_HASH_CIRCLE_COUNT: Final = 2
 
 
 def is_large_cluster(node_count: int) -> bool:
@@ -49,7 +49,7 @@ def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
     its predecessor and its successor.
     """
     found: dict[NodeId, None] = {}
-    for circle in range(NEIGHBOUR_CIRCLE_COUNT):
+    for circle in range(NEIGHBOUR_HASH_CIRCLE_COUNT):
         position = _position_on_circle(node, circle)
         ordered = sorted(others, key=lambda other: _position_on_circle(other, circle))
         after = next(
@@ -87,7 +87,7 @@ def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection
     The choice depends on the region's name, which spreads the work over the local nodes.
     """
     return nsmallest(
-        REGION_MONITOR_COUNT,
+        MONITORS_PER_REMOTE_REGION,
         nodes,
         key=lambda node: _position_on_circle(NodeId(f"{region} {node}"), 0),
     )

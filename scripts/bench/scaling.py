@@ -16,7 +16,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from kvnode.topology.ids import NodeId, partition_of, uuid8_of_key
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Load, connected
 from scripts.bench.requests import Request, contents, http, succeeds
@@ -53,7 +53,7 @@ class _Lane(NamedTuple):
 def _creates(cluster: Stele, node: str, quorum: int, *, routed: bool) -> Iterator[Request]:
     """Yield creates with new keys. If ``routed``, the node owns all of their documents."""
     settings, texts = cluster.var.settings(), list(contents(_TEXTS, Random(1)))
-    rings, cluster_id = rings_of(settings), bytes.fromhex(settings.cluster_id)
+    rings, cluster_id = build_initial_rings(settings), bytes.fromhex(settings.cluster_id)
     owned = set(rings.partitions_of(NodeId(node)))
     for number in count():
         key = f"{node}-{quorum}-{routed}-{number}"

@@ -3,7 +3,7 @@
 import json
 from typing import Final
 
-from kvnode.config.template import DESCRIPTIONS
+from kvnode.config.template import SETTING_DESCRIPTIONS
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.formatting import duration, size
 from scripts.reference.markdown import paragraph, table
@@ -23,7 +23,7 @@ def blocks() -> list[str]:
     page = ["# Settings reference", paragraph(_INTRODUCTION)]
     for name, defaults in ClusterSettings(cluster_id="0" * 32, node=()).tables.items():
         rows = [
-            (f"`{name}.{key}`", _format_default(key, value), DESCRIPTIONS[f"{name}.{key}"])
+            (f"`{name}.{key}`", _format_default(key, value), SETTING_DESCRIPTIONS[f"{name}.{key}"])
             for key, value in defaults.items()
         ]
         page += [f"## `[{name}]`", table(("setting", "default", "meaning"), rows)]

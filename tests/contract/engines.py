@@ -124,7 +124,7 @@ class LevelDBBench(Bench):
         self.open()
 
     def crash(self):
-        self.engine._release()
+        self.engine._close_files()
         self.loop.close()
         self.loop = asyncio.new_event_loop()
         self.open()

@@ -82,12 +82,12 @@ def test_scan_returns_durable_rows_in_key_order_within_range(bench):
 
 def test_engine_applies_backpressure_until_pending_writes_drain(bench):
     """Callers reject new writes meanwhile, so the queue is bounded."""
-    assert not bench.engine.full()
+    assert not bench.engine.is_overloaded()
     for number in range(3):
         bench.engine.put(b"%d" % number, bytes(PENDING_BYTES_MAX // 2))
-    assert bench.engine.full()
+    assert bench.engine.is_overloaded()
     bench.settle()
-    assert not bench.engine.full()
+    assert not bench.engine.is_overloaded()
 
 
 KEYS = [b"h1", b"r1", b"r2", b"r3"]
@@ -225,11 +225,11 @@ test_the_leveldb_engine_behaves_like_its_model = LevelDBLife.TestCase
 class Commit(Engine):
     """An engine that leaves the writing to a test."""
 
-    get = salvage = compact = expunge = size_bytes = _release = _begin = None
+    get = salvage = compact = expunge = size_bytes = _close_files = _start_writing_batch = None
 
     def __init__(self, loop, begin, failed):
         super().__init__(loop, failed)
-        self._begin = begin
+        self._start_writing_batch = begin
 
 
 class Committed:
@@ -242,7 +242,7 @@ class Committed:
         self.fired: list[str] = []
         self.commit = Commit(self.loop.as_loop, self.begun.append, self.failures.append)
         self.records = 0
-        self.commit.before_commit(self._count)
+        self.commit.set_before_commit_hook(self._count)
 
     def _count(self):
         records, self.records = self.records, 0
@@ -266,11 +266,11 @@ def test_writes_made_during_a_commit_are_batched_into_the_next_commit():
         disk.put(key)
         disk.loop.run_all()
     assert len(disk.begun) == 1
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     assert disk.fired == ["a", "b"]
     disk.loop.run_all()
     assert disk.begun[1:] == [{b"c": b"v", b"d": b"v", b"e": b"v"}]
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     disk.loop.run_all()
     assert disk.fired == ["a", "b", "c", "d", "e"]
     assert len(disk.begun) == 2
@@ -284,15 +284,15 @@ def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
         disk.put(b"a")
         disk.loop.run_all()
         disk.loop.run_until(disk.loop.now_s + takes_s)
-        disk.commit.finished(None)
+        disk.commit.on_commit_finished(None)
 
     write(1.0)
-    assert disk.commit.commit_s() < 0.2
+    assert disk.commit.average_commit_duration_s() < 0.2
     for _ in range(30):
         write(0.4)
-    assert 0.35 < disk.commit.commit_s() < 0.45
+    assert 0.35 < disk.commit.average_commit_duration_s() < 0.45
     disk.loop.run_until(disk.loop.now_s + 61.0)
-    assert disk.commit.commit_s() == 0.0
+    assert disk.commit.average_commit_duration_s() == 0.0
 
 
 def test_lone_write_is_committed_without_a_batching_delay():
@@ -303,7 +303,7 @@ def test_lone_write_is_committed_without_a_batching_delay():
             disk.commit.put(key + bytes([index]), b"v")
         disk.put(key)
         disk.loop.run_until(disk.loop.now_s)
-        disk.commit.finished(None)
+        disk.commit.on_commit_finished(None)
     assert len(disk.begun) == 3
     assert disk.loop.now_s == 0.0
 
@@ -315,13 +315,13 @@ def test_commit_is_delayed_to_batch_concurrent_writers():
         disk.put(key)
     disk.loop.run_all()
     disk.put(b"e")
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     disk.loop.run_until(COMMIT_INTERVAL_S / 2)
     disk.put(b"f")
     assert len(disk.begun) == 1
     disk.loop.run_until(COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"e": b"v", b"f": b"v"}]
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     disk.commit.put(b"large", bytes(1 << 20))
     disk.loop.run_until(COMMIT_INTERVAL_S)
     assert len(disk.begun) == 3
@@ -332,7 +332,7 @@ def test_batching_delay_is_skipped_after_a_slow_commit():
     for key in (b"a", b"b"):
         disk.put(key)
     disk.loop.run_until(COMMIT_INTERVAL_S)
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     disk.put(b"c")
     disk.loop.run_until(COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"c": b"v"}]
@@ -344,7 +344,7 @@ def test_deferrable_writes_wait_for_an_urgent_write_or_a_timeout():
     for key in (b"a", b"b", b"c", b"d"):
         disk.put(key)
     disk.loop.run_all()
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     start_s = disk.loop.now_s
     disk.commit.put(b"e", b"v")
     disk.commit.barrier(lambda: None, deferrable=True)
@@ -356,9 +356,9 @@ def test_deferrable_writes_wait_for_an_urgent_write_or_a_timeout():
 
     for key in (b"g", b"h", b"i", b"j"):
         disk.commit.put(key, b"v")
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     disk.loop.run_all()
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     start_s = disk.loop.now_s
     disk.commit.put(b"k", b"v")
     disk.commit.barrier(lambda: None, deferrable=True)
@@ -375,7 +375,7 @@ def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
 
     replicate(b"a")
     disk.loop.run_until(0.0)
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     for step, key in enumerate((b"b", b"c", b"d"), 1):
         replicate(key)
         disk.loop.run_until(step * DEFERRED_COMMIT_INTERVAL_S / 4)
@@ -383,7 +383,7 @@ def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
     disk.loop.run_until(DEFERRED_COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"b": b"v", b"c": b"v", b"d": b"v"}]
     disk.put(b"awaited")
-    disk.commit.finished(None)
+    disk.commit.on_commit_finished(None)
     disk.loop.run_until(DEFERRED_COMMIT_INTERVAL_S)
     assert disk.begun[2:] == [{b"awaited": b"v"}]
 
@@ -395,11 +395,11 @@ def test_failed_commit_stops_all_acknowledgements_and_writes():
     disk.loop.run_all()
     disk.put(b"b")
     error = OSError(5, "Input/output error")
-    disk.commit.finished(error)
+    disk.commit.on_commit_finished(error)
     disk.put(b"c")
-    disk.commit.finished(None)
-    disk.commit.finished(error)
+    disk.commit.on_commit_finished(None)
+    disk.commit.on_commit_finished(error)
     disk.loop.run_all()
     assert disk.failures == [error]
     assert (disk.fired, len(disk.begun)) == ([], 1)
-    assert disk.commit.broken
+    assert disk.commit.has_failed

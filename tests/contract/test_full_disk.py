@@ -44,8 +44,8 @@ class Writer:
             loop,
             fsync="always",
             failed=self.failed.set_result,
-            make_room=self._make_room,
-            space_changed=self._space_changed if waits else None,
+            release_space=self._make_room,
+            on_out_of_space_changed=self._space_changed if waits else None,
         )
 
     def _space_changed(self, is_out):
@@ -167,14 +167,14 @@ async def test_engine_without_ballast_serves_reads_on_a_full_disk_and_resumes_wr
     fill(disk / "others")
     await writer.write(1000)
     assert writer.engine.out_of_space
-    assert writer.engine.full(), "so new writes are rejected"
+    assert writer.engine.is_overloaded(), "so new writes are rejected"
     writer.check()
     (waiting,) = writer.engine.batch_in_flight
     assert writer.engine.get(waiting) is None
     (disk / "others").unlink()
     await writer.write(10)
     assert waiting in writer.confirmed
-    assert not writer.engine.full()
+    assert not writer.engine.is_overloaded()
     assert not writer.failed.done()
     await writer.engine.close()
     await check_after_restart(directory, writer.confirmed)

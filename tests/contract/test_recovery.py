@@ -25,13 +25,13 @@ from kvnode.storage.database import (
     is_disk_full_error,
     open_database,
 )
-from kvnode.storage.disk import BALLAST_NAME
+from kvnode.storage.disk import BALLAST_FILE_NAME
 from kvnode.storage.identity import Identity, decode_identity, decode_replacement_marker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.mapped import (
-    BUS_ERROR,
+    SIGBUS_MESSAGE,
     describe_unreadable_table,
     is_unreadable,
     last_fatal_signal,
@@ -141,13 +141,13 @@ def test_database_with_a_missing_or_truncated_file_is_replaced(tmp_path, name):
     build(tmp_path, [200, 200], 1)
     DAMAGES[name](tmp_path)
     before = files_of(tmp_path)
-    (tmp_path / BALLAST_NAME).write_bytes(b"ballast")
+    (tmp_path / BALLAST_FILE_NAME).write_bytes(b"ballast")
     (tmp_path / "lost+found").mkdir()  # it belongs to root, so a node could not even move it
     replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
     assert replaced is not None
     assert replaced.aside == "damaged-20260101T000000Z"
     check_replaced(tmp_path, before)
-    assert (tmp_path / BALLAST_NAME).read_bytes() == b"ballast"
+    assert (tmp_path / BALLAST_FILE_NAME).read_bytes() == b"ballast"
     assert (tmp_path / "lost+found").is_dir()
 
 
@@ -237,7 +237,7 @@ def test_directory_without_a_database_is_rejected_and_unchanged(tmp_path, name):
     if name != "missing":
         directory.mkdir()
     if name == "strangers":
-        (directory / BALLAST_NAME).write_bytes(b"")
+        (directory / BALLAST_FILE_NAME).write_bytes(b"")
         (directory / "notes.txt").write_bytes(b"")
     with pytest.raises(CannotStart, match=r"'python -m kvnode\.storage'"):
         replace_if_corrupt(directory, OWN, NOW_MS)
@@ -376,7 +376,7 @@ def test_crash_by_sigbus_is_recorded_and_the_truncated_table_file_is_identified(
     done = subprocess.run([sys.executable, "-c", READS_WHAT_IS_GONE, str(tmp_path)], check=False)
 
     assert done.returncode == -signal.SIGBUS
-    assert last_fatal_signal(tmp_path) == BUS_ERROR
+    assert last_fatal_signal(tmp_path) == SIGBUS_MESSAGE
     damage = describe_unreadable_table(tmp_path)
     assert damage is not None
     assert damage.endswith("is truncated")

@@ -51,7 +51,7 @@ def check_taken_back(aside, before):
         assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find(directory, synced=True) == []
-    assert not (directory / replacement.RECOVERY_COPY_NAME).exists()
+    assert not (directory / replacement.RECOVERY_WORKING_COPY_DIRECTORY).exists()
     assert not replacement.has_unrecovered_database(directory), (
         "so a damaged database is set aside at once"
     )
@@ -82,9 +82,11 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
         patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
         with pytest.raises(CannotStart, match=r"^cannot recover .*No space left"):
             recover_old_databases(aside.parent, SETTINGS, A1)
-    assert not (aside.parent / replacement.RECOVERY_COPY_NAME).exists()
+    assert not (aside.parent / replacement.RECOVERY_WORKING_COPY_DIRECTORY).exists()
     (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)
-    (aside.parent / replacement.RECOVERY_COPY_NAME / "of a killed process").mkdir(parents=True)
+    (aside.parent / replacement.RECOVERY_WORKING_COPY_DIRECTORY / "of a killed process").mkdir(
+        parents=True
+    )
     recover_old_databases(aside.parent, SETTINGS, A1)
     check_taken_back(aside, before)
 
@@ -93,8 +95,10 @@ def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):
     """If the shortage can be predicted, recovery fails before it fills the disk."""
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with monkeypatch.context() as patched:
-        finished = LevelDBEngine.finished
-        patched.setattr(LevelDBEngine, "finished", lambda engine, _: finished(engine, full))
+        finished = LevelDBEngine.on_commit_finished
+        patched.setattr(
+            LevelDBEngine, "on_commit_finished", lambda engine, _: finished(engine, full)
+        )
         with pytest.raises(CannotStart, match=r"^cannot write .*No space left"):
             recover_old_databases(aside.parent, SETTINGS, A1)
     needed_bytes = sum(path.stat().st_size for path in aside.iterdir())

@@ -24,7 +24,7 @@ from cluster.edge.policy import (
     response_timeout_s,
 )
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
-from kvnode.config.ports import listeners
+from kvnode.config.ports import load_balancer_listeners
 from kvnode.security.authority import new_authority
 from kvnode.security.contexts import NodeContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS
@@ -130,7 +130,9 @@ def problem(answer):
 
 def test_region_header_takes_precedence_over_the_listener_port(balancer, nodes):
     """A header that names an unknown region is ignored."""
-    everyone, in_a, in_b = (listener.port for listener in listeners(balancer.settings))
+    everyone, in_a, in_b = (
+        listener.port for listener in load_balancer_listeners(balancer.settings)
+    )
     a, b = {"a1", "a2"}, {"b1", "b2"}
     assert [answering(balancer, port=port) for port in (everyone, in_a, in_b)] == [a, a, b]
     for port, wish, expected in ((everyone, "b", b), (in_b, "a", a), (in_b, "x", b)):

@@ -125,7 +125,7 @@ async def test_missing_token_gets_a_bearer_challenge(secure, value):
 )
 @given(st.text(st.characters(min_codepoint=0x20, max_codepoint=0xFF, exclude_categories=["Cc"])))
 async def test_arbitrary_bearer_value_is_unauthorized(secure, text):
-    secure.authenticator._token_cache._window_start_s = float("-inf")
+    secure.authenticator._token_cache._rate_limit_window_start_s = float("-inf")
     answer = await secure.call("GET", TARGET, Authorization=f"Bearer {text}")
     assert answer.problem.code == "unauthorized"
 
@@ -424,9 +424,9 @@ async def test_error_responses_have_cors_headers(shared):
 
     Otherwise a page sees no status.
     """
-    shared.listener.in_flight += 1
+    shared.listener.requests_in_flight += 1
     busy = await shared.call("GET", TARGET, Origin=APP, **bearer())
-    shared.listener.in_flight -= 1
+    shared.listener.requests_in_flight -= 1
     absent = await shared.call("GET", TARGET, Origin=APP, **bearer())
     stranger = await shared.call("GET", TARGET, Origin=APP)
     assert [answer.status for answer in (busy, absent, stranger)] == [429, 404, 401]

@@ -449,9 +449,9 @@ async def test_create_that_completes_after_shutdown_is_stored_but_not_counted_in
         wire.send(request("POST", "/documents", BODY))
         await until_arrived(served, 1)
         await served.listener.stop(grace_s=0.0)
-        assert (served.listener.connections, served.listener.in_flight) == ({}, 0)
+        assert (served.listener.connections, served.listener.requests_in_flight) == ({}, 0)
         served.store.gate.set()
         for _ in range(3):
             await asyncio.sleep(0)
         assert len(served.store.records) == 1
-        assert (served.listener.in_flight, served.metrics.observed) == (0, [])
+        assert (served.listener.requests_in_flight, served.metrics.observed) == (0, [])

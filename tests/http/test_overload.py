@@ -96,7 +96,7 @@ async def test_all_clients_are_served_at_ten_times_the_connection_limit():
 async def test_low_memory_reduces_the_connection_limit():
     """Existing connections are still served, however many there are."""
     async with serving() as served, used(served, 2) as (first, _):
-        served.capacity.memory_left = lambda: 10 * MIB
+        served.capacity.read_available_memory = lambda: 10 * MIB
         served.capacity.measure_memory()
         assert served.capacity.effective_connections_max == 128
         assert "only 10 MiB of memory are left" in served.capacity.warning_text
@@ -104,7 +104,7 @@ async def test_low_memory_reduces_the_connection_limit():
         refused = await first.ask(ask + GET)
         assert (refused.status, refused.problem.code) == (503, "short-of-memory")
         assert (await first.receive()).status == 404
-        served.capacity.memory_left = lambda: 1024 * MIB
+        served.capacity.read_available_memory = lambda: 1024 * MIB
         served.capacity.measure_memory()
         assert (await first.ask(ask)).status == 200
 
@@ -117,14 +117,14 @@ async def test_bulk_requests_over_the_memory_limit_are_rejected():
         async with await served.connect() as first, await served.connect() as second:
             first.send(ask)
             await until_arrived(served, 100)
-            held = served.capacity.held_bytes
+            held = served.capacity.reserved_bytes
             assert MIB / 4 < held < MIB / 2
             refused = await second.ask(ask)
             assert (refused.status, refused.problem.code) == (503, "short-of-memory")
-            assert served.capacity.held_bytes == held
+            assert served.capacity.reserved_bytes == held
             served.store.gate.set()
             assert (await first.receive()).status == 200
-            assert served.capacity.held_bytes == 0
+            assert served.capacity.reserved_bytes == 0
 
 
 async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clients():
@@ -135,11 +135,11 @@ async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clie
             greedy.send(GET * count)
             for number in range(count):
                 assert (await greedy.receive()).status == 404
-                assert served.capacity.held_bytes <= size
+                assert served.capacity.reserved_bytes <= size
                 if number % 500 == 0:
                     assert (await other.ask(GET)).status == 404
         await until_no_connection(served)
-        assert served.capacity.held_bytes == 0
+        assert served.capacity.reserved_bytes == 0
 
 
 @pytest.mark.usefixtures("is_encrypted")
@@ -152,11 +152,11 @@ async def test_client_disconnect_frees_the_memory_buffered_for_its_connection():
                 wire.pause()
                 wire.send(sent)
                 async with asyncio.timeout(PATIENCE_S):
-                    while not served.capacity.held_bytes:  # noqa: ASYNC110 (there is no event)
+                    while not served.capacity.reserved_bytes:  # noqa: ASYNC110 (there is no event)
                         await asyncio.sleep(0)
                 wire.abort()
             await until_no_connection(served)
-            assert served.capacity.held_bytes == 0
+            assert served.capacity.reserved_bytes == 0
 
 
 async def test_bulk_results_over_the_memory_limit_fail_individually():
@@ -173,7 +173,7 @@ async def test_bulk_results_over_the_memory_limit_fail_individually():
             assert statuses == [200] * fitting + [503] * (1000 - fitting)
             assert results[-1]["problem"]["code"] == "short-of-memory"
             assert (await other.ask(GET)).status == 404
-            assert served.capacity.held_bytes == 0
+            assert served.capacity.reserved_bytes == 0
 
 
 async def test_pipelining_client_does_not_starve_others(served):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvnode.codec import HEADER_BYTES
 from kvnode.native import core
 from kvnode.replica.hashtree import _add_leaves
-from kvnode.storage.keys import LEAVES
+from kvnode.storage.keys import MERKLE_LEAF_COUNT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 
@@ -21,7 +21,11 @@ pytestmark = needs_core
 def test_core_and_python_compute_identical_merkle_leaves(rows):
     found = []
     for add in (_add_leaves, core.add_leaves):
-        leaves, roots, changed = array("Q", bytes(8 * LEAVES)), array("Q", bytes(8 * 16)), {}
+        leaves, roots, changed = (
+            array("Q", bytes(8 * MERKLE_LEAF_COUNT)),
+            array("Q", bytes(8 * 16)),
+            {},
+        )
         found.append((add(rows, leaves, roots, changed), leaves, roots, changed))
     assert found[0] == found[1]
 

@@ -90,7 +90,7 @@ async def serving(*, redis=None, regions="a", content_bytes_max=2048, **options)
         )
         yield RedisServed(served, port, metrics)
     assert metrics.connection_count == 0
-    assert served.listener.in_flight == 0
+    assert served.listener.requests_in_flight == 0
 
 
 async def until(condition):

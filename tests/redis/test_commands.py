@@ -124,9 +124,9 @@ async def test_mget_reply_size_is_limited():
         assert await wire.call("MGET", *"k" * 16) == b"*16\r\n" + bulk(value) * 16
         assert b"send fewer keys" in await wire.call("MGET", *"k" * 1000)
         capacity = served.http.capacity
-        capacity.held_bytes_max = 4_000_000
+        capacity.reserved_bytes_max = 4_000_000
         assert (await wire.call("MGET", *"kkk")).startswith(b"-OOM ")
-        assert capacity.held_bytes == 0
+        assert capacity.reserved_bytes == 0
 
 
 @pytest.mark.parametrize(

@@ -68,9 +68,9 @@ async def test_commands_on_different_keys_run_concurrently_up_to_a_limit(served,
 
 async def test_pipelined_commands_wait_instead_of_exhausting_the_memory_limit(served, wire):
     capacity = served.http.capacity
-    capacity.held_bytes_max = 500_000
+    capacity.reserved_bytes_max = 500_000
     gate = await held_at_the_store(served, wire, *(["GET", n] for n in range(9)), arriving=3)
-    assert capacity.held_bytes < 250_000
+    assert capacity.reserved_bytes < 250_000
     gate.set()
     assert [await wire.reply() for _ in range(9)] == [NIL] * 9
     assert not any(capacity.rejection_counts.values())
@@ -80,19 +80,19 @@ async def test_connection_paused_by_backpressure_does_not_time_out(served, wire)
     gate = await held_at_the_store(served, wire, ["GET", "k"], ["GET", "k"])
     wire.send(command("ECHO", bytes(50_000)) * 40)
     await until(lambda: not connection_of(served).transport.is_reading())
-    assert BACKLOG_BYTES < served.http.capacity.held_bytes < MIB
+    assert BACKLOG_BYTES < served.http.capacity.reserved_bytes < MIB
     served.http.let_pass(60)
     gate.set()
     assert [await wire.reply() for _ in range(42)] == [NIL] * 2 + [bulk(bytes(50_000))] * 40
     assert await wire.call("PING") == PONG
-    assert served.http.capacity.held_bytes == 0
+    assert served.http.capacity.reserved_bytes == 0
 
 
 async def test_a_client_may_send_a_whole_pipeline_before_it_reads(served, wire):
     await wire.call("SET", "k", bytes(100_000))
     wire.pause()
     wire.send(command("GET", "k") * 200 + command("ECHO", bytes(100_000)) * 60)
-    await until(lambda: served.http.capacity.held_bytes > 6_000_000)
+    await until(lambda: served.http.capacity.reserved_bytes > 6_000_000)
     wire.resume()
     for _ in range(260):
         assert await wire.reply() == bulk(bytes(100_000))
@@ -102,28 +102,28 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(s
     capacity = served.http.capacity
     wire.pause()
     wire.send(command("ECHO", bytes(100_000)) * 300)
-    await until(lambda: capacity.held_bytes > STALLED_BACKLOG_BYTES)
+    await until(lambda: capacity.reserved_bytes > STALLED_BACKLOG_BYTES)
     assert not connection_of(served).transport.is_reading()
-    assert capacity.held_bytes < STALLED_BACKLOG_BYTES + MIB
+    assert capacity.reserved_bytes < STALLED_BACKLOG_BYTES + MIB
     served.http.let_pass(11)
     await until(lambda: not served.http.listener.connections)
-    assert capacity.held_bytes == 0
+    assert capacity.reserved_bytes == 0
     wire.abort()
 
 
 async def test_value_in_a_separate_packet_is_not_parsed_as_a_command(served, wire):
     value = command("GET", "k")
     wire.send(command("ECHO", value).removesuffix(value + b"\r\n"))
-    await until(lambda: served.http.capacity.held_bytes)
-    held = served.http.capacity.held_bytes
+    await until(lambda: served.http.capacity.reserved_bytes)
+    held = served.http.capacity.reserved_bytes
     wire.send(value)
-    await until(lambda: served.http.capacity.held_bytes > held)
+    await until(lambda: served.http.capacity.reserved_bytes > held)
     wire.send(b"\r\n")
     assert await wire.reply() == bulk(value)
 
 
 async def test_command_over_the_memory_limit_gets_oom_error(served, wire):
-    served.http.capacity.held_bytes_max = 10_000
+    served.http.capacity.reserved_bytes_max = 10_000
     wire.send(command("SET", "k", bytes(90_000))[:-9])
     assert (await wire.reply()).startswith(b"-OOM ")
     assert await wire.ends()
@@ -135,9 +135,9 @@ async def test_incomplete_command_times_out_but_an_idle_connection_does_not(serv
     wire.send(command("PING") + command("SET", "k", "value")[:-3])
     assert await wire.reply() == PONG
     served.http.let_pass(6)
-    held = served.http.capacity.held_bytes
+    held = served.http.capacity.reserved_bytes
     wire.send(b"e")
-    await until(lambda: served.http.capacity.held_bytes > held)
+    await until(lambda: served.http.capacity.reserved_bytes > held)
     served.http.let_pass(6)
     assert await wire.rest() == b"-ERR the command did not arrive within 10 s\r\n"
     assert served.http.store.writes == []
@@ -204,7 +204,7 @@ async def test_draining_node_disconnects_clients_between_commands(served, wire):
     listener.shed_clients_while(lambda: True)
     served.http.let_pass(0)
     gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GET", "k"])
-    assert (listener.lingering_addresses(5), listener.in_flight) == (["127.0.0.1"], 1)
+    assert (listener.lingering_addresses(5), listener.requests_in_flight) == (["127.0.0.1"], 1)
     served.http.let_pass(2)
     gate.set()
     assert await wire.rest() == OK + bulk("v")

@@ -23,7 +23,7 @@ from kvnode.storage.keys import (
     document_id_of,
     hint_key,
     name_in_key,
-    purge_key,
+    purge_state_key,
     record_key,
     region_state_key,
 )
@@ -181,7 +181,8 @@ class Spoken:
             partition
             for partition in self._rings.partitions_of(node)
             if not (
-                state := changes.get(purge_key(partition)) or self._purge_state(machine, partition)
+                state := changes.get(purge_state_key(partition))
+                or self._purge_state(machine, partition)
             )
             or not decode_purge_state(state).fenced
         ]
@@ -242,7 +243,7 @@ class Spoken:
         return ([0] + [word for s, word in self._risen.get(whose, ()) if s <= at_s])[-1]
 
     def _purge_state(self, machine, partition):
-        return self._disks[machine].values.get(purge_key(partition))
+        return self._disks[machine].values.get(purge_state_key(partition))
 
 
 def _word(values, region):

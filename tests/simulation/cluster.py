@@ -17,7 +17,7 @@ import msgspec
 from kvnode.rpc.liveness import FRAME_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import fallback_nodes
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import (
     AntiEntropySettings,
     ClusterSettings,
@@ -108,7 +108,7 @@ class SimCluster(Clients):
 
     def __init__(self, loop, settings):
         self.settings = settings
-        first = rings_of(settings)
+        first = build_initial_rings(settings)
         #: The newest layouts that any node knows.
         self.rings = first.copy()
         self.faults = []

@@ -43,11 +43,11 @@ from kvnode.storage.keys import (
     document_id_of,
     hint_key,
     hint_target_of,
-    incarnation_key,
     layout_key,
     own_incarnation_key,
+    peer_incarnation_key,
     pending_repair_key,
-    purge_key,
+    purge_state_key,
     quarantine_key,
     record_key,
     vote_key,
@@ -180,7 +180,7 @@ class DiskWatch:
                         self._violated("I22", fault, None)
                 case b"k" if value is not None:
                     layout = decode_layout(value)
-                    if layout.order() > self._rings.layouts[layout.region].order():
+                    if layout.sort_key() > self._rings.layouts[layout.region].sort_key():
                         self._rings.adopt(layout)
                         self.layouts.append((self._true_s(), layout))
                 case b"v" if before not in (None, value) and key == vote_key(document_id_of(key)):
@@ -241,7 +241,7 @@ class DiskWatch:
     def _handed_over(self, disk, document_id, old):
         """Check that a node may remove a record of a partition that it no longer owns."""
         partition = partition_of(document_id, self._rings.partitions)
-        encoded = disk.values.get(purge_key(partition))
+        encoded = disk.values.get(purge_state_key(partition))
         if old is None:
             return
         what = f"{disk.name} gave up {describe(old)}"
@@ -343,7 +343,7 @@ class DiskWatch:
         """
         partition = partition_of(document_id, self._rings.partitions)
         disk = self._disks[owner]
-        encoded = disk.values.get(purge_key(partition))
+        encoded = disk.values.get(purge_state_key(partition))
         if not any(partition in layout.partitions_gained_by(owner) for _, layout in self.layouts):
             return False
         if owner in self._rings.by_region[self._rings.region_of[owner]].filling_replicas(partition):
@@ -356,12 +356,14 @@ class DiskWatch:
         partition = partition_of(document_id, self._rings.partitions)
         bucket = record.tombstone.purge_at_ms // self._bucket_ms
         disks = [self._disks[owner] for owner in self._rings.owners_in_region(region, partition)]
-        purges = [disk.values.get(purge_key(partition)) for disk in disks]
+        purges = [disk.values.get(purge_state_key(partition)) for disk in disks]
         return all(state and decode_purge_state(state).promised > bucket for state in purges)
 
     def is_purged(self, disk, document_id, record):
         """Whether a tombstone is older than the purge mark on a disk."""
-        encoded = disk.values.get(purge_key(partition_of(document_id, self._rings.partitions)))
+        encoded = disk.values.get(
+            purge_state_key(partition_of(document_id, self._rings.partitions))
+        )
         if encoded is None or record.tombstone is None:
             return False
         return (
@@ -419,7 +421,7 @@ class DiskWatch:
                     gone = self._given_up.setdefault((document_id, deleted), [])
                     gone.append((self._true_s(), disk.name))
         elif old is not None:
-            met = incarnation_key(target)
+            met = peer_incarnation_key(target)
             if _is_news(changes.get(met, disk.values.get(met)), self._disks[target].values):
                 # The target's former host accepted the hint. The target rebuilds when it meets the
                 # holder.
@@ -475,7 +477,7 @@ class DiskWatch:
 
     def _is_behind(self, machine, values):
         """Whether a disk with these values lacks an incarnation that some peer knows."""
-        met = incarnation_key(NodeId(machine))
+        met = peer_incarnation_key(NodeId(machine))
         return any(_is_news(disk.values.get(met), values) for disk in self._disks.values())
 
     def lost_power(self, machine, damage):

@@ -93,7 +93,7 @@ class LevelDBDisk(SimDisk):
     def close(self):
         """Release the files, as a process exit does. LevelDB writes nothing at that point."""
         if self._engine is not None and not self._engine._database.closed:
-            self._engine._release()
+            self._engine._close_files()
         self._engine = None
 
     def release(self):
@@ -247,7 +247,7 @@ class LevelDBMachine(NodeMachine):
             )
         engine._on_failure = self._engine_failed
         engine._writer = _Writer(self, engine)
-        engine._compactor = _AtOnce()
+        engine._compaction_executor = _AtOnce()
         disk.opened(engine)
         return engine
 
@@ -287,9 +287,9 @@ class _Writer:
         try:
             self._machine.write(write_batch, sync=sync)
         except Exception as error:  # noqa: BLE001 - the engine judges it
-            self._engine.finished(error)
+            self._engine.on_commit_finished(error)
         else:
-            self._engine.finished(None)
+            self._engine.on_commit_finished(None)
 
 
 class _AtOnce(Executor):

@@ -22,7 +22,7 @@ from docservice.creation import NewDocument
 from docservice.documents import Created
 from docservice.session import Session
 from kvnode.errors import CannotStart
-from kvnode.storage.keys import ACCESS_PREFIX
+from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.store import WriteOptions
 from kvnode.views.nodes import Address
 from tests.simulation.checker.history import Kind, NoAnswer
@@ -131,7 +131,7 @@ class Returns(Trouble):
 
     async def _come_back(self, host, cut_off, for_s, creates):
         cluster, network = self._cluster, self._cluster.loop.network
-        key = ACCESS_PREFIX + b"n" + host.successor.encode()
+        key = ACCESS_CONTROL_PREFIX + b"n" + host.successor.encode()
         disks = [node.disk for node in cluster.nodes.values()]
         word = max(disk.values.get(key, b"") for disk in disks)
 

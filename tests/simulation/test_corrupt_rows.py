@@ -15,7 +15,7 @@ from kvnode.storage.identity import ReplacementMarker
 from kvnode.storage.keys import (
     REGION_REPAIR_PREFIX,
     REPLACEMENT_MARKER_KEY,
-    conflict_key,
+    idempotency_conflict_key,
     layout_key,
     pending_repair_key,
     quarantine_key,
@@ -50,7 +50,7 @@ async def rows_of_every_kind(cluster):
     record = Record(Create(b"late", 1, 0, b"c" * 32, b"f" * 16))
     return cluster.nodes["a1"].disk.values | {
         REPLACEMENT_MARKER_KEY: ReplacementMarker(1, "damaged", "damaged-1").encode(),
-        conflict_key(0): ID + bytes(40),
+        idempotency_conflict_key(0): ID + bytes(40),
         pending_repair_key(cluster.ring.owners[0][0], 1): bytes(8),
         layout_key("a"): layout.encoded,
         quarantine_key(ID): bytes(9) + encode(ID, record),

@@ -18,7 +18,7 @@ from kvnode.admin.erasure import erase
 from kvnode.errors import Refused, StoreError
 from kvnode.storage.commit import NotExpunged
 from kvnode.storage.identity import decode_identity
-from kvnode.storage.keys import IDENTITY_KEY, RESIDUE_PREFIX, record_key
+from kvnode.storage.keys import ERASURE_MARK_PREFIX, IDENTITY_KEY, record_key
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
@@ -165,7 +165,7 @@ async def test_content_deleted_by_an_earlier_release_is_erased_after_the_upgrade
     await asyncio.sleep(1)
     cluster.kill("a2")
     disk = cluster.nodes["a2"].disk
-    for key in [key for key in disk.values if key.startswith(RESIDUE_PREFIX)]:
+    for key in [key for key in disk.values if key.startswith(ERASURE_MARK_PREFIX)]:
         disk.lose(key)
     await cluster.restart("a2")
     await asyncio.sleep(DEADLINE_S)

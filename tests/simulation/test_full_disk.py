@@ -13,7 +13,7 @@ from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 def fill_disk(cluster, name):
     """Hold the node's next commit back indefinitely, as the engine does until there is space."""
     engine, cluster.nodes[name].space.low = cluster.nodes[name].engine, True
-    engine.out_of_space, engine._begin = True, lambda _: None
+    engine.out_of_space, engine._start_writing_batch = True, lambda _: None
     # The real engine writes the note to a file.
     engine.barrier_or_note = lambda _, done: cluster.loop.call_soon(done)
     engine.put(b"\xff held back", b"")

@@ -10,7 +10,7 @@ from kvnode.admin.reports import status
 from kvnode.errors import StoreError
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.identity import ReplacementMarker
-from kvnode.storage.keys import INCARNATION_PREFIX, REPLACEMENT_MARKER_KEY
+from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACEMENT_MARKER_KEY
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
@@ -91,7 +91,7 @@ async def test_old_disk_copy_is_detected_through_a_gossiped_incarnation(cluster)
     """An old copy is detected even if all nodes that saw the incarnation directly are down."""
     copy = dict(cluster.nodes["a3"].disk.values)
     disks = [cluster.nodes[name].disk.values for name in ("a1", "a2")]
-    incarnations = INCARNATION_PREFIX + b"a3"
+    incarnations = PEER_INCARNATION_PREFIX + b"a3"
     first = disks[1][incarnations]
     cluster.loop.network.partition(["a1"], ["a3"])
     cluster.kill("a3")

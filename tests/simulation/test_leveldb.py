@@ -122,18 +122,18 @@ def batches_not_synced(self, original, *arguments, **options):
     original(self, *arguments, **options | {"fsync": "os"})
 
 
-@instead(LevelDBEngine, "finished", "I18: ", _ACKNOWLEDGED)
+@instead(LevelDBEngine, "on_commit_finished", "I18: ", _ACKNOWLEDGED)
 def batch_forgotten_on_a_full_disk(self, original, error):
     """After a write that found no space, the database is opened again, but nothing is repeated."""
-    self._begin = lambda _: Engine.finished(self, None)
+    self._start_writing_batch = lambda _: Engine.on_commit_finished(self, None)
     original(self, error)
 
 
-@instead(LevelDBEngine, "finished", "its database: .* is damaged", _ACKNOWLEDGED)
+@instead(LevelDBEngine, "on_commit_finished", "its database: .* is damaged", _ACKNOWLEDGED)
 def database_not_reopened_after_full_disk(self, original, error):
     """After a write that found no space, the batch is repeated without opening the database."""
     if error is not None and is_disk_full_error(error):
-        self._begin(self.batch_in_flight)
+        self._start_writing_batch(self.batch_in_flight)
     else:
         original(self, error)
 

@@ -11,7 +11,7 @@ import pytest
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.outbox import CURSOR_ROW
-from kvnode.storage.keys import OUTBOX_PREFIX, cursor_key
+from kvnode.storage.keys import OUTBOX_PREFIX, outbox_cursor_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import (
     AntiEntropySettings,
@@ -57,7 +57,9 @@ async def test_watermark_is_durable_before_it_is_sent(cluster):
     for _ in range(500):
         await asyncio.sleep(0.01)
         for name in A:
-            row = cluster.nodes[name].disk.values.get(cursor_key("b"), bytes(CURSOR_ROW.size))
+            row = cluster.nodes[name].disk.values.get(
+                outbox_cursor_key("b"), bytes(CURSOR_ROW.size)
+            )
             kept_ms = CURSOR_ROW.unpack(row)[-1]
             for peer in B:
                 heard_ms = cluster.nodes[peer].serving.watermarks.node_watermark_ms(NodeId(name))

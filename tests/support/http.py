@@ -435,5 +435,5 @@ async def serving(
         await listener.stop(grace_s=PATIENCE_S)
         directory.cleanup()
     assert listener.connections == {}
-    assert capacity.held_bytes == 0
+    assert capacity.reserved_bytes == 0
     assert unheard == []

@@ -3,7 +3,7 @@
 from functools import partial
 from random import Random
 
-from kvnode.topology.layout import first_layout, next_phase_layout, start_layout_change
+from kvnode.topology.layout import build_initial_layout, next_phase_layout, start_layout_change
 from tests.support.rings import member
 
 PARTITIONS = 8
@@ -19,7 +19,7 @@ def _change(random):
     count = random.randint(copies, copies + 4)
     node = partial(_node, random)
     members = [node(f"a{number}", number) for number in range(1, count + 1)]
-    before = first_layout("a", members, PARTITIONS, copies)
+    before = build_initial_layout("a", members, PARTITIONS, copies)
     add = [node(f"a{number}", number) for number in range(50, random.randint(50, 53))]
     remove = random.sample(before.ids, random.randint(0, min(count, count - copies + len(add))))
     heavier = random.sample(before.ids, random.choice([0, 0, 1]))

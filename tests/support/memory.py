@@ -87,16 +87,16 @@ class MemoryEngine(Engine):
         values = self._disk.values
         return sum(len(key) + len(values[key]) for key in self._keys(start, stop))
 
-    def _begin(self, changes):
+    def _start_writing_batch(self, changes):
         self._loop.call_later(self._commit_latency_s(), self._apply, changes)
 
     def _apply(self, changes):
         try:
             self._disk.apply(changes)
         except OSError as error:
-            self.finished(error)
+            self.on_commit_finished(error)
         else:
-            self.finished(None)
+            self.on_commit_finished(None)
 
-    def _release(self):
+    def _close_files(self):
         """Keep the disk, which survives the process."""

@@ -46,7 +46,7 @@ _STEPS = 5
 def torn_at(log):
     """Return the offset of a log's torn last batch; None if the log is intact or corrupt."""
     found = find_invalid_batch(BytesIO(log))
-    return found.at if found is not None and not found.is_corruption else None
+    return found.offset if found is not None and not found.is_corruption else None
 
 
 def end_of(log):

@@ -20,7 +20,7 @@ from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
 from kvnode.services.access import AccessSync
-from kvnode.storage.keys import ACCESS_PREFIX
+from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.ids import NodeId
 from kvnode.views.backup import backup_entry
 from kvnode.views.nodes import Address, Quota
@@ -262,12 +262,12 @@ def test_unknown_entries_from_a_newer_release_stay_on_disk():
     assert book.merge([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page()
     assert [key for key, _ in book.page()] == [b"tshop"]
     disk = MemoryDisk()
-    disk.apply({ACCESS_PREFIX + later[0]: later[1]})
+    disk.apply({ACCESS_CONTROL_PREFIX + later[0]: later[1]})
     restored, commit = started(disk)
     restored.drop_expired(NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
     assert restored.page() == []
-    assert disk.values == {ACCESS_PREFIX + later[0]: later[1]}
+    assert disk.values == {ACCESS_CONTROL_PREFIX + later[0]: later[1]}
 
 
 def test_registry_survives_restarts_and_deletes_expired_rows():
@@ -280,20 +280,20 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_quota("", Quota(2, 3), NOW_S)
     commit()
-    assert {key[:1] for key in disk.values} == {ACCESS_PREFIX}
+    assert {key[:1] for key in disk.values} == {ACCESS_CONTROL_PREFIX}
     restored, commit = started(disk)
     assert content(restored) == content(book)
     assert restored.backup_complete_until_s == NOW_S - 5
     assert restored.next_issue_time_s("shop", NOW_S) == NOW_S + SKEW_S + 1
     _, commit = started(disk, NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
-    assert list(disk.values) == [ACCESS_PREFIX + b"q"]
+    assert list(disk.values) == [ACCESS_CONTROL_PREFIX + b"q"]
 
 
 def test_corrupt_row_is_reported_as_corruption():
     """The node then moves its database aside, as it does for any other corruption."""
     disk = MemoryDisk()
-    disk.apply({ACCESS_PREFIX + b"tshop": b"short"})
+    disk.apply({ACCESS_CONTROL_PREFIX + b"tshop": b"short"})
     with pytest.raises(CorruptBlock, match="access registry"):
         started(disk)
 

@@ -13,7 +13,7 @@ from structlog.testing import LogCapture
 from cluster.planner import plan_cluster
 from kvnode.capacity.capacity import (
     MEMORY_HEADROOM_BYTES,
-    WARNING_TTL_S,
+    SHORTAGE_WARNING_DURATION_S,
     Capacity,
     MemoryReservation,
     Resource,
@@ -41,10 +41,10 @@ def test_total_client_memory_never_exceeds_the_limit(steps):
         held = holdings[client].resize(size)
         assert held == (sum(before) - before[client] + size <= 20 or size <= before[client])
         assert holdings[client].size == (size if held else before[client])
-        assert capacity.held_bytes == sum(holding.size for holding in holdings) <= 20
+        assert capacity.reserved_bytes == sum(holding.size for holding in holdings) <= 20
     for holding in holdings:
         holding.resize(0)
-    assert capacity.held_bytes == 0
+    assert capacity.reserved_bytes == 0
 
 
 def test_rejecting_a_client_for_lack_of_capacity_raises_a_temporary_warning():
@@ -55,7 +55,7 @@ def test_rejecting_a_client_for_lack_of_capacity_raises_a_temporary_warning():
     ((missing, why),) = capacity.shortage_warnings.items()
     assert why == "recently rejected new clients: all 7 connections were in use"
     assert "connections_max" in describe(make_finding(missing.value, "a1", why=why)).advice
-    now_s[0] += WARNING_TTL_S
+    now_s[0] += SHORTAGE_WARNING_DURATION_S
     assert capacity.warning_text == ""
     assert capacity.view().rejections_by_resource == {"connections": 1, "memory": 0}
 

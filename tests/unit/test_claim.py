@@ -1,4 +1,4 @@
-"""Partition placement (``claim``), checked against independent oracles."""
+"""Partition placement (``assign_owners``), checked against independent oracles."""
 
 from collections import Counter
 from itertools import combinations
@@ -6,7 +6,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.topology.claim import _Assignment, _initial_assignment, claim
+from kvnode.topology.claim import _Assignment, _initial_assignment, assign_owners
 from kvnode.topology.ids import NodeId
 from tests.support.rings import candidate
 
@@ -106,7 +106,7 @@ def test_replicas_are_spread_over_zones_and_hosts(history):
     """After any changes, replicas use distinct zones if possible, else hosts, else nodes."""
     owners = None
     for candidates, copies in history:
-        owners = claim(candidates, 16, copies, owners)
+        owners = assign_owners(candidates, 16, copies, owners)
         by_name = {each.node_id: each for each in candidates}
         host_max, zone_max = room_for(candidates, copies)
         for primaries in owners:
@@ -122,7 +122,7 @@ def test_placement_minimises_the_highest_load_relative_to_node_weight(history, p
     """The result is optimal given the zones, so it is within 1.05 of even where possible."""
     owners = None
     for candidates, copies in history:
-        owners = claim(candidates, partitions, copies, owners)
+        owners = assign_owners(candidates, partitions, copies, owners)
         loads = loads_of(owners)
         worst = max(loads[each.node_id] / each.weight for each in candidates)
         less = {
@@ -147,9 +147,9 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
         monkeypatch.setattr(_Assignment, method.__name__, counted(method))
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}") for i in range(300)]
     _initial_assignment.cache_clear()
-    before = claim(nodes, 1024, 3)
+    before = assign_owners(nodes, 1024, 3)
     assert set(loads_of(before).values()) == {10, 11}
-    without = claim(nodes[1:], 1024, 3, before)
+    without = assign_owners(nodes[1:], 1024, 3, before)
     assert moves(before, without) == loads_of(before)[nodes[0].node_id]
     assert calls["_cheapest_paths"] <= 30
     assert calls["_candidates_by_cost"] < 27_000
@@ -161,7 +161,7 @@ def test_each_node_is_the_first_replica_of_a_fair_share_of_the_partitions(histor
     """This spreads the first replica's extra work like the data, to within one partition."""
     owners = None
     for candidates, copies in history:
-        owners = claim(candidates, 32, copies, owners)
+        owners = assign_owners(candidates, 32, copies, owners)
         loads, first = loads_of(owners), Counter(primaries[0] for primaries in owners)
         for each in candidates:
             share = loads[each.node_id] / min(copies, len(candidates))
@@ -175,8 +175,10 @@ def test_the_order_of_candidates_does_not_matter(history, random):
     owners = None
     for candidates, copies in history:
         shuffled = random.sample(candidates, len(candidates))
-        assert claim(shuffled, 16, copies, owners) == claim(candidates, 16, copies, owners)
-        owners = claim(candidates, 16, copies, owners)
+        assert assign_owners(shuffled, 16, copies, owners) == assign_owners(
+            candidates, 16, copies, owners
+        )
+        owners = assign_owners(candidates, 16, copies, owners)
 
 
 @settings(max_examples=30)
@@ -184,9 +186,9 @@ def test_the_order_of_candidates_does_not_matter(history, random):
 def test_rebalancing_moves_the_fewest_replicas_possible(data):
     """Compared with brute force, for any change of nodes, zones, weights and replica count."""
     few_candidates, few_copies = candidates_of_a_region(nodes_max=5), st.integers(1, 3)
-    before = claim(data.draw(few_candidates), 4, data.draw(few_copies))
+    before = assign_owners(data.draw(few_candidates), 4, data.draw(few_copies))
     candidates, copies = data.draw(few_candidates), data.draw(few_copies)
 
-    after = claim(candidates, 4, copies, before)
+    after = assign_owners(candidates, 4, copies, before)
 
     assert moves(before, after) == fewest_moves(candidates, copies, before, after)

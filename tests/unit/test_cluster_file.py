@@ -16,7 +16,7 @@ from cluster.errors import UsageError
 from cluster.planner import plan_cluster
 from kvnode.config.clusterfile import apply_config_file, read_cluster_file, validate_settings
 from kvnode.config.secret import read_secret
-from kvnode.config.template import DESCRIPTIONS, render_cluster_file
+from kvnode.config.template import SETTING_DESCRIPTIONS, render_cluster_file
 from kvnode.config.writing import create_secret
 from kvnode.errors import ConfigError
 from kvnode.storage.disk import replace_file
@@ -115,9 +115,9 @@ def test_cluster_file_documents_every_setting_and_its_default():
     text = render_cluster_file(msgspec.structs.replace(plan(), secure=True))
     parsed = tomllib.loads(re.sub(r"^# (?=[a-z_]+ = |\[[a-z]+\])", "", text, flags=re.MULTILINE))
     assert {f"{table}.{key}" for table in plan().tables for key in parsed[table]} == set(
-        DESCRIPTIONS
+        SETTING_DESCRIPTIONS
     )
-    assert len(re.findall(r"\bDefault\b", text)) == len(DESCRIPTIONS)
+    assert len(re.findall(r"\bDefault\b", text)) == len(SETTING_DESCRIPTIONS)
     assert max(map(len, text.splitlines())) <= 100
 
 

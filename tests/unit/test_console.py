@@ -29,7 +29,7 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.layout import next_phase_layout, start_layout_change
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import make_finding
@@ -41,7 +41,7 @@ from kvnode.views.traces import SpanView, TracesView, TraceView
 from tests.support.rings import member
 from tests.unit.test_doctor import SETTINGS, changing, says, silent, sound
 
-RINGS = rings_of(SETTINGS)
+RINGS = build_initial_rings(SETTINGS)
 ID = format_document_id(bytes(range(16)))
 #: The vocabulary of the page's sections.
 TAGS = {"b", "span", "code", "time", "li", "ol", "ul", "p", "strong"}
@@ -347,7 +347,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
 
 def test_poller_follows_membership_and_address_changes():
     """A console that is already open cannot learn of these changes from the cluster file."""
-    rings, book = rings_of(SETTINGS).copy(), AccessRegistry()
+    rings, book = build_initial_rings(SETTINGS).copy(), AccessRegistry()
     watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.with_current_address)
     before = dict(watch._poller.nodes)
     book.set_address("a2", Address("fd00::9", 1, 2, 3), 1)
@@ -393,7 +393,7 @@ MANY = plan_cluster(cluster_id="ab" * 16, nodes=150, regions=2, port_base=8000, 
 
 def crowd():
     """Return the monitor of a 300-node cluster in which no node has been polled yet."""
-    return ClusterMonitor(MANY, rings_of(MANY), SystemClock())
+    return ClusterMonitor(MANY, build_initial_rings(MANY), SystemClock())
 
 
 def test_large_cluster_is_polled_in_rotation():

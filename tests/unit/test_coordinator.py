@@ -984,7 +984,7 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
     assert await error_of_create() is Overloaded
     await region.settled()
     assert await error_of_create() is None
-    here._engine.full = lambda: True
+    here._engine.is_overloaded = lambda: True
     _, failed, took_s = await region.create(3, sloppy=False)
     assert (failed is None, took_s < SOON_S) == (False, True), "its disk does not keep up"
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from kvnode.errors import CannotStart
 from kvnode.storage.database import create_database
-from kvnode.storage.disk import BALLAST_NAME, DiskGuard, file_identity_of
+from kvnode.storage.disk import BALLAST_FILE_NAME, DiskGuard, file_identity_of
 from kvnode.storage.identity import Identity, begin_incarnation, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, own_incarnation_key
 from kvnode.topology.formats import NEWEST_FORMAT
@@ -31,7 +31,7 @@ class SmallDisk(DiskGuard):
         super().__init__(directory, ballast_bytes=ballast_bytes, low_bytes=low_bytes)
         self.others_bytes = 0
         self._capacity_bytes = capacity_bytes
-        self._path = directory / BALLAST_NAME
+        self._path = directory / BALLAST_FILE_NAME
 
     @property
     def ballast_held_bytes(self):
@@ -81,8 +81,8 @@ def test_ballast_release_is_immediate_and_idempotent(tmp_path):
     """The next periodic check may be a second away, and the ballast may already be released."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
     disk.check()
-    disk.release()
-    disk.release()
+    disk.release_ballast()
+    disk.release_ballast()
     assert disk.ballast_held_bytes == 0
 
 
@@ -104,7 +104,7 @@ def test_ballast_file_is_not_sparse(tmp_path):
     """Deleting a sparse file would free no space."""
     guard = DiskGuard(tmp_path, ballast_bytes=64 * UNIT, low_bytes=0)
     guard.check()
-    assert (tmp_path / BALLAST_NAME).stat().st_blocks * 512 >= 64 * UNIT
+    assert (tmp_path / BALLAST_FILE_NAME).stat().st_blocks * 512 >= 64 * UNIT
     assert guard.free_bytes > 0
 
 
@@ -119,9 +119,9 @@ def test_ballast_is_skipped_when_allocation_fails(tmp_path, monkeypatch, number)
     with monkeypatch.context() as patched:
         patched.setattr(os, "posix_fallocate", refuse)
         guard.check()
-    assert not (tmp_path / BALLAST_NAME).exists()
+    assert not (tmp_path / BALLAST_FILE_NAME).exists()
     guard.check()
-    assert (tmp_path / BALLAST_NAME).exists(), "it is taken when there is room again"
+    assert (tmp_path / BALLAST_FILE_NAME).exists(), "it is taken when there is room again"
 
 
 def test_disk_over_its_quota_counts_as_low_on_space_and_gets_no_ballast(tmp_path):

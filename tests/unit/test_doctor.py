@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.planner import plan_cluster
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
 from kvnode.views.doctor import (
@@ -67,7 +67,9 @@ def silent(views, *names, code="unreachable"):
 
 
 def findings(views, settings=SETTINGS):
-    owners = {region: ring.owners for region, ring in rings_of(settings).by_region.items()}
+    owners = {
+        region: ring.owners for region, ring in build_initial_rings(settings).by_region.items()
+    }
     return diagnose(settings, list(views.values()), owners)
 
 

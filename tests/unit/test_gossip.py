@@ -17,9 +17,14 @@ from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId
-from kvnode.topology.membership import INTERVALS_UNTIL_DEAD, MemberChanged, Status, to_wire
+from kvnode.topology.membership import (
+    INTERVALS_UNTIL_DEAD,
+    MemberChanged,
+    Status,
+    encode_gossip_rows,
+)
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
-from kvnode.topology.watching import NEIGHBOUR_CIRCLE_COUNT, neighbours
+from kvnode.topology.watching import NEIGHBOUR_HASH_CIRCLE_COUNT, neighbours
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import member, rings_with
@@ -203,7 +208,7 @@ async def test_idle_node_sends_only_one_membership_hash_per_second(size):
     for node in world.nodes.values():
         assert {op for _, op, _ in node.sent} == {Op.SUMMARY}
         assert 19 <= len(node.sent) <= 21
-        assert len(node.watched) <= 2 * NEIGHBOUR_CIRCLE_COUNT
+        assert len(node.watched) <= 2 * NEIGHBOUR_HASH_CIRCLE_COUNT
     known = {node.gossip.membership.members() for node in world.nodes.values()}
     assert len(known) == 1
     assert {(one.heartbeat, one.ring_epoch) for one in next(iter(known))} == {(1, 1)}
@@ -254,7 +259,7 @@ async def test_indirectly_reachable_node_is_never_suspected(size):
     world.nodes[A2].part(A1)
     await world.run(60)
     assert not world.events()
-    assert world.nodes[A1].gossip.membership.silent_s(A2, world.clock.now_s) < 4.0
+    assert world.nodes[A1].gossip.membership.seconds_since_activity(A2, world.clock.now_s) < 4.0
 
 
 @pytest.mark.parametrize("size", [3, 9, 20])
@@ -277,7 +282,7 @@ async def test_suspected_node_sends_its_refutation_to_all_neighbours():
     await world.run(1.0)
     node = world.nodes[A1]
     node.sent.clear()
-    doubts = to_wire(node.gossip.membership.liveness_queries_for([A1]))
+    doubts = encode_gossip_rows(node.gossip.membership.liveness_queries_for([A1]))
     node.gossip.handlers()[Op.DOUBT](SimpleNamespace(reply=lambda *_: None), 1, 1.0, [doubts])
     assert [op for _, op, _ in node.sent] == [Op.NEWS] * 2
     node.gossip.peer_unresponsive(A2)

@@ -24,15 +24,15 @@ from kvnode.replica.hashtree import (
     tail_of,
 )
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import LEAF_CHANGES_PREFIX, LEAVES, LEAVES_PREFIX, Bucket
+from kvnode.storage.keys import LEAF_CHANGES_PREFIX, LEAF_SNAPSHOT_PREFIX, MERKLE_LEAF_COUNT, Bucket
 from tests.support.records import creates, tombstones
 
 PARTITIONS = 4
-WIDTH = LEAVES // PARTITIONS
+WIDTH = MERKLE_LEAF_COUNT // PARTITIONS
 #: Records expire in buckets 0 to 2.
 BUCKET_MS = 1
 #: The first and the last leaf of partitions, and neighbours.
-TAILS = [0, 1, WIDTH - 1, WIDTH, 2 * WIDTH - 1, LEAVES - 1]
+TAILS = [0, 1, WIDTH - 1, WIDTH, 2 * WIDTH - 1, MERKLE_LEAF_COUNT - 1]
 
 ids = st.builds(
     lambda number, tail: bytes([number]) * 14 + tail.to_bytes(2, "big"),
@@ -86,7 +86,7 @@ def test_merkle_tree_digests_match_the_stored_records(told):
         digests[place] = digests.get(place, 0) ^ digest_of(document_id, encoded)
         changed.add(place)
     held = {place: digest for place, digest in digests.items() if digest}
-    leaves = [held.get(tail, 0) for tail in range(LEAVES)]
+    leaves = [held.get(tail, 0) for tail in range(MERKLE_LEAF_COUNT)]
 
     assert forest.total == reduce(xor, held.values(), 0)
     for ask in QUESTIONS:
@@ -154,7 +154,7 @@ def test_large_batch_is_hashed_in_chunks(monkeypatch):
 
 
 def test_child_nodes_split_their_parents_leaf_range_evenly():
-    for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, LEAVES):
+    for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, MERKLE_LEAF_COUNT):
         span = Span(3, width)
         children = span.children()
         if width == 1:
@@ -168,7 +168,7 @@ def test_child_nodes_split_their_parents_leaf_range_evenly():
 
 
 _SLOTS = 4
-_tails = st.sampled_from([0, 1, 4095, 4096, LEAVES - 1])
+_tails = st.sampled_from([0, 1, 4095, 4096, MERKLE_LEAF_COUNT - 1])
 _batches = st.lists(st.dictionaries(_tails, st.integers(0, (1 << 64) - 1), min_size=1))
 
 
@@ -181,7 +181,7 @@ class Rows(dict[bytes, bytes]):
         ordered = sorted(self.items())
         log.restore(
             forest,
-            [value for key, value in ordered if key.startswith(LEAVES_PREFIX)],
+            [value for key, value in ordered if key.startswith(LEAF_SNAPSHOT_PREFIX)],
             [value for key, value in ordered if key.startswith(LEAF_CHANGES_PREFIX)],
         )
         assert forest.pop_changed_digests() == ([], []), "what was read is not stored again"
@@ -215,7 +215,7 @@ def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
 ):
     """Startup replays the whole log, which must not take longer than loading the leaves."""
     monkeypatch.setattr(hashtree, "CHANGE_LOG_SLOTS", slots)
-    monkeypatch.setattr(hashtree, "LEAVES", 4096)
+    monkeypatch.setattr(hashtree, "MERKLE_LEAF_COUNT", 4096)
     rows, written = Rows(), []
     forest, log = rows.restored()
     for changes in (*counts, 1) * 2:
@@ -224,4 +224,4 @@ def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
         written += {key[:1] for key in rows if rows[key] != before.get(key)}
         if restarts:
             forest, log = rows.restored()
-    assert written == [LEAF_CHANGES_PREFIX, LEAF_CHANGES_PREFIX, LEAVES_PREFIX] * 2
+    assert written == [LEAF_CHANGES_PREFIX, LEAF_CHANGES_PREFIX, LEAF_SNAPSHOT_PREFIX] * 2

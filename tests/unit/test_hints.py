@@ -11,12 +11,12 @@ from kvnode.ports import Salvage
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.storage.keys import (
+    ERASURE_MARK_PREFIX,
     HINT_PREFIX,
     PENDING_REPAIR_PREFIX,
-    RESIDUE_PREFIX,
-    hint_id_tails_between,
     hint_key,
     hint_prefix,
+    id_tails_in_hint_key_range,
     parse_pending_repair_key,
     pending_repair_key,
     prefix_end_key,
@@ -113,16 +113,16 @@ def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
     disk.hold(A2, document(0))
     ((document_id, value),) = disk.store.page_for_target(A2, b"", 10)
     batches = []
-    begin = disk.engine._begin
+    begin = disk.engine._start_writing_batch
 
     def watched(changes):
         batches.append(changes)
         begin(changes)
 
-    disk.engine._begin = watched
+    disk.engine._start_writing_batch = watched
     assert disk.store.remove_hint(A2, document_id, value, loss)
     disk.loop.run_all()
-    keys = [hint_key(A2, document_id), RESIDUE_PREFIX + HINT_PREFIX, pending_repair_key(A2, 0)]
+    keys = [hint_key(A2, document_id), ERASURE_MARK_PREFIX + HINT_PREFIX, pending_repair_key(A2, 0)]
     assert [list(batch) for batch in batches] == [keys]
     disk.restart()
     assert disk.owed() == [(A2, 0)]
@@ -299,13 +299,13 @@ def test_range_of_hint_keys_maps_to_a_range_of_ids_that_includes_all_those_hints
     for start in bounds:
         for stop in bounds:
             if start <= key < stop:
-                assert tail in hint_id_tails_between(target, start, stop)
-    inside = hint_id_tails_between(
+                assert tail in id_tails_in_hint_key_range(target, start, stop)
+    inside = id_tails_in_hint_key_range(
         target, hint_key(target, document(first)), hint_key(target, document(last))
     )
     assert inside == range(first, last + 1)
     other = A3 if target is A2 else A2
-    assert not hint_id_tails_between(
+    assert not id_tails_in_hint_key_range(
         other, hint_prefix(target), prefix_end_key(hint_prefix(target))
     )
 

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from kvnode.coordinator.idempotency import election_verdict
 from kvnode.coordinator.quorum import Verdict
 from kvnode.rpc.frames import FRAME_BYTES_MAX
-from kvnode.topology.claim import claim
+from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.layout import (
     Layout,
     Phase,
+    build_initial_layout,
     decode_layout,
-    first_layout,
     next_phase_layout,
     start_layout_change,
 )
@@ -50,7 +50,7 @@ def test_layout_change_ends_at_the_planned_partition_assignment(changes):
         rest = Phase.RETIRE if begun.leaving else Phase.STABLE
         assert begun.phase is (Phase.FILL if begun.moves_left() else rest)
         assert set(after.ids) == (set(before.ids) | set(begun.joining)) - set(begun.leaving)
-        assert after.new == claim(after.members, PARTITIONS, before.copies, before.new)
+        assert after.new == assign_owners(after.members, PARTITIONS, before.copies, before.new)
         epochs = [layout.epoch for layout in (before, *between, after)]
         assert epochs == list(range(1, 1 + len(epochs)))
 
@@ -106,8 +106,11 @@ def test_available_and_under_replicated_partitions_are_counted_correctly(changes
             readers = set(ring.readers(partition))
             served += readers <= up or len(readers & up) >= required
             missing += not up.issuperset(ring.primaries(partition))
-        assert ring.quorum_share(required, up.__contains__) == served / PARTITIONS
-        assert ring.under_replicated(up.__contains__) == missing
+        assert (
+            ring.fraction_of_partitions_with_quorum(required, up.__contains__)
+            == served / PARTITIONS
+        )
+        assert ring.count_under_replicated_partitions(up.__contains__) == missing
 
 
 def test_gained_and_lost_partitions_are_reported_per_member(changes):
@@ -135,12 +138,12 @@ def test_layout_round_trips_and_each_phase_has_a_distinct_epoch_and_digest(chang
     for through in changes:
         for layout in through:
             assert decode_layout(layout.encoded) == layout
-        assert len({layout.order() for layout in through}) == len(through)
+        assert len({layout.sort_key() for layout in through}) == len(through)
 
 
 def test_rejects_a_replica_that_is_not_a_member():
     """Replicas are encoded as indexes into the member list. This index is just past its end."""
-    first = first_layout("a", [member(f"a{n}", number=n) for n in (1, 2, 3)], 8, 3)
+    first = build_initial_layout("a", [member(f"a{n}", number=n) for n in (1, 2, 3)], 8, 3)
     assert (first.epoch, first.is_stable) == (1, True)
     plain = msgspec.msgpack.decode(first.encoded)
     plain["new"][5][1] = 3
@@ -149,7 +152,7 @@ def test_rejects_a_replica_that_is_not_a_member():
 
 
 A1, A2, A3 = (member(f"a{number}", zone=f"z{number}", number=number) for number in (1, 2, 3))
-THREE = first_layout("a", [A1, A2, A3], PARTITIONS, 3)
+THREE = build_initial_layout("a", [A1, A2, A3], PARTITIONS, 3)
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,13 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.template import render_cluster_file, replace_node_tables
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Phase, first_layout, next_phase_layout, start_layout_change
-from kvnode.topology.rings import rings_of
+from kvnode.topology.layout import (
+    Phase,
+    build_initial_layout,
+    next_phase_layout,
+    start_layout_change,
+)
+from kvnode.topology.rings import build_initial_rings
 from kvnode.views.cluster import region_pairs
 from kvnode.views.layout import (
     LayoutView,
@@ -64,7 +69,7 @@ def test_plan_predicts_the_result_of_the_change(layouts):
 
 def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
     """A fourth node in three zones halves one node's load and leaves the other two unchanged."""
-    before = rings_of(SETTINGS).layouts["a"]
+    before = build_initial_rings(SETTINGS).layouts["a"]
 
     def plan(**zones):
         add = [member(name, zone=zone, number=9) for name, zone in zones.items()]
@@ -97,7 +102,7 @@ def test_progress_counts_replicas_already_copied_in_the_current_step():
     """A step may take hours, during which progress would otherwise stand still."""
     members = [member(f"a{number}", zone=f"z{number}", number=number) for number in (1, 2, 3)]
     first = start_layout_change(
-        first_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)]
+        build_initial_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)]
     )
     while not (first.phase is Phase.FILL and first.joining):
         first = next_phase_layout(first, first.ids)
@@ -195,8 +200,8 @@ def test_joining_node_owns_nothing_in_the_initial_layout():
     node = plan_new_node(SETTINGS, "a4", region=None, zone="z7", weight=1.0)
     settings = msgspec.structs.replace(SETTINGS, node=(*SETTINGS.node, node))
 
-    assert rings_of(settings).nodes_of("a") == ["a1", "a2", "a3"]
-    assert rings_of(settings).region_of[NodeId("a4")] == "a"
+    assert build_initial_rings(settings).nodes_of("a") == ["a1", "a2", "a3"]
+    assert build_initial_rings(settings).region_of[NodeId("a4")] == "a"
 
 
 def test_readded_node_gets_its_former_address():

@@ -18,10 +18,10 @@ from kvnode.topology.membership import (
     MemberChanged,
     Membership,
     MemberUpdates,
+    MemberVersion,
     Status,
-    Version,
-    choose_peers,
-    to_wire,
+    choose_gossip_peers,
+    encode_gossip_rows,
 )
 
 A, B, C, D = NODES = [NodeId(name) for name in "abcd"]
@@ -120,10 +120,11 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
 def test_rows_round_trip_over_the_wire(news):
     knower = member(A)
     knower.receive(news, 1.0)
-    as_lists = [list(row) for row in to_wire(knower.members())]
+    as_lists = [list(row) for row in encode_gossip_rows(knower.members())]
     assert msgspec.convert(as_lists, MemberUpdates) == knower.members()
     assert (
-        msgspec.convert([list(row) for row in to_wire(knower.digest())], Digest) == knower.digest()
+        msgspec.convert([list(row) for row in encode_gossip_rows(knower.digest())], Digest)
+        == knower.digest()
     )
 
 
@@ -147,7 +148,7 @@ def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
             decoded = msgspec.convert(raw, kind)
         except ValueError:
             continue
-        assert [list(row) for row in to_wire(decoded)] == raw
+        assert [list(row) for row in encode_gossip_rows(decoded)] == raw
 
 
 @pytest.mark.parametrize(
@@ -201,7 +202,7 @@ class Model:
     def hear(self, row, now_s):
         """Apply an update: the newer state wins, and a node refutes claims about itself."""
         known = self.known.get(row.node)
-        if known is None or known.order() >= row.order():
+        if known is None or known.sort_key() >= row.sort_key():
             return []
         if row.node == A:
             own = Member(A, row.incarnation, row.heartbeat + 1, ALIVE, known.ring_epoch)
@@ -209,7 +210,7 @@ class Model:
             return []
         self.known[row.node] = row
         silent_s = self.silence_s(row.node, now_s)
-        is_beat = row.order()[:2] > known.order()[:2]
+        is_beat = row.sort_key()[:2] > known.sort_key()[:2]
         refuted = is_beat and self.doubted.pop(row.node, None) is not None
         if refuted or row != msgspec.structs.replace(known, heartbeat=row.heartbeat):
             self.urgent[row.node] = row
@@ -224,7 +225,7 @@ class Model:
     def record_liveness_query(self, doubt, now_s):
         """Count a liveness query once, and only if no newer state is known."""
         doubted, known = (doubt.incarnation, doubt.heartbeat), self.known.get(doubt.node)
-        if known is not None and known.order()[:2] > doubted:
+        if known is not None and known.sort_key()[:2] > doubted:
             return False
         if self.doubted.get(doubt.node, (-1, -1)) >= doubted:
             return False
@@ -324,18 +325,22 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         assert membership.own_state() == model.known[A]
         assert membership.up == {one.node for one in known if one.status is ALIVE}
         for node in NODES:
-            assert membership.silent_s(node, now_s + 1) == model.silence_s(node, now_s + 1)
+            assert membership.seconds_since_activity(node, now_s + 1) == model.silence_s(
+                node, now_s + 1
+            )
         doubtful = membership.due_liveness_queries(now_s)
         assert {doubt.node for doubt in doubtful} == model.asked_about(now_s)
         assert all(membership.answer_liveness_queries([doubt]) == () for doubt in doubtful)
-        assert membership.digest() == tuple(Version(*astuple(one)[:4]) for one in known)
-        summaries[membership.digest()] = membership.summary()
+        assert membership.digest() == tuple(MemberVersion(*astuple(one)[:4]) for one in known)
+        summaries[membership.digest()] = membership.state_hash()
         theirs = [
-            Version(one.node, one.incarnation, one.heartbeat + random.choice([-1, 0, 1]), ALIVE)
+            MemberVersion(
+                one.node, one.incarnation, one.heartbeat + random.choice([-1, 0, 1]), ALIVE
+            )
             for one in random.sample(known, random.randrange(len(known) + 1))
         ]
-        older = {one.node: one.order() for one in theirs}
-        newer = [one for one in known if one.order() > older.get(one.node, (-1, 0, 0))]
+        older = {one.node: one.sort_key() for one in theirs}
+        newer = [one for one in known if one.sort_key() > older.get(one.node, (-1, 0, 0))]
         assert membership.updates_for_digest(theirs) == tuple(newer)
     assert len({*summaries.values()}) == len(summaries), "who knows the same tells no more"
 
@@ -347,9 +352,9 @@ def test_gossip_peer_selection_is_uniform(alive, doubted):
     peers += [Member(NodeId(f"x{i}"), 1, 0, Status(1 + i % 2), 1) for i in range(doubted)]
     choosers = max(alive + 1, doubted)
     chosen, tries = Counter[str](), choosers * max(alive, 1)
-    assert len(choose_peers(peers, 0.0)) == bool(alive) + bool(doubted)
+    assert len(choose_gossip_peers(peers, 0.0)) == bool(alive) + bool(doubted)
     for number in range(tries):
-        chosen.update(choose_peers(peers, (number + 0.5) / tries))
+        chosen.update(choose_gossip_peers(peers, (number + 0.5) / tries))
     for peer in peers:
         share = 1 / alive if peer.status is ALIVE else 1 / choosers
         assert chosen[peer.node] == pytest.approx(share * tries)

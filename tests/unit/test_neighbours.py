@@ -15,8 +15,8 @@ from kvnode.services.membership.neighbours import DeferredConnectionPolicy, Neig
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import (
-    NEIGHBOUR_CIRCLE_COUNT,
-    REGION_MONITOR_COUNT,
+    MONITORS_PER_REMOTE_REGION,
+    NEIGHBOUR_HASH_CIRCLE_COUNT,
     neighbours,
     remote_monitoring_order,
     remote_region_monitors,
@@ -51,7 +51,7 @@ def test_number_of_neighbours_is_bounded_for_any_cluster_size(size):
     """Monitoring is mutual, so one frame per second serves both nodes."""
     watched = graph(names(size))
     for node, chosen in watched.items():
-        assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * NEIGHBOUR_CIRCLE_COUNT)
+        assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * NEIGHBOUR_HASH_CIRCLE_COUNT)
         assert all(node in watched[other] for other in chosen)
         assert node not in chosen
 
@@ -91,7 +91,7 @@ def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     """Each node monitors few regions, and all nodes agree on the choice."""
     nodes, regions = names(100), "bcdefgh"
     chosen = {region: remote_region_monitors(region, nodes) for region in regions}
-    assert all(len(set(found)) == REGION_MONITOR_COUNT for found in chosen.values())
+    assert all(len(set(found)) == MONITORS_PER_REMOTE_REGION for found in chosen.values())
     assert max(Counter(one for found in chosen.values() for one in found).values()) <= 3
     for region, (first, *others) in chosen.items():
         left = [one for one in reversed(nodes) if one != first]
@@ -175,7 +175,7 @@ def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
     for node in nodes:
         node.neighbours.refresh()
     looking = [node for node in nodes if node.watched & {*THERE}]
-    assert len(looking) == watching.REGION_MONITOR_COUNT
+    assert len(looking) == watching.MONITORS_PER_REMOTE_REGION
     nodes[0].watched.clear()
     nodes[0].neighbours.refresh()
     assert not nodes[0].watched, "no connection has changed"

@@ -19,8 +19,8 @@ from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import (
     Phase,
+    build_initial_layout,
     decode_layout,
-    first_layout,
     next_phase_layout,
     start_layout_change,
 )
@@ -45,8 +45,10 @@ class Net:
         self.clock = LoopClock()
         members = [member(node, zone=f"z{number}") for number, node in enumerate((A1, A2, A3), 1)]
         layouts = [
-            first_layout("a", members, 4, 2),
-            first_layout("b", [member(f"b{number}", "b") for number in range(1, far + 1)], 4, 2),
+            build_initial_layout("a", members, 4, 2),
+            build_initial_layout(
+                "b", [member(f"b{number}", "b") for number in range(1, far + 1)], 4, 2
+            ),
         ]
         regions = dict.fromkeys((A1, A2, A3, A4), "a") | dict.fromkeys(layouts[1].ids, "b")
         self.nodes = {node: Node(self, node, Rings(layouts, regions)) for node in regions}
@@ -108,7 +110,7 @@ class Node:
         """Check that a phase starts only after all members have finished the previous one."""
         assert self.rings.layouts[after.region] == after
         self.newest = after
-        assert before.order() < after.order()
+        assert before.sort_key() < after.sort_key()
         if after.region == self.rings.region_of[self.name]:
             self.adopted_s = self.net.clock.monotonic_s()
         if after.epoch == before.epoch + 1 and not before.is_stable:
@@ -415,7 +417,7 @@ async def test_rejects_a_layout_from_another_cluster():
     """A peer that is cut off is rejected too, and the rejecting node adopts nothing from it."""
     net = Net()
     node = net.nodes[A1]
-    later = msgspec.structs.replace(first_layout("a", [member(A1)], 8, 1), epoch=9)
+    later = msgspec.structs.replace(build_initial_layout("a", [member(A1)], 8, 1), epoch=9)
     fields = [[["a", 9, b""]], [later.encoded], "a", 9, []]
     answers = []
     answer = SimpleNamespace(fail=lambda *said: answers.append(said[:2]), reply=lambda *_: None)
@@ -423,7 +425,7 @@ async def test_rejects_a_layout_from_another_cluster():
     with pytest.raises(ValueError, match="the layout belongs to another cluster"):
         hear([A2, *fields])
     # This region was declared gone and removed from this node's file.
-    lost = msgspec.structs.replace(first_layout("c", [member("c1", "c")], 4, 1), epoch=9)
+    lost = msgspec.structs.replace(build_initial_layout("c", [member("c1", "c")], 4, 1), epoch=9)
     hear([A2, [["a", 1, b""], ["c", 9, b""]], [lost.encoded], "a", 1, []])
     assert "c" not in node.rings.layouts
     assert node.layouts.own_layout.epoch == 1

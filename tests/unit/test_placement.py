@@ -14,7 +14,7 @@ from kvnode.coordinator.placement import (
     Placement,
     WritePlan,
 )
-from kvnode.topology.claim import claim
+from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.ring import MoveRoles, ReplicaTarget, Ring
 from tests.support.rings import candidate
@@ -29,7 +29,7 @@ class Region:
         self.nodes = [NodeId(f"a{number}") for number in range(nodes)]
         self.zones = {node: f"z{i % 3}" for i, node in enumerate(self.nodes)}
         candidates = [candidate(node, self.zones[node], "h", 1.0) for node in self.nodes]
-        self.ring = Ring(1, PARTITIONS, copies, claim(candidates, PARTITIONS, copies))
+        self.ring = Ring(1, PARTITIONS, copies, assign_owners(candidates, PARTITIONS, copies))
         self.self_node = None if is_client else self.nodes[0]
         self.up = {node for i, node in enumerate(self.nodes) if i in up}
         self.latency_s = {}

@@ -12,7 +12,7 @@ from kvnode.record import Create
 from kvnode.replica import quarantine as module
 from kvnode.replica.conflicts import Conflicts
 from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, State
-from kvnode.storage.keys import CONFLICT_PREFIX, quarantine_key, scan_prefix
+from kvnode.storage.keys import IDEMPOTENCY_CONFLICT_PREFIX, quarantine_key, scan_prefix
 from kvnode.topology.ids import DocumentId, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
@@ -117,5 +117,9 @@ def test_conflict_log_keeps_the_newest_conflicts_without_duplicates(taken):
 
         held = [(one.document_id, one.lost_created_at_ms) for one in conflicts.newest(9)]
         assert held == model[::-1]
-        assert len(conflicts) == len(list(scan_prefix(engine, CONFLICT_PREFIX))) == len(model)
+        assert (
+            len(conflicts)
+            == len(list(scan_prefix(engine, IDEMPOTENCY_CONFLICT_PREFIX)))
+            == len(model)
+        )
         assert conflicts.newest(1) == conflicts.newest(9)[:1]

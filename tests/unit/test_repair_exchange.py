@@ -280,7 +280,7 @@ async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
     assert sum(spent) == found.stats.size_bytes == 3683
     two.there._handlers |= {Op.FETCH: fetch, Op.MERGE: merge_all}
     for is_full in (True, False):
-        two.here.replica._engine.full = lambda is_full=is_full: is_full
+        two.here.replica._engine.is_overloaded = lambda is_full=is_full: is_full
         found = await two.compare()
         assert (found.repaired_partitions == [0, 1], found.stats.pulled) == (
             not is_full,

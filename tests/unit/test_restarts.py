@@ -13,7 +13,7 @@ import pytest
 from kvnode.codec import Family, encode
 from kvnode.errors import StoreError
 from kvnode.record import Create, Record, Tombstone
-from kvnode.replica.hashtree import LEAVES
+from kvnode.replica.hashtree import MERKLE_LEAF_COUNT
 from kvnode.storage.keys import outbox_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
@@ -47,7 +47,7 @@ def records_of(replica):
         "count": records.count,
         "deleted": records.deleted_count,
         "total": forest.total,
-        "leaves": forest.pack_leaves(0, LEAVES),
+        "leaves": forest.pack_leaves(0, MERKLE_LEAF_COUNT),
         "buckets": {one: forest.digest_of_bucket(one) for one in forest.all_buckets()},
     }
 

@@ -170,7 +170,7 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
     """The restore command resends the documents, and cannot wait forever."""
     cluster = Cluster()
     for node in (A2, A3):
-        cluster.owners[node].replica._engine.full = lambda: True
+        cluster.owners[node].replica._engine.is_overloaded = lambda: True
     async with asyncio.timeout(2 * restoring.DELIVERY_TIMEOUT_S):
         found = await cluster.take(ALIVE)
     assert found.failed == 1

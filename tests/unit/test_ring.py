@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.planner import plan_cluster, plan_new_node
-from kvnode.topology.claim import _initial_assignment, claim
+from kvnode.topology.claim import _initial_assignment, assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.layout import first_layout, start_layout_change
+from kvnode.topology.layout import build_initial_layout, start_layout_change
 from kvnode.topology.ring import (
-    FALLBACKS_MAX,
+    FALLBACK_NODES_MAX,
     ReplicaTarget,
     Ring,
     fallback_nodes,
@@ -21,7 +21,7 @@ from kvnode.topology.ring import (
     read_order,
     stable_hash,
 )
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from tests.support.layouts import steps
 from tests.support.rings import candidate, member
 
@@ -54,7 +54,7 @@ def test_fallback_nodes_in_a_large_region_are_limited_and_span_all_zones():
     for partition in map(PartitionId, range(ring.partitions)):
         found = fallback_nodes(ring, partition, zones)
         assert found == fallback_nodes(ring, partition, backwards)
-        assert len(set(found)) == FALLBACKS_MAX
+        assert len(set(found)) == FALLBACK_NODES_MAX
         assert len({zones[node] for node in found[:3]}) == 3
         first[found[0]] += 1
     assert max(first.values()) <= 4
@@ -65,7 +65,7 @@ def test_load_of_a_failed_node_is_spread_over_all_others(zone_count):
     """A single fallback node for all partitions would have its load doubled by a failure."""
     candidates = [candidate(NodeId(f"n{i}"), f"z{i % zone_count}", f"h{i}") for i in range(9)]
     zones = {each.node_id: each.zone for each in candidates}
-    ring = Ring(1, 256, 3, claim(candidates, 256, 3))
+    ring = Ring(1, 256, 3, assign_owners(candidates, 256, 3))
     for failed in zones:
         partitions = ring.partitions_of(failed)
         first = Counter(fallback_nodes(ring, partition, zones)[0] for partition in partitions)
@@ -99,7 +99,7 @@ def agrees_with_its_layouts(rings):
 
 def test_ring_lookups_follow_each_phase_of_a_layout_change():
     """A copy of the rings is unaffected, so that tools can try out changes."""
-    rings = rings_of(SETTINGS)
+    rings = build_initial_rings(SETTINGS)
     replication = SETTINGS.replication
     assert rings.partitions == replication.partitions
     assert [len(rings.owners(one)) for one in (0, rings.partitions - 1)] == [6, 6]
@@ -113,7 +113,7 @@ def test_ring_lookups_follow_each_phase_of_a_layout_change():
         agrees_with_its_layouts(rings)
     assert rings.region_of[NodeId("a1")] == "a", "it may still be connected"
     assert NodeId("a9") not in before.region_of
-    assert before.versions == rings_of(SETTINGS).versions
+    assert before.versions == build_initial_rings(SETTINGS).versions
 
 
 def digest_of(owners):
@@ -124,8 +124,8 @@ def test_initial_layout_matches_the_partition_assignment_algorithm():
     nodes = [(f"a{n}", f"z{n % 3}", f"127.0.0.{1 + n % 2}", 1.0 + (n == 4)) for n in range(7)]
     members = [member(node, "a", zone, host=host, weight=more) for node, zone, host, more in nodes]
     candidates = [candidate(NodeId(node), *rest) for node, *rest in nodes]
-    owners = claim(candidates, 32, 2)
-    assert first_layout("a", members, 32, 2).new == owners
+    owners = assign_owners(candidates, 32, 2)
+    assert build_initial_layout("a", members, 32, 2).new == owners
     assert digest_of(owners) == "802a191e7b5f12be"
 
 
@@ -134,7 +134,7 @@ def test_partition_assignment_is_stable_across_processes_and_releases():
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}", 1.0 + (i == 4)) for i in range(9)]
     # Compute it here, instead of using a result that another test has cached.
     _initial_assignment.cache_clear()
-    owners = claim(nodes, 256, 3)
+    owners = assign_owners(nodes, 256, 3)
     assert digest_of(owners) == "d63b780be78acd89"
     random, told, previous = Random(1), b"", None
     for _ in range(80):
@@ -148,7 +148,7 @@ def test_partition_assignment_is_stable_across_processes_and_releases():
             )
             for i in random.sample(range(11), random.randint(1, 9))
         ]
-        previous = claim(nodes, 16, random.randint(1, 4), previous)
+        previous = assign_owners(nodes, 16, random.randint(1, 4), previous)
         told += digest_of(previous).encode()
     assert digest_of(told) == "54f5568a1f611aa6"
 

@@ -9,7 +9,7 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import Work
-from kvnode.storage.keys import LEAVES, Bucket, expiry_index_key, record_key
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, expiry_index_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire
@@ -210,7 +210,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
         pass
     assert found == [("record.healed", "a5", True)] * 2
     assert all(here.stored(one) for one in ids)
-    assert sum(spent) == LEAVES + 2 * len(b"damaged")
+    assert sum(spent) == MERKLE_LEAF_COUNT + 2 * len(b"damaged")
     budget.allowed_bytes = lambda *_: 0
     assert await scrub.run_once() is Work.THROTTLED
 
@@ -257,7 +257,7 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
         family: sum(len(disks.here.disk.values[record_key(one)]) for one in ids)
         for family, ids in disks.ids.items()
     }
-    assert sum(spent) == LEAVES + 2 * sum(sizes.values()) - sizes[Family.LASTING]
+    assert sum(spent) == MERKLE_LEAF_COUNT + 2 * sum(sizes.values()) - sizes[Family.LASTING]
     # Reading an empty bucket has a cost too.
     monkeypatch.setattr("kvnode.services.repair.scrub._RECORDS_PER_RUN", 5)
     disks.scrub._buckets_to_check = [Bucket(Family.DELETED, 0, number) for number in range(20)]

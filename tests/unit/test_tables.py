@@ -22,7 +22,7 @@ from cluster.local import survey
 from cluster.planner import plan_cluster
 from cluster.terminal import create_console
 from kvnode.config.template import render_cluster_file
-from kvnode.topology.rings import rings_of
+from kvnode.topology.rings import build_initial_rings
 from kvnode.views import tables
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
 from kvnode.views.findings import describe, make_finding
@@ -154,7 +154,7 @@ def test_nodes_can_be_selected_by_region_zone_and_name(tmp_path):
 
 def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monkeypatch, tmp_path):
     """That report shows which nodes have left, so the other nodes send only a brief one."""
-    known = to_region_layout(rings_of(SMALL).layouts["a"])
+    known = to_region_layout(build_initial_rings(SMALL).layouts["a"])
     known = replace(known, members=[one for one in known.members if one.id != "a9"])
     whole = []
 

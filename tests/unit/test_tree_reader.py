@@ -13,7 +13,7 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import tree_reader
 from kvnode.services.repair.tree_reader import TreeReader, segment_to_wire, span_from_wire
-from kvnode.storage.keys import LEAVES, Bucket, record_key
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner
 
@@ -52,7 +52,7 @@ async def test_repair_page_lists_intact_records_in_key_order(seed, page, monkeyp
     reader, random = TreeReader(owner.replica), Random(seed)
     forest = owner.replica.records.forest
     found = {}
-    for place in [Span(0, 1), Span(1, 1), Span(LEAVES - 1, 1), *forest.all_buckets()]:
+    for place in [Span(0, 1), Span(1, 1), Span(MERKLE_LEAF_COUNT - 1, 1), *forest.all_buckets()]:
         entries, after = {}, b""
         while some := reader.list_page(place, after, None)[0]:
             assert len(some) <= page
@@ -167,12 +167,12 @@ async def test_replica_rejects_malformed_repair_requests(op, fields):
 
 
 async def test_rejects_a_leaf_range_that_is_not_a_merkle_subtree():
-    widths = [1 << power for power in range(LEAVES.bit_length())]
-    ends = range(LEAVES - 2, LEAVES + 2)
-    parts = [*range(-2, 9), LEAVES // 2, *ends, None, "1", 2.0]
+    widths = [1 << power for power in range(MERKLE_LEAF_COUNT.bit_length())]
+    ends = range(MERKLE_LEAF_COUNT - 2, MERKLE_LEAF_COUNT + 2)
+    parts = [*range(-2, 9), MERKLE_LEAF_COUNT // 2, *ends, None, "1", 2.0]
     for raw in [*map(list, product(parts, repeat=2)), [], [1], [0, 1, 1], "12"]:
         is_one = isinstance(raw, list) and len(raw) == 2 and all(type(part) is int for part in raw)
-        if is_one and raw[1] in widths and raw[0] in range(0, LEAVES, raw[1]):
+        if is_one and raw[1] in widths and raw[0] in range(0, MERKLE_LEAF_COUNT, raw[1]):
             assert segment_to_wire(span_from_wire(raw)) == [0, *raw]
         else:
             with pytest.raises(ValueError, match=r"."):

@@ -120,7 +120,7 @@ class Connection(FlowControl):
         admission = (
             Admission.CLOSED_WITHOUT_RESPONSE
             if listener.draining
-            else listener.limit.admit(self, listener.now_s)
+            else listener.connection_limit.admit(self, listener.now_s)
         )
         if admission is Admission.CLOSED_WITHOUT_RESPONSE:
             self._is_closing = True
@@ -208,7 +208,7 @@ class Connection(FlowControl):
 
     # Methods that the listener calls.
 
-    def check(self) -> None:
+    def check_deadlines(self) -> None:
         """Reject the request or close the connection if the current step is past its deadline."""
         listener, http = self._listener, self._listener.http
         waited_s = listener.now_s - self._phase_started_s
@@ -317,7 +317,7 @@ class Connection(FlowControl):
         else:
             # The connection simply stays idle afterwards, so the response may come as bytes.
             header_suffix = listener.keep_alive_header_suffix
-        if listener.in_flight < listener.requests_max:
+        if listener.requests_in_flight < listener.requests_max:
             outcome = listener.app.respond(self, header_suffix)
         else:
             outcome = self._reject_too_many_requests(request)
@@ -329,7 +329,7 @@ class Connection(FlowControl):
                 self._wait_for_client_to_read(self.transport)
         else:
             self._phase, self._request_started_s = _SERVING, listener.monotonic_s()
-            listener.in_flight += 1
+            listener.requests_in_flight += 1
             if callable(outcome):
                 outcome(self._on_response)
             elif work := start(outcome, self._on_response):
@@ -352,7 +352,7 @@ class Connection(FlowControl):
             # The connection was aborted during a shutdown, without waiting for this callback.
             return
         listener, request = self._listener, self.request
-        listener.in_flight -= 1
+        listener.requests_in_flight -= 1
         self._suspended_handler = None
         if response is None or self.transport is None:
             # The client has disconnected.

@@ -47,7 +47,7 @@ from kvnode.services.context import BACKGROUND_TIMEOUT_S, Component, ServiceCont
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase, next_phase_layout
-from kvnode.topology.rings import Version
+from kvnode.topology.rings import LayoutVersion
 from kvnode.topology.watching import cluster_closes_idle_links
 
 #: How often the progress of a change is checked and announced.
@@ -74,7 +74,7 @@ class PhaseProgress(IntEnum):
 class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The fields of a LAYOUT request or response."""
 
-    versions: tuple[Version, ...]
+    versions: tuple[LayoutVersion, ...]
     #: The layouts that the receiver seems to lack.
     layouts: tuple[bytes, ...]
     #: The region and epoch of the layout that ``member_progress`` refers to.
@@ -283,7 +283,7 @@ class LayoutProtocol(Component):
         if layout is not None:
             self._adopt_layout(layout)
 
-    def peer_linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
+    def peer_linked(self, peer: NodeId, versions: Sequence[LayoutVersion]) -> None:
         self._peer_epochs_at_handshake[peer] = {region: epoch for region, epoch, _ in versions}
         self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs_at_handshake[peer])
 

@@ -37,8 +37,8 @@ from kvnode.topology.membership import (
     Membership,
     MemberUpdates,
     Status,
-    choose_peers,
-    to_wire,
+    choose_gossip_peers,
+    encode_gossip_rows,
 )
 
 _LOG_EVENT_BY_STATUS = {
@@ -83,9 +83,9 @@ class Gossip(Component):
         self._log_changes(membership.check_timeouts(now_s))
         self._spread_suspicions(membership.due_liveness_queries(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
-        for node in choose_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
+        for node in choose_gossip_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
             self._request(
-                node, Op.SUMMARY, [membership.summary()], 16, self._on_membership_hash_response
+                node, Op.SUMMARY, [membership.state_hash()], 16, self._on_membership_hash_response
             )
         self._spread_urgent_updates()
         return Work.IDLE
@@ -121,7 +121,7 @@ class Gossip(Component):
             if self.membership.record_liveness_query(suspicion, now_s)
         ]
         if fresh:
-            fields, size_bytes = [to_wire(fresh)], 32 * len(fresh)
+            fields, size_bytes = [encode_gossip_rows(fresh)], 32 * len(fresh)
             on_response = partial(self._on_response, "a neighbour", self.receive_updates)
             self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, on_response, remote=True)
 
@@ -149,7 +149,7 @@ class Gossip(Component):
         self._transport.suspect([suspicion.node for suspicion in unrefuted])
         self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
-        connection.reply(request_id, [to_wire(updates)], 64 * len(updates))
+        connection.reply(request_id, [encode_gossip_rows(updates)], 64 * len(updates))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -166,7 +166,7 @@ class Gossip(Component):
         (digest,) = fields
         updates = self.membership.updates_for_digest(msgspec.convert(digest, Digest))
         own = self.membership.digest()
-        response = [to_wire(updates), to_wire(own), self._clock.wall_ms()]
+        response = [encode_gossip_rows(updates), encode_gossip_rows(own), self._clock.wall_ms()]
         connection.reply(request_id, response, 64 * (len(updates) + len(own)))
 
     def _handle_membership_updates(
@@ -188,10 +188,14 @@ class Gossip(Component):
     def _spread_urgent_updates(self) -> None:
         """Forward urgent membership updates to the neighbours (rule 2)."""
         if urgent := self.membership.pop_urgent_updates():
-            self.neighbours.broadcast(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore_response)
+            self.neighbours.broadcast(
+                Op.NEWS, [encode_gossip_rows(urgent)], 64 * len(urgent), ignore_response
+            )
 
     def _send_updates(self, node: NodeId, updates: Sequence[Member]) -> None:
-        self._request(node, Op.NEWS, [to_wire(updates)], 64 * len(updates), lambda *_: None)
+        self._request(
+            node, Op.NEWS, [encode_gossip_rows(updates)], 64 * len(updates), lambda *_: None
+        )
 
     def _handle_membership_hash(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -199,7 +203,7 @@ class Gossip(Component):
         (summary,) = fields
         if not isinstance(summary, bytes):
             raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
-        response: Fields = [self.membership.summary(), self._clock.wall_ms()]
+        response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
         if summary == PROBE:
             response.append(self._replica.clock_guard.jump_to_report_ms())
         connection.reply(request_id, response, 16)
@@ -229,8 +233,8 @@ class Gossip(Component):
         self, node: NodeId, sent_ms: int, summary: bytes, wall_ms: int
     ) -> None:
         self._observe_clock(node, sent_ms, wall_ms)
-        if summary != self.membership.summary():
-            digest = to_wire(self.membership.digest())
+        if summary != self.membership.state_hash():
+            digest = encode_gossip_rows(self.membership.digest())
             self._request(node, Op.GOSSIP, [digest], 64 * len(digest), self._on_gossip_response)
 
     def _on_gossip_response(
@@ -249,7 +253,7 @@ class Gossip(Component):
                 _LOG_EVENT_BY_STATUS[change.after],
                 member=change.node,
                 before=change.before.name.lower(),
-                silent_s=round(change.silent_s, 3),
+                silent_s=round(change.inactive_for_s, 3),
             )
         if changes:
             self._on_member_status_change()

@@ -31,7 +31,7 @@ from kvnode.rpc.connection import Handler, Lost, OnOutcome, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
-from kvnode.topology.rings import Rings, Version
+from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.watching import (
     cluster_closes_idle_links,
     neighbours,
@@ -53,7 +53,7 @@ class DeferredConnectionPolicy:
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self._rings = rings
         self._node = node
-        self._layout_versions: list[Version] = []
+        self._layout_versions: list[LayoutVersion] = []
         self._peers_needed_at_start: frozenset[NodeId] = frozenset()
 
     def __call__(self, peer: NodeId) -> bool:

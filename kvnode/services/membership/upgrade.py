@@ -24,7 +24,7 @@ from kvnode.errors import Refused
 from kvnode.rpc.connection import Handler, Lost, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
-from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.ids import NodeId
 
 #: How long to wait for idle connections to be reopened. Opening a thousand takes 10 s.
@@ -94,11 +94,15 @@ class Upgrade(Component):
         used: dict[str, int] = {self._node: self._cluster_format.number}
         used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
 
-        def participant(name: str) -> Participant:
+        def participant(name: str) -> ProcessUpgradeStatus:
             region = region_of.get(NodeId(name), "")
             if supported.get(name, NEWEST_FORMAT) < NEWEST_FORMAT:
-                return Participant(name, region, "outdated", supported[name] if region else None)
-            return Participant(name, region, "ready" if name in used else "down", used.get(name))
+                return ProcessUpgradeStatus(
+                    name, region, "outdated", supported[name] if region else None
+                )
+            return ProcessUpgradeStatus(
+                name, region, "ready" if name in used else "down", used.get(name)
+            )
 
         others = [
             name

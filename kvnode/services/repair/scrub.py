@@ -32,7 +32,7 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import record_from_response
 from kvnode.services.integrity import is_corrupt, is_valid
 from kvnode.services.service import Work
-from kvnode.storage.keys import LEAVES, Bucket
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
 
 #: The most leaves read per call of ``run_once``.
@@ -73,7 +73,7 @@ class Scrub(Component):
     @property
     def progress(self) -> float:
         """The fraction of the Merkle tree leaves that the current scrub pass has read."""
-        return self._next_leaf / LEAVES
+        return self._next_leaf / MERKLE_LEAF_COUNT
 
     async def run_once(self) -> Work:
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
@@ -95,7 +95,7 @@ class Scrub(Component):
         self._budget.spend(self.name, size_bytes + self._next_leaf - first)
         for document_id in corrupt:
             await self._replace_corrupt_record(document_id)
-        if self._next_leaf < LEAVES:
+        if self._next_leaf < MERKLE_LEAF_COUNT:
             return Work.BUSY
         self._buckets_to_check = list(self._replica.records.forest.all_buckets())
         return Work.BUSY if self._buckets_to_check else self._finish_pass()
@@ -187,7 +187,7 @@ class Scrub(Component):
         Returns the records, and the number of the first leaf that was not read.
         """
         in_span = self._replica.records.records_in_span
-        stop = min(first + _LEAVES_PER_RUN, LEAVES)
+        stop = min(first + _LEAVES_PER_RUN, MERKLE_LEAF_COUNT)
         page = in_span(Span(first, stop - first), b"", _RECORDS_PER_RUN)
         if is_last_page(page, _RECORDS_PER_RUN):
             return page, stop

@@ -38,7 +38,7 @@ from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.integrity import is_valid
-from kvnode.storage.keys import LEAVES, Bucket, record_key
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 
 Segment = Span | Bucket
@@ -240,10 +240,15 @@ def span_from_wire(raw: object) -> Span:
     Raises ValueError if the range is invalid.
     """
     first, width = msgspec.convert(raw, tuple[int, int])
-    if width < 1 or width & (width - 1) or first % width or not 0 <= first <= LEAVES - width:
+    if (
+        width < 1
+        or width & (width - 1)
+        or first % width
+        or not 0 <= first <= MERKLE_LEAF_COUNT - width
+    ):
         raise ValueError(
             f"invalid range of Merkle tree leaves (start {first}, width {width}): the width must "
             "be a power of two, the start must be a multiple of the width, and the range must lie "
-            f"within the tree's {LEAVES} leaves"
+            f"within the tree's {MERKLE_LEAF_COUNT} leaves"
         )
     return Span(first, width)

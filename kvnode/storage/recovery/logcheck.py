@@ -70,7 +70,7 @@ class InvalidBatch(NamedTuple):
     """The position and kind of the first invalid batch in a LevelDB log file."""
 
     #: The offset at which the invalid batch starts.
-    at: int
+    offset: int
     #: Whether the batch is corrupt (rule 2) rather than torn.
     is_corruption: bool
     #: Whether part of the batch never reached the disk, and reads as zeros.
@@ -306,7 +306,7 @@ def sequence_range_of(log: bytes) -> SequenceRange | None:
 def _valid_batches(log: bytes) -> Iterator[bytes]:
     """Yield a log's batches, reassembled from their records, up to the first invalid one."""
     found = find_invalid_batch(io.BytesIO(log))
-    end = found.at if found is not None else len(log)
+    end = found.offset if found is not None else len(log)
     batch = b""
     for first in range(0, end, _BLOCK_BYTES):
         block = log[first : min(first + _BLOCK_BYTES, end)]

@@ -28,7 +28,7 @@ from kvnode.storage.recovery.powercut import manifest_tables
 #: The fault handler's output file. It is empty unless there was a fault.
 FAULT_FILE_NAME: Final = "FAULT"
 #: The fault handler's name for SIGBUS.
-BUS_ERROR: Final = "Bus error"
+SIGBUS_MESSAGE: Final = "Bus error"
 #: The magic number at the end of a complete table.
 _TABLE_MAGIC: Final = 0xDB4775248B80FB57.to_bytes(8, "little")
 _READ_CHUNK_BYTES: Final = 1024 * 1024

@@ -43,17 +43,17 @@ from kvnode.storage.recovery.logcheck import (
 
 
 class Truncation(NamedTuple):
-    """A torn write to remove by truncating ``file`` from ``size_bytes`` to ``at`` bytes."""
+    """A torn write to remove by cutting ``file`` from ``size_bytes`` to ``new_size_bytes``."""
 
     file: Path
-    at: int
+    new_size_bytes: int
     size_bytes: int
 
     def __str__(self) -> str:
-        return f"{self.size_bytes - self.at} bytes at the end of {self.file.name}"
+        return f"{self.size_bytes - self.new_size_bytes} bytes at the end of {self.file.name}"
 
 
-class Inspection(NamedTuple):
+class FileCheckResult(NamedTuple):
     """The corruption or the torn writes that were found in a database's files."""
 
     #: A description of the corruption; None if there is none.
@@ -62,7 +62,7 @@ class Inspection(NamedTuple):
     truncations: Sequence[Truncation] = ()
 
 
-def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
+def inspect_files(directory: Path, *, synced: bool = True) -> FileCheckResult:
     """Check a closed database for corruption and torn writes. Raises OSError.
 
     Args:
@@ -70,18 +70,18 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
     """
     manifest = _current_manifest(directory)
     if manifest is None:
-        return Inspection("its CURRENT file does not name a manifest")
+        return FileCheckResult("its CURRENT file does not name a manifest")
     content = manifest.read_bytes()
     truncations = []
     if broken := find_invalid_batch(BytesIO(content)):
-        truncations.append(Truncation(manifest, broken.at, len(content)))
-    tables = parse_manifest(content[: broken.at] if broken else content)
-    damaged = f"{manifest.name} is damaged at byte {broken.at if broken else 0}"
+        truncations.append(Truncation(manifest, broken.offset, len(content)))
+    tables = parse_manifest(content[: broken.offset] if broken else content)
+    damaged = f"{manifest.name} is damaged at byte {broken.offset if broken else 0}"
     if tables is None or tables.log_number is None or (broken and broken.is_corruption):
-        return Inspection(damaged)
-    missing = _missing_file(directory, tables)
+        return FileCheckResult(damaged)
+    missing = _describe_missing_file(directory, tables)
     if missing is not None:
-        return Inspection(damaged if broken else f"{missing} is missing")
+        return FileCheckResult(damaged if broken else f"{missing} is missing")
     logs = _unflushed_logs(directory, tables.log_number)
     for index, log in enumerate(logs):
         with log.open("rb") as opened:
@@ -89,16 +89,16 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
         if broken is None and (synced or _continues_in_next_log(log, logs[index + 1 :])):
             continue
         if broken and not _is_torn_write(broken, is_last=log == logs[-1], synced=synced):
-            return Inspection(f"{log.name} is damaged at byte {broken.at}")
+            return FileCheckResult(f"{log.name} is damaged at byte {broken.offset}")
         # Truncate the newest log first, so that the next start can finish after an interruption.
         sizes = [(later, later.stat().st_size) for later in reversed(logs[index + 1 :])]
         truncations += [
             Truncation(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes
         ]
         if broken:
-            truncations.append(Truncation(log, broken.at, log.stat().st_size))
+            truncations.append(Truncation(log, broken.offset, log.stat().st_size))
         break
-    return Inspection(None, truncations)
+    return FileCheckResult(None, truncations)
 
 
 def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[Truncation]:
@@ -106,7 +106,7 @@ def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[Truncati
     truncations = inspect_files(directory, synced=synced).truncations
     for truncation in truncations:
         with truncation.file.open("r+b") as opened:
-            opened.truncate(truncation.at)
+            opened.truncate(truncation.new_size_bytes)
             os.fsync(opened.fileno())
     return truncations
 
@@ -148,7 +148,7 @@ def _current_manifest(directory: Path) -> Path | None:
     return manifest if known and "/" not in name and manifest.is_file() else None
 
 
-def _missing_file(directory: Path, tables: ManifestFiles) -> str | None:
+def _describe_missing_file(directory: Path, tables: ManifestFiles) -> str | None:
     """Describe the first missing file that the manifest lists. Returns None if all exist."""
     log = f"{tables.log_number:06d}.log"
     if tables.log_number and not (directory / log).exists():

@@ -21,8 +21,13 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart, DatabaseCorrupt
-from kvnode.storage.database import check_key_readable, create_database, locked
-from kvnode.storage.disk import BALLAST_NAME, FILESYSTEM_ENTRIES, sync_directory, write_synced
+from kvnode.storage.database import check_key_readable, create_database, lock_database
+from kvnode.storage.disk import (
+    BALLAST_FILE_NAME,
+    FILESYSTEM_METADATA_ENTRIES,
+    sync_directory,
+    write_synced,
+)
 from kvnode.storage.identity import Identity, ReplacementMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
 from kvnode.storage.recovery.mapped import FAULT_FILE_NAME
@@ -35,9 +40,9 @@ OLD_DATABASE_DIRECTORY_PREFIX: Final = "damaged-"
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: The directory for the working copy that ``kvnode.replica.takeback`` reads. An earlier release
 #: used names with this prefix for a copy that then replaced the database.
-RECOVERY_COPY_NAME: Final = "taking-back"
+RECOVERY_WORKING_COPY_DIRECTORY: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
-_NON_DATABASE_FILES: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_NAME, FAULT_FILE_NAME)
+_NON_DATABASE_FILES: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_FILE_NAME, FAULT_FILE_NAME)
 
 
 def replace_if_corrupt(
@@ -50,7 +55,7 @@ def replace_if_corrupt(
     space for a new one.
     """
     if any(
-        (directory / f"{RECOVERY_COPY_NAME}.{state}").exists()
+        (directory / f"{RECOVERY_WORKING_COPY_DIRECTORY}.{state}").exists()
         for state in ("complete", "moving-in")
     ):
         raise CannotStart(
@@ -59,7 +64,9 @@ def replace_if_corrupt(
         )
     try:
         reason = _find_corruption(directory)
-        return _replace(directory, identity, now_ms, reason) if reason is not None else None
+        return (
+            _replace_database(directory, identity, now_ms, reason) if reason is not None else None
+        )
     except OSError as error:
         msg = f"cannot replace the corrupt database in {directory}: {error}"
         raise CannotStart(msg) from error
@@ -70,7 +77,7 @@ def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Truncatio
     if not (directory / "CURRENT").exists() or (directory / CORRUPTION_MARKER_NAME).exists():
         return ()
     try:
-        with locked(directory):
+        with lock_database(directory):
             return truncate_torn_batches(directory, synced=synced)
     except OSError as error:
         msg = f"cannot check the database in {directory} for unfinished writes: {error}"
@@ -105,8 +112,10 @@ def _find_corruption(directory: Path) -> str | None:
     return None
 
 
-def _replace(directory: Path, identity: Identity, now_ms: int, reason: str) -> ReplacementMarker:
-    with locked(directory):
+def _replace_database(
+    directory: Path, identity: Identity, now_ms: int, reason: str
+) -> ReplacementMarker:
+    with lock_database(directory):
         mark_corrupt(directory, reason)
         aside = unused_path_for_old_database(directory, now_ms)
         aside.mkdir()
@@ -133,8 +142,8 @@ def unused_path_for_old_database(directory: Path, now_ms: int) -> Path:
 
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_ENTRIES
+        stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_METADATA_ENTRIES
         if not stays and not path.name.startswith(
-            (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_COPY_NAME)
+            (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_WORKING_COPY_DIRECTORY)
         ):
             yield path

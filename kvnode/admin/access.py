@@ -213,12 +213,12 @@ def access_view(node: Node) -> AccessView:
                 _iso_time(grant.issued_s),
                 _iso_time(grant.expires_s),
             )
-            for (name, _), grant in sorted(registry.issued.items())
-            if grant.issued_s > registry.revoked.get(name, -1)
+            for (name, _), grant in sorted(registry.issued_grants.items())
+            if grant.issued_s > registry.revocation_cutoffs_s.get(name, -1)
         ],
         [
             Revocation(name, _iso_time(until_s))
-            for name, until_s in sorted(registry.revoked.items())
+            for name, until_s in sorted(registry.revocation_cutoffs_s.items())
         ],
         {name or DEFAULT_TENANT: quota for name, quota in sorted(registry.quotas.items())},
         dict(sorted(registry.addresses.items())),

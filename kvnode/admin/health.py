@@ -13,7 +13,7 @@ from typing import Final, Unpack
 import msgspec
 
 from kvnode.node import CONNECT_GRACE_S, Node
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import Refusal
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import Code
@@ -130,7 +130,8 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
     copied_ms, conflict_count = replica.incarnations.copy_detected_ms, len(replica.conflicts)
     orphans, quarantined = (
-        replica.quarantine.counts[state] for state in (State.ORPHAN, State.ASKED)
+        replica.quarantine.counts[state]
+        for state in (QuarantineState.ORPHAN, QuarantineState.AWAITING_CHECK)
     )
     lag_s, contradicted = background.budget.lag_s, background.removal_verifier.surviving_copy_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
@@ -152,7 +153,9 @@ def findings(node: Node) -> dict[str, list[Finding]]:
         "openness": finding_if("openness", node.settings.insecure),
         "removals": finding_if("removals", contradicted, count=contradicted),
         "commits": finding_if(
-            "commits", replica.commit_s >= _SLOW_DISK_WRITE_S, commit_s=replica.commit_s
+            "commits",
+            replica.commit_latency_s >= _SLOW_DISK_WRITE_S,
+            commit_s=replica.commit_latency_s,
         ),
         "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
         "clock": list(_clock_findings(node)),

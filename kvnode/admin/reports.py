@@ -19,8 +19,13 @@ from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_fields
-from kvnode.replica.handlers import Inspection, RecordMetadata, from_wire, inspect
-from kvnode.replica.quarantine import State
+from kvnode.replica.handlers import (
+    Inspection,
+    RecordMetadata,
+    inspect_document,
+    inspection_from_wire,
+)
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
@@ -100,7 +105,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         storage=nodes.StorageState(
             disk_free_bytes=node.disk.free_bytes,
             disk_low=node.replica.disk_low,
-            commit_latency_s=round(node.replica.commit_s, 4),
+            commit_latency_s=round(node.replica.commit_latency_s, 4),
         ),
     )
 
@@ -113,7 +118,7 @@ def hints(node: Node) -> nodes.HintsView:
             target: nodes.PendingHints(
                 count=held.count,
                 bytes=held.size_bytes,
-                oldest_age_s=round((now_ms - (held.oldest_ms or now_ms)) / 1000, 3),
+                oldest_age_s=round((now_ms - (held.oldest_hint_time_ms or now_ms)) / 1000, 3),
                 retry_delay_s=round(node.background.handoff.backoff_remaining_s(target), 3),
             )
             for target, held in store.targets()
@@ -181,13 +186,13 @@ def quarantine(node: Node) -> nodes.QuarantineView:
     """Report the node's quarantine, which holds stale copies of possibly deleted documents."""
     store = node.replica.quarantine
     return nodes.QuarantineView(
-        pending_check_count=store.counts[State.ASKED],
-        orphan_count=store.counts[State.ORPHAN],
+        pending_check_count=store.counts[QuarantineState.AWAITING_CHECK],
+        orphan_count=store.counts[QuarantineState.ORPHAN],
         copies=[
             {
                 "id": format_document_id(copy.document_id),
                 "state": copy.state.name.lower(),
-                "held_at_ms": copy.held_at_ms,
+                "held_at_ms": copy.quarantined_at_ms,
             }
             for copy in store.copies(b"", _LIST_ENTRIES_MAX)
         ],
@@ -323,7 +328,7 @@ async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.Owne
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own.node_id]
     requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
     responses: dict[NodeId, Outcome | Inspection] = {
-        node.own.node_id: inspect(node.replica, document_id, partition)
+        node.own.node_id: inspect_document(node.replica, document_id, partition)
     }
     responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
     return nodes.OwnersView(
@@ -339,24 +344,38 @@ async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.Owne
 
 def _replica_view(name: NodeId, region: str, response: Outcome | Inspection) -> nodes.ReplicaView:
     try:
-        held = response if isinstance(response, Inspection | Lost) else from_wire(response)
+        held = (
+            response if isinstance(response, Inspection | Lost) else inspection_from_wire(response)
+        )
     except ValueError as error:
         held = Lost(f"invalid response: {error}", "", sent=True)
     if isinstance(held, Lost):
         return nodes.ReplicaView(name, region, answered=False, reason=held.code)
-    fields: dict[str, Any] = asdict(held) | {
-        "record": _record_view(held.record),
-        "hints_for": [*held.hints_for],
-    }
-    return nodes.ReplicaView(name, region, answered=True, **fields)
+    return nodes.ReplicaView(
+        name,
+        region,
+        answered=True,
+        owner=held.owner,
+        doubt=held.not_serving_reason,
+        record=_record_view(held.record),
+        damaged=held.is_record_unreadable,
+        hints_for=[*held.hints_for],
+        quarantined=held.quarantined,
+    )
 
 
 def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
     if held is None:
         return None
-    fields: dict[str, Any] = asdict(held)
-    fields["checksum"] = None if held.checksum is None else held.checksum.hex()
-    return nodes.RecordView("created" if held.deleted_at_ms is None else "deleted", **fields)
+    return nodes.RecordView(
+        state="created" if held.deleted_at_ms is None else "deleted",
+        created_at_ms=held.created_at_ms,
+        expires_at_ms=held.expires_at_ms,
+        checksum=None if held.checksum is None else held.checksum.hex(),
+        size_bytes=held.size_bytes,
+        deleted_at_ms=held.deleted_at_ms,
+        delete_at_ms=held.purge_or_expire_at_ms,
+    )
 
 
 def regions(node: Node) -> nodes.RegionsView:
@@ -374,7 +393,7 @@ def regions(node: Node) -> nodes.RegionsView:
 
 def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
     outbox, shipping = node.replica.outbox, node.background.shipping_by_region[region]
-    watermark_ms, now_ms = node.watermarks.of(region), node.clock.wall_ms()
+    watermark_ms, now_ms = node.watermarks.region_watermark_ms(region), node.clock.wall_ms()
     region_nodes = node.rings.nodes_of(region)
     return nodes.RegionLinkView(
         connected=[name for name in region_nodes if node.transport.connected(name)],

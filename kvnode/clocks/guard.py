@@ -42,7 +42,7 @@ SKEW_MEASUREMENT_TTL_MS: Final = 300_000
 PEER_JUMP_REPORT_TIMEOUT_MS: Final = 5_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
-_CHECK_GAP_MAX_MS: Final = 3_000
+_COUNTED_CHECK_INTERVAL_MAX_MS: Final = 3_000
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -50,9 +50,9 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     #: The wall clock without its unconfirmed jump.
     confirmed_wall_ms: int
-    #: Copies of ``Jump.waiting_ms`` and ``Jump.waited_ms``.
-    waiting_ms: int
-    waited_ms: int
+    #: Copies of ``Jump.pending_size_ms`` and ``Jump.pending_age_ms``.
+    pending_size_ms: int
+    pending_age_ms: int
 
 
 class ClockGuard:
@@ -67,7 +67,10 @@ class ClockGuard:
             min(JUMP_CONFIRMATION_MAX_S, settings.tombstone_retention_s) * 1000
         )
         #: Both clocks at the last ``check``.
-        self._wall_ms, self._elapsed_ms = clock.wall_ms(), round(clock.elapsed_s() * 1000)
+        self._last_check_wall_ms, self._last_check_elapsed_ms = (
+            clock.wall_ms(),
+            round(clock.elapsed_s() * 1000),
+        )
         self._jump = Jump()
         self.skews = ClockSkews()
         #: When each peer's skew was last measured, as elapsed time; oldest first.
@@ -86,17 +89,17 @@ class ClockGuard:
         #: Whether this clock's timestamps need checking, because it is wrong or has jumped back.
         self.is_wrong_or_jumped_back = False
         #: Called when ``is_wrong`` has changed.
-        self.on_change: Callable[[], None] = lambda: None
+        self.on_is_wrong_change: Callable[[], None] = lambda: None
 
     # Reading the time ---------------------------------------------------------------------------
 
     def wall_ms(self) -> int:
         """Return the wall clock in Unix milliseconds, and detect whether it has just jumped."""
         wall_ms = self._clock.wall_ms()
-        if 0 <= wall_ms - self._wall_ms <= self.tolerance_ms:
+        if 0 <= wall_ms - self._last_check_wall_ms <= self.tolerance_ms:
             return wall_ms
         self.check()
-        return self._wall_ms
+        return self._last_check_wall_ms
 
     def certainly_passed_ms(self) -> int:
         """Return a Unix time that has certainly passed, or 0 while the clock is wrong."""
@@ -154,10 +157,10 @@ class ClockGuard:
     def check(self) -> None:
         """Detect jumps by comparing the wall clock with monotonic time. Call every few seconds."""
         wall_ms, elapsed_ms = self._clock.wall_ms(), round(self._clock.elapsed_s() * 1000)
-        passed_ms = elapsed_ms - self._elapsed_ms
-        step_ms = wall_ms - self._wall_ms - passed_ms
-        self._wall_ms, self._elapsed_ms = wall_ms, elapsed_ms
-        observed_ms = 0 if self.is_wrong else min(passed_ms, _CHECK_GAP_MAX_MS)
+        passed_ms = elapsed_ms - self._last_check_elapsed_ms
+        step_ms = wall_ms - self._last_check_wall_ms - passed_ms
+        self._last_check_wall_ms, self._last_check_elapsed_ms = wall_ms, elapsed_ms
+        observed_ms = 0 if self.is_wrong else min(passed_ms, _COUNTED_CHECK_INTERVAL_MAX_MS)
         self._jump.advance(observed_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
             self.has_jumped_while_running = True
@@ -170,7 +173,7 @@ class ClockGuard:
             and elapsed_ms - self._first_agreed_with_peers_ms >= PEER_JUMP_REPORT_TIMEOUT_MS
         ):
             self._is_jump_size_known = True
-        self._update_flags()
+        self._update_clock_status()
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
         """Record the wall time ``theirs_ms`` that a peer has just returned.
@@ -178,12 +181,12 @@ class ClockGuard:
         ``sent_ms`` is the local wall time at which the request was sent.
         """
         self.check()
-        self.skews.observe(peer, sent_ms, self._wall_ms, theirs_ms)
+        self.skews.observe(peer, sent_ms, self._last_check_wall_ms, theirs_ms)
         if peer in self.skews:
             self._skew_measured_at_ms.pop(peer, None)
-            self._skew_measured_at_ms[peer] = self._elapsed_ms
+            self._skew_measured_at_ms[peer] = self._last_check_elapsed_ms
             self._update_skew_warning(peer)
-            self._update_flags()
+            self._update_clock_status()
 
     def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
         """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
@@ -193,7 +196,7 @@ class ClockGuard:
         """
         self.observe(peer, sent_ms, reply.wall_ms)
         # The stored bounds may predate a jump, so use only this exchange.
-        offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._wall_ms))
+        offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._last_check_wall_ms))
         theirs_ms = reply.jump_ms
         if self.is_wrong or offset_ms > self.tolerance_ms or theirs_ms is None:
             return
@@ -213,12 +216,12 @@ class ClockGuard:
     def record_no_peers(self) -> None:
         """Record that this node has no peers to compare clocks with."""
         if self._first_agreed_with_peers_ms is None:
-            self._first_agreed_with_peers_ms = self._elapsed_ms
+            self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
 
     # Probes and restarts ------------------------------------------------------------------------
 
     @property
-    def needs_confirmation(self) -> bool:
+    def has_unconfirmed_or_unknown_jump(self) -> bool:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
     def jump_to_report_ms(self) -> int | None:
@@ -241,20 +244,24 @@ class ClockGuard:
         ):
             return None
         jump = self._jump
-        return Checkpoint(self._wall_ms - jump.size_ms, jump.waiting_ms, jump.waited_ms)
+        return Checkpoint(
+            self._last_check_wall_ms - jump.size_ms, jump.pending_size_ms, jump.pending_age_ms
+        )
 
     def restore(self, stored: Checkpoint) -> None:
         self._jump = Jump(
-            self._wall_ms - stored.confirmed_wall_ms, stored.waiting_ms, stored.waited_ms
+            self._last_check_wall_ms - stored.confirmed_wall_ms,
+            stored.pending_size_ms,
+            stored.pending_age_ms,
         )
         self._jump.advance(0, 0, self._jump_wait_max_ms)
         self._is_jump_size_known = True
-        self._update_flags()
+        self._update_clock_status()
 
     def _set_jump_size(self, jump_ms: int) -> None:
         self._jump.reset(jump_ms)
         self._is_jump_size_known = True
-        self._update_flags()
+        self._update_clock_status()
 
     def _update_skew_warning(self, peer: NodeId) -> None:
         skew = self.skews[peer]
@@ -266,12 +273,12 @@ class ClockGuard:
     def _expire_skew_measurements(self) -> None:
         while self._skew_measured_at_ms:
             peer, read_at_ms = next(iter(self._skew_measured_at_ms.items()))
-            if self._elapsed_ms - read_at_ms < SKEW_MEASUREMENT_TTL_MS:
+            if self._last_check_elapsed_ms - read_at_ms < SKEW_MEASUREMENT_TTL_MS:
                 return
             del self._skew_measured_at_ms[peer], self.skews[peer]
             self.skewed_peers.pop(peer, None)
 
-    def _update_flags(self) -> None:
+    def _update_clock_status(self) -> None:
         """Recompute ``jump_ms`` and whether the clock is wrong from the latest measurements."""
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
@@ -279,9 +286,9 @@ class ClockGuard:
         disagreeing = len(self.disagreeing_peers) if self.skewed_peers else 0
         agreeing = len(self.skews) - disagreeing
         if agreeing and disagreeing <= agreeing and self._first_agreed_with_peers_ms is None:
-            self._first_agreed_with_peers_ms = self._elapsed_ms
+            self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
         is_stable = self._first_agreed_with_peers_ms is not None and not self.jump_ms
         was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
         self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0
         if self.is_wrong != was_wrong:
-            self.on_change()
+            self.on_is_wrong_change()

@@ -23,8 +23,8 @@ class Jump(msgspec.Struct):
     #: The wall clock minus the confirmed time; negative after a backward jump.
     size_ms: int = 0
     #: The part of ``size_ms`` that is waiting for confirmation, and how long it has waited.
-    waiting_ms: int = 0
-    waited_ms: int = 0
+    pending_size_ms: int = 0
+    pending_age_ms: int = 0
 
     def advance(self, passed_ms: int, step_ms: int, period_ms: int) -> None:
         """Record that ``passed_ms`` have elapsed, during which the wall clock jumped ``step_ms``.
@@ -33,20 +33,20 @@ class Jump(msgspec.Struct):
         maximum wait.
         """
         self.size_ms += step_ms
-        if self.waiting_ms * self.size_ms <= 0:
+        if self.pending_size_ms * self.size_ms <= 0:
             self.reset(self.size_ms)
             return
-        self.waiting_ms = min(self.waiting_ms, self.size_ms, key=abs)
-        self.waited_ms += passed_ms
-        if self.waited_ms >= min(abs(self.waiting_ms), period_ms):
-            self.reset(self.size_ms - self.waiting_ms)
+        self.pending_size_ms = min(self.pending_size_ms, self.size_ms, key=abs)
+        self.pending_age_ms += passed_ms
+        if self.pending_age_ms >= min(abs(self.pending_size_ms), period_ms):
+            self.reset(self.size_ms - self.pending_size_ms)
 
     def reset(self, size_ms: int) -> None:
         """Set the jump to ``size_ms``, and restart the wait until it is accepted as correct."""
-        self.size_ms = self.waiting_ms = size_ms
-        self.waited_ms = 0
+        self.size_ms = self.pending_size_ms = size_ms
+        self.pending_age_ms = 0
 
     def ms_until_confirmed(self, period_ms: int) -> int:
         """Return the time until the whole jump is accepted as correct, if no other jump follows."""
-        first_ms = max(0, min(abs(self.waiting_ms), period_ms) - self.waited_ms)
-        return first_ms + min(abs(self.size_ms - self.waiting_ms), period_ms)
+        first_ms = max(0, min(abs(self.pending_size_ms), period_ms) - self.pending_age_ms)
+        return first_ms + min(abs(self.size_ms - self.pending_size_ms), period_ms)

@@ -1,8 +1,8 @@
 """Estimates the clock skew between this process and its peers, and defines the clock probe.
 
 A *clock probe* is a request for a peer's wall time. It is sent as the gossip request SUMMARY, with
-the constant ``PROBE`` as its payload. It is not a separate operation, because older nodes close the
-connection when they receive an unknown operation.
+the constant ``CLOCK_PROBE_PAYLOAD`` as its payload. It is not a separate operation, because older
+nodes close the connection when they receive an unknown operation.
 
 Every release responds to SUMMARY with its wall time. Newer releases recognize the probe, and also
 report how far their clock has recently jumped (``kvnode.clocks.jumps``).
@@ -17,7 +17,7 @@ import msgspec
 from kvnode.topology.ids import NodeId
 
 #: This cannot be mistaken for a real summary, which has 8 bytes.
-PROBE: Final = b"clock"
+CLOCK_PROBE_PAYLOAD: Final = b"clock"
 #: The error of a reading, because clocks are read in whole milliseconds, rounded down.
 _CLOCK_RESOLUTION_MS: Final = 1
 
@@ -35,22 +35,22 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
 class Skew(NamedTuple):
     """Lower and upper bounds on a peer's clock offset, which is positive if the peer is ahead."""
 
-    low_ms: int
-    high_ms: int
+    ahead_min_ms: int
+    ahead_max_ms: int
 
     @property
     def ahead_s(self) -> float:
-        return (self.low_ms + self.high_ms) / 2000
+        return (self.ahead_min_ms + self.ahead_max_ms) / 2000
 
     @property
     def error_s(self) -> float:
         """The maximum error of the estimated clock offset (``ahead_s``), in seconds."""
-        return (self.high_ms - self.low_ms) / 2000
+        return (self.ahead_max_ms - self.ahead_min_ms) / 2000
 
     @property
     def min_offset_s(self) -> float:
         """The minimum distance between the two clocks, in seconds; 0 if they may be equal."""
-        return max(self.low_ms, -self.high_ms, 0) / 1000
+        return max(self.ahead_min_ms, -self.ahead_max_ms, 0) / 1000
 
 
 class ClockSkews(dict[NodeId, Skew]):
@@ -78,13 +78,13 @@ class ClockSkews(dict[NodeId, Skew]):
             theirs_ms - sent_ms + _CLOCK_RESOLUTION_MS,
         )
         previous = self.get(peer, measured)
-        low_ms, high_ms = (
-            max(measured.low_ms, previous.low_ms),
-            min(measured.high_ms, previous.high_ms),
+        ahead_min_ms, ahead_max_ms = (
+            max(measured.ahead_min_ms, previous.ahead_min_ms),
+            min(measured.ahead_max_ms, previous.ahead_max_ms),
         )
-        self[peer] = Skew(low_ms, high_ms) if low_ms <= high_ms else measured
+        self[peer] = Skew(ahead_min_ms, ahead_max_ms) if ahead_min_ms <= ahead_max_ms else measured
 
     def shift(self, step_ms: int) -> None:
         """Adjust all bounds after this node's own clock has stepped forward by ``step_ms``."""
         for peer, skew in self.items():
-            self[peer] = Skew(skew.low_ms - step_ms, skew.high_ms - step_ms)
+            self[peer] = Skew(skew.ahead_min_ms - step_ms, skew.ahead_max_ms - step_ms)

@@ -68,7 +68,7 @@ class Coordinator:
         self.clock, self.copies, self.counts = context.clock, context.copies, context.counts
         self.other_regions = other_regions
         #: See ``kvnode.store.LocalReplica``.
-        self.database = context.replica.database
+        self.database = context.replica.get_native_database
         self.each_region = EachRegion(context)
         self._entropy = entropy
         self.writes = Writes(context, self.each_region)

@@ -160,7 +160,11 @@ class OtherRegions:
         if not at_ms:
             return []
         until_ms = at_ms + self._id_age_margin_ms
-        return [region for region in self.regions if self._watermarks.of(region) <= until_ms]
+        return [
+            region
+            for region in self.regions
+            if self._watermarks.region_watermark_ms(region) <= until_ms
+        ]
 
     async def read(
         self, regions: Sequence[str], document_id: bytes, required: int, deadline_s: float

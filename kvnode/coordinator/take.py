@@ -47,7 +47,7 @@ from kvnode.coordinator.timestamps import with_safe_timestamps
 from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
-from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TOKEN_BYTES
+from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op, ReserveResult
 from kvnode.rpc.requests import attempt_deadline_s, request_in_span
@@ -109,7 +109,7 @@ async def take(
     deadline_s = min(deadline_s, now_s() + TAKE_TIMEOUT_MAX_S)
     reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _RETRY_DELAY_MIN_S
     while True:
-        token = entropy.random_bytes(TOKEN_BYTES)
+        token = entropy.random_bytes(RESERVATION_TOKEN_BYTES)
         attempt = _TakeAttempt(context, write, document_id, token, deadline_s)
         taken = await attempt.run(record, reserve_until_s)
         if taken is not None:

@@ -11,8 +11,9 @@ namespace stele {
 //             first_bucket, first_kept) -> (others, changes, rows, deleted, expiring)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
-// be stored, by its key. HashForest gets `rows` by toggle_lasting, and each of `deleted` by
-// toggle_in_bucket. `expiring` has (partition, bucket, digest, count) for new documents with a TTL.
+// be stored, by its key. HashForest gets `rows` by toggle_records_without_expiry, and each of
+// `deleted` by xor_into_bucket_digest. `expiring` has (partition, bucket, digest, count) for new
+// documents with a TTL.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 
 }  // namespace stele

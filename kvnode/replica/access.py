@@ -47,11 +47,11 @@ from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
 #: The limit on a token or tenant name, in UTF-8 bytes.
 NAME_BYTES_MAX: Final = 128
 #: The limits on revoked names, tenant quotas and moved nodes.
-REVOKED_NAMES_MAX: Final = 10_000
+REVOKED_TOKEN_NAMES_MAX: Final = 10_000
 QUOTAS_MAX: Final = 1_000
 ADDRESSES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
-ISSUED_NAMES_MAX: Final = 10_000
+TRACKED_TOKEN_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
 ENTRIES_PER_PAGE: Final = ENTRIES_PER_REQUEST_MAX
 
@@ -80,9 +80,9 @@ _ROW_BY_KIND: Final = {
     BACKUP_TIME_KEY: _BACKUP_TIME_ROW,
 }
 #: The scopes in the order of their bits. Add new ones only at the end.
-_SCOPES: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
+_SCOPES_IN_BIT_ORDER: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
 #: No real clock is this far ahead. An entry with a later timestamp could never be overwritten.
-_TIME_MAX_S: Final = 1 << 40
+_ENTRY_TIMESTAMP_MAX_S: Final = 1 << 40
 
 #: The key and value of an entry. Both are the same on disk and on the wire.
 Entry = tuple[bytes, bytes]
@@ -105,11 +105,11 @@ class AccessRegistry:
         #: When the next entry expires.
         self._next_expiry_s = inf
         #: The revocation cutoff of each token name.
-        self.revoked: dict[str, int] = {}
+        self.revocation_cutoffs_s: dict[str, int] = {}
         #: The quota of each tenant that has one.
         self.quotas: dict[str, Quota] = {}
         #: By name and tenant, the combined scopes and the latest expiry of the issued tokens.
-        self.issued: dict[tuple[str, str], Grant] = {}
+        self.issued_grants: dict[tuple[str, str], Grant] = {}
         #: By node id, the addresses that override those in the cluster file.
         self.addresses: dict[str, Address] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
@@ -130,7 +130,7 @@ class AccessRegistry:
         Raises Unavailable if this process has not fetched the revocations yet.
         """
         self.require_synced()
-        return issued_s <= self.revoked.get(name, -1)
+        return issued_s <= self.revocation_cutoffs_s.get(name, -1)
 
     def quota(self, tenant: str) -> Quota:
         return self.quotas.get(tenant, _NO_QUOTA)
@@ -166,12 +166,12 @@ class AccessRegistry:
 
         That is ``now_s``, or later if a revocation of the name would otherwise cover the new token.
         """
-        return max(now_s, self.revoked.get(name, -1) + 1)
+        return max(now_s, self.revocation_cutoffs_s.get(name, -1) + 1)
 
     def revoke(self, name: str, now_s: int, skew_s: int) -> list[Entry]:
         """Revoke all existing tokens with a name. Returns the entries to send to other nodes."""
         key = self._check_limits_and_build_key(
-            _REVOCATION_KIND, name, now_s, REVOKED_NAMES_MAX, "revoked tokens"
+            _REVOCATION_KIND, name, now_s, REVOKED_TOKEN_NAMES_MAX, "revoked tokens"
         )
         return self.merge(
             [(key, _REVOCATION_ROW.pack(self._next_timestamp_s(key, now_s + skew_s)))], now_s
@@ -180,14 +180,14 @@ class AccessRegistry:
     def record_issued_token(self, grant: Grant, now_s: int) -> list[Entry]:
         """Record a newly issued token. Returns the entries to send to other nodes."""
         key = _ISSUED_TOKENS_KIND + f"{grant.name}/{grant.tenant}".encode()
-        before = self.issued.get((grant.name, grant.tenant))
+        before = self.issued_grants.get((grant.name, grant.tenant))
         count = sum(known.startswith(_ISSUED_TOKENS_KIND) for known in self._entries)
-        if before is None and count >= ISSUED_NAMES_MAX:
+        if before is None and count >= TRACKED_TOKEN_NAMES_MAX:
             return []
         expires_s, scopes = grant.expires_s, grant.scopes
-        if before is not None and before.issued_s > self.revoked.get(grant.name, -1):
+        if before is not None and before.issued_s > self.revocation_cutoffs_s.get(grant.name, -1):
             expires_s, scopes = max(expires_s, before.expires_s), scopes | before.scopes
-        bits = sum(1 << bit for bit, scope in enumerate(_SCOPES) if scope in scopes)
+        bits = sum(1 << bit for bit, scope in enumerate(_SCOPES_IN_BIT_ORDER) if scope in scopes)
         row = _ISSUED_TOKENS_ROW.pack(self._next_timestamp_s(key, grant.issued_s), expires_s, bits)
         return self.merge([(key, row)], now_s)
 
@@ -243,7 +243,7 @@ class AccessRegistry:
         for key, value in checked:
             if key[:1] not in _ROW_BY_KIND or value <= self._entries.get(key, b""):
                 continue
-            if _expiry_s(key, value) <= min(now_s, self.certainly_passed_s()):
+            if _entry_expiry_time_s(key, value) <= min(now_s, self.certainly_passed_s()):
                 continue
             merged.append((key, value))
             self._set_entry(key, value)
@@ -298,34 +298,38 @@ class AccessRegistry:
         if now_s < self._next_expiry_s:
             return
         known = self._entries.items()
-        for key in [key for key, value in known if _expiry_s(key, value) <= now_s]:
+        for key in [key for key, value in known if _entry_expiry_time_s(key, value) <= now_s]:
             del self._entries[key]
             if key.startswith(_REVOCATION_KIND):
-                del self.revoked[key[1:].decode()]
+                del self.revocation_cutoffs_s[key[1:].decode()]
             if key.startswith(_ISSUED_TOKENS_KIND):
-                self.issued.pop(_name_and_tenant(key[1:].decode()), None)
+                self.issued_grants.pop(_split_name_and_tenant(key[1:].decode()), None)
             if self._engine is not None:
                 self._engine.delete(ACCESS_CONTROL_PREFIX + key)
         self._digest = None
-        self._next_expiry_s = min((_expiry_s(key, value) for key, value in known), default=inf)
+        self._next_expiry_s = min(
+            (_entry_expiry_time_s(key, value) for key, value in known), default=inf
+        )
 
     def _set_entry(self, key: bytes, value: bytes) -> None:
         self._entries[key] = value
         self._digest = None
-        self._next_expiry_s = min(self._next_expiry_s, _expiry_s(key, value))
+        self._next_expiry_s = min(self._next_expiry_s, _entry_expiry_time_s(key, value))
         kind, name = key[:1], key[1:].decode()
         time_s, *numbers = _ROW_BY_KIND[kind].unpack_from(value)
         if kind == _REVOCATION_KIND:
-            self.revoked[name] = time_s
+            self.revocation_cutoffs_s[name] = time_s
         elif kind == BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
         elif kind == _ADDRESS_KIND:
             self.addresses[name] = Address(value[_ADDRESS_ROW.size :].decode(), *numbers)
         elif kind == _ISSUED_TOKENS_KIND:
             expires_s, bits = numbers
-            scopes = frozenset(scope for bit, scope in enumerate(_SCOPES) if bits >> bit & 1)
-            identity = _name_and_tenant(name)
-            self.issued[identity] = Grant(*identity, scopes, time_s, expires_s)
+            scopes = frozenset(
+                scope for bit, scope in enumerate(_SCOPES_IN_BIT_ORDER) if bits >> bit & 1
+            )
+            identity = _split_name_and_tenant(name)
+            self.issued_grants[identity] = Grant(*identity, scopes, time_s, expires_s)
         elif any(numbers):
             self.quotas[name] = Quota(*numbers)
         else:
@@ -335,12 +339,12 @@ class AccessRegistry:
 _NO_QUOTA: Final = Quota()
 
 
-def _name_and_tenant(text: str) -> tuple[str, str]:
+def _split_name_and_tenant(text: str) -> tuple[str, str]:
     name, _, tenant = text.partition("/")
     return name, tenant
 
 
-def _expiry_s(key: bytes, value: bytes) -> float:
+def _entry_expiry_time_s(key: bytes, value: bytes) -> float:
     time_s, *numbers = _ROW_BY_KIND[key[:1]].unpack_from(value)
     if key[:1] == _ISSUED_TOKENS_KIND:
         return float(numbers[0])
@@ -368,7 +372,7 @@ def _validate_entry(key: bytes, value: bytes) -> Entry:
     value[row.size :].decode()
     time_s, *numbers = row.unpack_from(value)
     # The sign bit is checked because -0.0 would sort above every other value.
-    if time_s > _TIME_MAX_S or not all(
+    if time_s > _ENTRY_TIMESTAMP_MAX_S or not all(
         isfinite(number) and copysign(1, number) > 0 for number in numbers
     ):
         raise ValueError("an access registry entry has a timestamp or a quota that is out of range")

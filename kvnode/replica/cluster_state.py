@@ -74,7 +74,7 @@ _COPY_DETECTION_ROW: Final = RowFormat(">QQ")
 _INCARNATION_ROW: Final = RowFormat(f">Q{INCARNATION_ID_BYTES}s")
 #: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
 #: and the peer's name.
-_PEER_NOTE_KIND: Final = "peer"
+_PEER_INCARNATION_NOTE_KIND: Final = "peer"
 
 
 class Incarnation(NamedTuple):
@@ -182,7 +182,7 @@ class Incarnations:
         stored_starts = self._stored_incarnations(peer)
         unknown = [entry for entry in stored_starts if entry != incarnation and entry not in known]
         if not unknown and stored_starts != [incarnation]:
-            self._store(peer, [incarnation])
+            self._store_peer_incarnations(peer, [incarnation])
         return unknown
 
     def when_peer_start_is_durable(self, peer: NodeId, done: Callable[[], None]) -> None:
@@ -191,7 +191,7 @@ class Incarnations:
         row, note = self._engine.latest(key), None
         if row is not None and row != self._engine.get(key):
             note = Note(
-                _PEER_NOTE_KIND,
+                _PEER_INCARNATION_NOTE_KIND,
                 _INCARNATION_ROW.pack(*decode_incarnations(row)[-1]) + peer.encode(),
             )
         self._engine.barrier_or_note(note, done)
@@ -199,19 +199,19 @@ class Incarnations:
     def restore(self) -> None:
         """Load the peer incarnations saved outside the database while the disk was full."""
 
-        def put(note_content: bytes) -> None:
+        def store_incarnation_from_note(note_content: bytes) -> None:
             self.store_gossiped_incarnation(
                 NodeId(note_content[_INCARNATION_ROW.size :].decode()),
                 Incarnation(*_INCARNATION_ROW.unpack_from(note_content)),
             )
 
-        self._engine.replay_notes(_PEER_NOTE_KIND, put)
+        self._engine.replay_notes(_PEER_INCARNATION_NOTE_KIND, store_incarnation_from_note)
 
     def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's incarnation that a third node has reported (rule 4)."""
         stored_starts = self._stored_incarnations(peer)
         if all(entry.number < incarnation.number for entry in stored_starts):
-            self._store(peer, [*stored_starts[:1], incarnation])
+            self._store_peer_incarnations(peer, [*stored_starts[:1], incarnation])
 
     def newest_peer_incarnations(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
@@ -250,7 +250,7 @@ class Incarnations:
         row = self._engine.latest(peer_incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
-    def _store(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
+    def _store_peer_incarnations(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
         self._engine.put(
             peer_incarnation_key(peer),
             b"".join(_INCARNATION_ROW.pack(*incarnation) for incarnation in incarnations),

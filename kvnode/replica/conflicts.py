@@ -5,7 +5,7 @@ Rules
 1. When a replica sees two different creates for one id, ``kvnode.record.merge`` picks the winner.
    In the same batch, the replica stores a row about the loser, without its content or key.
 2. Hints, read repair and anti-entropy deliver the same two bodies repeatedly. They count as one
-   conflict for as long as its row exists. Only the newest ROWS_MAX rows are kept.
+   conflict for as long as its row exists. Only the newest STORED_CONFLICTS_MAX rows are kept.
 3. A short body could be guessed from its fingerprint (hash). Fingerprints are therefore never
    logged, and are erased from the rows like deleted content. The rest of the row stays.
 """
@@ -28,7 +28,7 @@ from kvnode.storage.keys import (
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, format_document_id
 
-ROWS_MAX: Final = 1000
+STORED_CONFLICTS_MAX: Final = 1000
 _FINGERPRINT_PREFIX_BYTES: Final = 8
 _CONFLICT_ROW: Final = RowFormat(">16sQQ8sQ8s")
 
@@ -69,22 +69,22 @@ class Conflicts:
     """The durable log of recent cases in which one idempotency key was used with two bodies."""
 
     def __init__(
-        self, engine: Engine, residue: Residue, clock: Clock, rows_max: int = ROWS_MAX
+        self, engine: Engine, residue: Residue, clock: Clock, rows_max: int = STORED_CONFLICTS_MAX
     ) -> None:
         self._engine = engine
         self._residue = residue
         self._clock = clock
         self._rows_max = rows_max
         #: The conflicts by row number, oldest first.
-        self._rows: dict[int, Conflict] = {}
+        self._conflicts_by_row_number: dict[int, Conflict] = {}
         self._deduplication_keys: dict[tuple[bytes, int, int], None] = {}
         self._next_row_number = 0
-        self.count = 0
+        self.detected_count = 0
 
     def restore(self) -> None:
         for key, value in salvage_prefix(self._engine, IDEMPOTENCY_CONFLICT_PREFIX):
             number, conflict = number_in_key(key), Conflict(*_CONFLICT_ROW.unpack(value))
-            is_erased = value == _encode(number, without_fingerprints(conflict))
+            is_erased = value == _encode_conflict_row(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next_row_number = number + 1
 
@@ -106,13 +106,15 @@ class Conflicts:
         self._add(self._next_row_number, conflict)
         self._engine.put(
             idempotency_conflict_key(self._next_row_number),
-            _encode(self._next_row_number, conflict),
+            _encode_conflict_row(self._next_row_number, conflict),
         )
         self._next_row_number += 1
-        self.count += 1
-        while len(self._rows) > self._rows_max:
-            oldest = next(iter(self._rows))
-            self._deduplication_keys.pop(self._rows.pop(oldest).deduplication_key, None)
+        self.detected_count += 1
+        while len(self._conflicts_by_row_number) > self._rows_max:
+            oldest = next(iter(self._conflicts_by_row_number))
+            self._deduplication_keys.pop(
+                self._conflicts_by_row_number.pop(oldest).deduplication_key, None
+            )
             self._engine.delete(idempotency_conflict_key(oldest))
             self._residue.mark(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
@@ -121,27 +123,29 @@ class Conflicts:
         """Erase the body hashes of the conflicts that ``is_due`` selects, and return the count."""
         due = {
             number: without_fingerprints(conflict)
-            for number, conflict in self._rows.items()
+            for number, conflict in self._conflicts_by_row_number.items()
             if conflict.kept_fingerprint and is_due(conflict)
         }
         for number, conflict in due.items():
-            self._rows[number] = conflict
-            self._engine.put(idempotency_conflict_key(number), _encode(number, conflict))
+            self._conflicts_by_row_number[number] = conflict
+            self._engine.put(
+                idempotency_conflict_key(number), _encode_conflict_row(number, conflict)
+            )
             self._residue.mark(IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms)
         return len(due)
 
     def newest(self, limit: int) -> list[Conflict]:
-        return list(self._rows.values())[: -limit - 1 : -1]
+        return list(self._conflicts_by_row_number.values())[: -limit - 1 : -1]
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._conflicts_by_row_number)
 
     def _add(self, number: int, conflict: Conflict) -> None:
-        self._rows[number] = conflict
+        self._conflicts_by_row_number[number] = conflict
         self._deduplication_keys[conflict.deduplication_key] = None
 
 
-def _encode(number: int, conflict: Conflict) -> bytes:
+def _encode_conflict_row(number: int, conflict: Conflict) -> bytes:
     # Earlier releases need the rows of one document to differ in their fingerprints.
     lost = conflict.lost_fingerprint or number.to_bytes(_FINGERPRINT_PREFIX_BYTES, "big")
     stored = msgspec.structs.replace(conflict, lost_fingerprint=lost)

@@ -50,7 +50,10 @@ class ReplicaHandlers:
         if hint_for is not None:
             self._store_hints(connection, request_id, NodeId(hint_for), pairs)
             return
-        merged, is_deferrable = partial(_on_merged, connection, request_id), bool(deferrable)
+        merged, is_deferrable = (
+            partial(_reply_with_merge_result, connection, request_id),
+            bool(deferrable),
+        )
         self._replica.merge_all(
             pairs, merged, sender_purged=sender_purged, deferrable=is_deferrable
         )
@@ -98,7 +101,7 @@ class ReplicaHandlers:
         check_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
             raise TypeError("the fingerprint in a VOTE request must be 16 bytes")
-        voted = partial(_on_voted, connection, request_id)
+        voted = partial(_reply_with_vote, connection, request_id)
         self._replica.vote(document_id, fingerprint, voted)
 
     def _handle_vote_merge(
@@ -111,7 +114,9 @@ class ReplicaHandlers:
                 "and the records must be a list"
             )
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
-        self._replica.vote_and_merge(pairs, partial(_on_merged, connection, request_id))
+        self._replica.vote_and_merge(
+            pairs, partial(_reply_with_merge_result, connection, request_id)
+        )
 
     def _handle_inspect(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -119,10 +124,16 @@ class ReplicaHandlers:
         (document_id,) = fields
         check_id(document_id)
         partition = partition_of(document_id, self._replica.records.forest.partitions)
-        connection.reply(request_id, to_wire(inspect(self._replica, document_id, partition)), 256)
+        connection.reply(
+            request_id,
+            inspection_to_wire(inspect_document(self._replica, document_id, partition)),
+            256,
+        )
 
 
-def _on_merged(connection: Responder, request_id: int, discrepancies: MergeDiscrepancies) -> None:
+def _reply_with_merge_result(
+    connection: Responder, request_id: int, discrepancies: MergeDiscrepancies
+) -> None:
     rows: list[Fields] = [
         [index, result, None, None]
         if isinstance(result, bytes)
@@ -139,7 +150,9 @@ def _send_merge_response(
     connection.reply(request_id, [discrepancies or None], size_bytes)
 
 
-def _on_voted(connection: Responder, request_id: int, voted: bytes, held: bytes | None) -> None:
+def _reply_with_vote(
+    connection: Responder, request_id: int, voted: bytes, held: bytes | None
+) -> None:
     connection.reply(request_id, [voted, held], len(held) if held else 0)
 
 
@@ -156,7 +169,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     size_bytes: int | None
     deleted_at_ms: int | None
     #: The tombstone's purge time, or the expiry time if there is no tombstone.
-    delete_at_ms: int | None
+    purge_or_expire_at_ms: int | None
 
 
 class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -165,46 +178,46 @@ class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     #: Whether the node is one of the document's owners.
     owner: bool
     #: Why the node does not serve the partition; None if it does.
-    doubt: Literal["fenced", "joining"] | None
+    not_serving_reason: Literal["fenced", "joining"] | None
     record: RecordMetadata | None
     #: Whether the stored record is unreadable.
-    damaged: bool
+    is_record_unreadable: bool
     #: The nodes for which this node holds a hint of the document.
     hints_for: tuple[NodeId, ...]
     #: The state of the document's quarantined copy, if there is one.
     quarantined: Literal["asked", "orphan"] | None
 
 
-def inspect(replica: Replica, document_id: bytes, partition: int) -> Inspection:
-    damaged = False
+def inspect_document(replica: Replica, document_id: bytes, partition: int) -> Inspection:
+    is_record_unreadable = False
     record: Record | None = None
     try:
-        encoded = replica.records.durable(document_id)
+        encoded = replica.records.get_durable(document_id)
         if encoded is not None:
             record = decode(document_id, encoded)
     except (CorruptRecord, UnsupportedFormat):
-        damaged = True
-    doubt: Literal["fenced", "joining"] | None = None
+        is_record_unreadable = True
+    not_serving_reason: Literal["fenced", "joining"] | None = None
     if replica.fenced[partition]:
-        doubt = "fenced"
+        not_serving_reason = "fenced"
     elif not replica.is_readable(partition):
-        doubt = "joining"
+        not_serving_reason = "joining"
     return Inspection(
         owner=replica.owns(partition),
-        doubt=doubt,
+        not_serving_reason=not_serving_reason,
         record=_metadata_of(record) if record is not None else None,
-        damaged=damaged,
+        is_record_unreadable=is_record_unreadable,
         hints_for=tuple(replica.hints.targets_with_hint(document_id)),
         quarantined=replica.quarantine.state_of(document_id),
     )
 
 
-def to_wire(inspection: Inspection) -> Fields:
+def inspection_to_wire(inspection: Inspection) -> Fields:
     plain: Fields = list(msgspec.to_builtins(inspection, builtin_types=(bytes,)))
     return plain
 
 
-def from_wire(raw: object) -> Inspection:
+def inspection_from_wire(raw: object) -> Inspection:
     """Decode the fields of a response to INSPECT. Raises ValueError."""
     return msgspec.convert(raw, Inspection)
 
@@ -218,5 +231,5 @@ def _metadata_of(record: Record) -> RecordMetadata:
         checksum=create.checksum if create else None,
         size_bytes=len(create.content) if create else None,
         deleted_at_ms=tombstone.deleted_at_ms if tombstone else None,
-        delete_at_ms=tombstone.purge_at_ms if tombstone else expires_at_ms,
+        purge_or_expire_at_ms=tombstone.purge_at_ms if tombstone else expires_at_ms,
     )

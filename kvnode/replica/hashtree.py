@@ -74,7 +74,7 @@ def tail_of(document_id: bytes) -> int:
 
 
 #: The limit on records whose digests have not yet been applied to the leaves.
-_PENDING_HEADERS_MAX: Final = 4096
+_UNHASHED_RECORDS_MAX: Final = 4096
 #: Copying this hash object takes a third of the time of creating a new one.
 _EMPTY_HASHER: Final = blake2b(digest_size=DIGEST_BYTES)
 
@@ -127,7 +127,7 @@ class HashForest:
         self._leaves = array("Q", [0]) * MERKLE_LEAF_COUNT
         #: The XOR of each partition's leaves.
         self._roots = array("Q", [0]) * partitions
-        self._buckets: dict[Bucket, int] = {}
+        self._bucket_digests: dict[Bucket, int] = {}
         #: The numbers of the non-empty buckets, by family and partition.
         self._bucket_numbers: dict[tuple[Family, int], dict[int, None]] = {}
         self._changed_leaves: dict[int, None] = {}
@@ -135,20 +135,20 @@ class HashForest:
         self._total_digest = 0
         #: The id and header of each LASTING record that was added or removed since the leaves were
         #: last updated.
-        self._pending_headers: list[bytes] = []
+        self._unhashed_record_headers: list[bytes] = []
 
     # Updating -----------------------------------------------------------------------------
 
-    def toggle(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
+    def add_or_remove_record(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
         """Add a record to the trees, or remove it if it is already in them."""
         if lifetime.family is LASTING:
-            self.toggle_lasting([document_id + encoded[:HEADER_BYTES]])
+            self.toggle_records_without_expiry([document_id + encoded[:HEADER_BYTES]])
             return
-        self.toggle_in_bucket(
+        self.xor_into_bucket_digest(
             self.bucket_of(document_id, lifetime), digest_of(document_id, encoded)
         )
 
-    def toggle_in_bucket(self, bucket: Bucket, digest: int) -> None:
+    def xor_into_bucket_digest(self, bucket: Bucket, digest: int) -> None:
         """XOR a record's digest into a time bucket. That adds the record, or removes it again."""
         self.restore_bucket(bucket, digest)
         self._changed_buckets[bucket] = None
@@ -156,37 +156,37 @@ class HashForest:
     def restore_bucket(self, bucket: Bucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
         self._total_digest ^= digest
-        digest ^= self._buckets.get(bucket, 0)
+        digest ^= self._bucket_digests.get(bucket, 0)
         numbers = self._bucket_numbers.setdefault((bucket.family, bucket.partition), {})
         if digest:
-            self._buckets[bucket] = digest
+            self._bucket_digests[bucket] = digest
             numbers[bucket.number] = None
         else:
-            self._buckets.pop(bucket, None)
+            self._bucket_digests.pop(bucket, None)
             numbers.pop(bucket.number, None)
 
-    def toggle_lasting(self, rows: Sequence[bytes]) -> None:
+    def toggle_records_without_expiry(self, rows: Sequence[bytes]) -> None:
         """Add records to the Merkle trees, or remove them if they are already present.
 
         The records must have no TTL and no tombstone. Each item of ``rows`` is a record's id
         followed by its header.
         """
-        self._pending_headers += rows
-        if len(self._pending_headers) >= _PENDING_HEADERS_MAX:
-            self._apply_pending_headers()
+        self._unhashed_record_headers += rows
+        if len(self._unhashed_record_headers) >= _UNHASHED_RECORDS_MAX:
+            self._update_leaf_digests()
 
-    def _apply_pending_headers(self) -> None:
-        if self._pending_headers:
+    def _update_leaf_digests(self) -> None:
+        if self._unhashed_record_headers:
             changed = self._changed_leaves
             self._total_digest ^= add_leaves(
-                self._pending_headers, self._leaves, self._roots, changed
+                self._unhashed_record_headers, self._leaves, self._roots, changed
             )
-            self._pending_headers.clear()
+            self._unhashed_record_headers.clear()
 
     @property
-    def total(self) -> int:
+    def total_digest(self) -> int:
         """The XOR of all records' digests, used to check the Merkle trees at start-up."""
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         return self._total_digest
 
     def bucket_of(self, document_id: bytes, lifetime: Lifetime) -> Bucket:
@@ -198,7 +198,7 @@ class HashForest:
         self._changed_leaves[tail] = None
 
     def restore_leaf(self, tail: int, digest: int) -> None:
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         change = self._leaves[tail] ^ digest
         self._total_digest ^= change
         self._roots[tail // self._leaves_per_partition] ^= change
@@ -206,19 +206,21 @@ class HashForest:
 
     def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[Bucket, int]]]:
         """Return the new digests of the leaves and buckets that changed since the last call."""
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         # This runs for every commit, so it loops in C, and skips buckets if none have changed.
         tails, buckets = self._changed_leaves, []
         leaves = [*zip(tails, map(self._leaves.__getitem__, tails), strict=True)]
         tails.clear()
         if self._changed_buckets:
-            buckets = [(bucket, self._buckets.get(bucket, 0)) for bucket in self._changed_buckets]
+            buckets = [
+                (bucket, self._bucket_digests.get(bucket, 0)) for bucket in self._changed_buckets
+            ]
             self._changed_buckets.clear()
         return leaves, buckets
 
     def pack_leaves(self, first: int, count: int) -> bytes:
         """Return the digests of ``count`` leaves, starting at leaf ``first``, packed as bytes."""
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
 
     def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
@@ -226,7 +228,7 @@ class HashForest:
 
         ``digests[0]`` is compared with leaf number ``first``, and so on.
         """
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         ours = self._leaves[first : first + len(digests)]
         if ours == digests:
             return []
@@ -239,21 +241,21 @@ class HashForest:
         return Span(partition * self._leaves_per_partition, self._leaves_per_partition)
 
     def digest_of_span(self, span: Span) -> int:
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         return reduce(xor, self._leaves[span.first : span.first + span.width], 0)
 
     def digest_of_bucket(self, bucket: Bucket) -> int:
         """Return a bucket's digest, which is 0 for an empty bucket."""
-        return self._buckets.get(bucket, 0)
+        return self._bucket_digests.get(bucket, 0)
 
     def buckets(self, family: Family, partition: int, first: int) -> Iterator[tuple[int, int]]:
         """Yield (number, digest) for a partition's non-empty buckets, starting at ``first``."""
         for number in sorted(self._bucket_numbers.get((family, partition), ())):
             if number >= first:
-                yield number, self._buckets[Bucket(family, partition, number)]
+                yield number, self._bucket_digests[Bucket(family, partition, number)]
 
     def all_buckets(self) -> Iterator[Bucket]:
-        return iter(list(self._buckets))
+        return iter(list(self._bucket_digests))
 
     def root(self, partition: int, first_expiring: int, first_deleted: int) -> int:
         """Return the root digest of a partition's Merkle tree.
@@ -262,7 +264,7 @@ class HashForest:
         with a TTL and for deleted records. Earlier buckets are left out because they are being
         removed.
         """
-        self._apply_pending_headers()
+        self._update_leaf_digests()
         digest = self._roots[partition]
         for family, first in ((EXPIRING, first_expiring), (DELETED, first_deleted)):
             for _, bucket_digest in self.buckets(family, partition, first):
@@ -315,7 +317,7 @@ class LeafLog:
         #: The number of the last batch that wrote a snapshot.
         self._snapshot_batch_number = 0
         self._changes_since_snapshot = 0
-        self._used_slots: dict[int, None] = {}
+        self._used_log_slots: dict[int, None] = {}
         #: Whether the next batch must write a snapshot and delete all slots.
         self.must_delete_history = False
 
@@ -342,7 +344,7 @@ class LeafLog:
         for number, change in sorted(
             (_BATCH_NUMBER_ROW.unpack_from(row)[0], row) for row in changes
         ):
-            self._used_slots[number % CHANGE_LOG_SLOTS] = None
+            self._used_log_slots[number % CHANGE_LOG_SLOTS] = None
             if number <= self._snapshot_batch_number:
                 continue
             for tail, digest in _LEAF_CHANGE_ROW.iter_unpack(change[_BATCH_NUMBER_ROW.size :]):
@@ -356,9 +358,9 @@ class LeafLog:
         self._changes_since_snapshot += len(changed)
         if self.must_delete_history:
             self._write_snapshot(forest)
-            for slot in self._used_slots:
+            for slot in self._used_log_slots:
                 self._engine.delete(leaf_change_key(slot))
-            self._used_slots, self.must_delete_history = {}, False
+            self._used_log_slots, self.must_delete_history = {}, False
             return
         if (
             self._last_batch_number - self._snapshot_batch_number >= CHANGE_LOG_SLOTS
@@ -368,7 +370,7 @@ class LeafLog:
             return
         number = self._last_batch_number
         packed = b"".join(starmap(_LEAF_CHANGE_ROW.pack, changed))
-        self._used_slots[number % CHANGE_LOG_SLOTS] = None
+        self._used_log_slots[number % CHANGE_LOG_SLOTS] = None
         self._engine.put(
             leaf_change_key(number % CHANGE_LOG_SLOTS), _BATCH_NUMBER_ROW.pack(number) + packed
         )

@@ -75,7 +75,7 @@ class TargetHintStats(msgspec.Struct):
     count: int = 0
     size_bytes: int = 0
     #: A lower bound on the creation time of this target's hints.
-    oldest_ms: int | None = None
+    oldest_hint_time_ms: int | None = None
 
 
 class PendingRepair(msgspec.Struct, frozen=True):
@@ -89,8 +89,8 @@ class PendingRepair(msgspec.Struct, frozen=True):
     partition: int
 
 
-def encode_hint(held_at_ms: int, encoded_record: bytes) -> bytes:
-    return held_at_ms.to_bytes(HINT_TIMESTAMP_BYTES, "big") + encoded_record
+def encode_hint(stored_at_ms: int, encoded_record: bytes) -> bytes:
+    return stored_at_ms.to_bytes(HINT_TIMESTAMP_BYTES, "big") + encoded_record
 
 
 def decode_hint(value: bytes) -> tuple[int, bytes]:
@@ -117,7 +117,7 @@ class Hints:
         self._partitions = partitions
         self._owns_partition = owned
         self._window_ms = int(settings.window_s * 1000)
-        self._targets: dict[NodeId, TargetHintStats] = {}
+        self._stats_by_target: dict[NodeId, TargetHintStats] = {}
         #: The pending repairs, by (target, partition).
         self._pending_repairs: dict[tuple[NodeId, int], PendingRepair] = {}
         #: The (target, partition) pairs whose hints may be in an unreadable block.
@@ -130,14 +130,14 @@ class Hints:
 
     @property
     def stored_count(self) -> int:
-        return sum(target.count for target in self._targets.values())
+        return sum(target.count for target in self._stats_by_target.values())
 
     def targets(self) -> list[tuple[NodeId, TargetHintStats]]:
         """Return the nodes for which hints are stored, each with its statistics.
 
         The nodes are ordered by when this process first stored or loaded a hint for them.
         """
-        return [(node, hints) for node, hints in self._targets.items() if hints.count]
+        return [(node, hints) for node, hints in self._stats_by_target.items() if hints.count]
 
     def restore(self) -> None:
         for key, _ in salvage_prefix(self._engine, PENDING_REPAIR_PREFIX):
@@ -174,7 +174,7 @@ class Hints:
             self._record_lost_hint(target, partition, "corrupt")
             done(False)
             return False
-        held_at_ms, record = self._clock.wall_ms(), encoded
+        stored_at_ms, record = self._clock.wall_ms(), encoded
         if held is not None:
             earlier_at_ms, earlier = decode_hint(held)
             try:
@@ -193,12 +193,12 @@ class Hints:
                 if merged is ours:
                     self._engine.barrier(partial(done, True))
                     return True
-                held_at_ms, record = earlier_at_ms, encode(document_id, merged)
+                stored_at_ms, record = earlier_at_ms, encode(document_id, merged)
                 if ours.create is not None and merged.create is not ours.create:
                     self._residue.mark(HINT_PREFIX)
                     capped = capped and merged.create is not None
-        value = encode_hint(held_at_ms, record)
-        target_bytes = self._targets.get(target, TargetHintStats()).size_bytes
+        value = encode_hint(stored_at_ms, record)
+        target_bytes = self._stats_by_target.get(target, TargetHintStats()).size_bytes
         exceeds_limit = (
             target_bytes + len(value) > self._settings.target_bytes_max
             or self.held_bytes + len(value) > self._settings.total_bytes_max
@@ -247,12 +247,12 @@ class Hints:
         self.update_oldest_hint_time(target, decode_hint(value)[0])
 
     def _adjust_target_stats(self, target: NodeId, count: int, size_bytes: int) -> None:
-        held = self._targets.setdefault(target, TargetHintStats())
+        held = self._stats_by_target.setdefault(target, TargetHintStats())
         held.count += count
         held.size_bytes += size_bytes
         self.held_bytes += size_bytes
         if held.count == 0:
-            held.oldest_ms = None
+            held.oldest_hint_time_ms = None
         assert held.count >= 0, "more hints were removed than stored"
 
     def page_for_target(
@@ -327,13 +327,15 @@ class Hints:
                 self._unreadable_partitions[target, partition] = None
                 self._record_lost_hint(target, partition, "corrupt")
 
-    def is_expired(self, held_at_ms: int, now_ms: int) -> bool:
-        return now_ms - held_at_ms > self._window_ms
+    def is_expired(self, stored_at_ms: int, now_ms: int) -> bool:
+        return now_ms - stored_at_ms > self._window_ms
 
     def is_age_check_due(self, target: NodeId, now_ms: int) -> bool:
-        oldest_ms = self._targets[target].oldest_ms
+        oldest_hint_time_ms = self._stats_by_target[target].oldest_hint_time_ms
         slack_ms = self._window_ms // _AGE_CHECKS_PER_WINDOW
-        return oldest_ms is not None and self.is_expired(oldest_ms, now_ms - slack_ms)
+        return oldest_hint_time_ms is not None and self.is_expired(
+            oldest_hint_time_ms, now_ms - slack_ms
+        )
 
     def start_age_check(self, target: NodeId, now_ms: int) -> None:
         """Prepare to scan a target node's hints for expired ones.
@@ -341,11 +343,14 @@ class Hints:
         This resets the stored time of the target's oldest hint. The scan must recompute that time,
         by calling ``update_oldest_hint_time`` for each hint that it keeps.
         """
-        self._targets[target].oldest_ms = now_ms
+        self._stats_by_target[target].oldest_hint_time_ms = now_ms
 
-    def update_oldest_hint_time(self, target: NodeId, held_at_ms: int) -> None:
-        held = self._targets[target]
-        held.oldest_ms = min(held_at_ms, held_at_ms if held.oldest_ms is None else held.oldest_ms)
+    def update_oldest_hint_time(self, target: NodeId, stored_at_ms: int) -> None:
+        held = self._stats_by_target[target]
+        held.oldest_hint_time_ms = min(
+            stored_at_ms,
+            stored_at_ms if held.oldest_hint_time_ms is None else held.oldest_hint_time_ms,
+        )
 
     def schedule_age_check(self, target: NodeId, now_ms: int) -> None:
         """Schedule another expiry check for ``target``, because an expired hint had to be kept."""

@@ -72,24 +72,24 @@ class PurgeState(msgspec.Struct, frozen=True):
     #: The purge mark: the first bucket that is not purged.
     purged_up_to: int = 0
     #: The bucket up to which this node has promised to purge.
-    promised: int = 0
+    promised_up_to: int = 0
     newest_deleted_ms: int = 0
     #: Whether this node's replica of the partition is out of service until it is rebuilt.
     fenced: bool = False
 
     def encode(self) -> bytes:
         return _PURGE_STATE_ROW.pack(
-            self.purged_up_to, self.promised, self.newest_deleted_ms, self.fenced
+            self.purged_up_to, self.promised_up_to, self.newest_deleted_ms, self.fenced
         )
 
     def promise(self, bucket: int) -> "PurgeState":
-        return msgspec.structs.replace(self, promised=max(self.promised, bucket))
+        return msgspec.structs.replace(self, promised_up_to=max(self.promised_up_to, bucket))
 
     def advance(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
         """Return the state after all replicas have agreed to purge tombstones up to ``bucket``."""
         return PurgeState(
             max(self.purged_up_to, bucket),
-            max(self.promised, bucket),
+            max(self.promised_up_to, bucket),
             max(self.newest_deleted_ms, newest_deleted_ms),
             self.fenced,
         )
@@ -103,7 +103,7 @@ class PurgeState(msgspec.Struct, frozen=True):
         if bucket <= self.purged_up_to:
             return self
         learned = self.advance(bucket, newest_deleted_ms)
-        return msgspec.structs.replace(learned, fenced=self.fenced or bucket > self.promised)
+        return msgspec.structs.replace(learned, fenced=self.fenced or bucket > self.promised_up_to)
 
 
 def decode_purge_state(encoded: bytes) -> PurgeState:
@@ -127,7 +127,7 @@ class Lifecycle:
     def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
         self._clock_guard = guard
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
-        self.skew_ms = round(settings.clock_skew_max_s * 1000)
+        self.clock_skew_max_ms = round(settings.clock_skew_max_s * 1000)
         self.retention_ms = round(settings.tombstone_retention_s * 1000)
         window_s = settings.recovery_window_s
         self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
@@ -151,18 +151,19 @@ class Lifecycle:
             )
             is_obsolete = (
                 is_in_purged_bucket
-                and lifetime.ends_at_ms <= self._clock_guard.latest_possible_ms() + self.skew_ms
+                and lifetime.ends_at_ms
+                <= self._clock_guard.latest_possible_ms() + self.clock_skew_max_ms
             )
             return Admission.OBSOLETE if is_obsolete else Admission.STORE
         if lifetime.family is EXPIRING and (
-            lifetime.ends_at_ms // self.bucket_ms < self.first_retained_bucket()
+            lifetime.ends_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
         ):
             return Admission.OBSOLETE
         if (
             not vouched
             and lifetime.created_at_ms <= self.maybe_purged_before_ms
             and lifetime.created_at_ms
-            <= self._purge_states[partition].newest_deleted_ms + self.skew_ms
+            <= self._purge_states[partition].newest_deleted_ms + self.clock_skew_max_ms
         ):
             # If this node has just timestamped the document, this is the first sign of a backward
             # clock jump.
@@ -182,7 +183,7 @@ class Lifecycle:
         is_live = lifetime.family is not DELETED
         return has_purged and is_live and self._clock_guard.is_future(lifetime.created_at_ms)
 
-    def replaces_expired(self, later: Record, earlier: Record) -> bool:
+    def reuses_id_of_expired_record(self, later: Record, earlier: Record) -> bool:
         """Return whether ``earlier`` has expired, and ``later`` is a new document with its id.
 
         Replicas remove an expired record at different times. Without this check, ``merge`` would
@@ -193,7 +194,7 @@ class Lifecycle:
         expires_at_ms = earlier.create.expires_at_ms
         if expires_at_ms == NEVER_MS or later.create.created_at_ms < expires_at_ms:
             return False
-        return expires_at_ms // self.bucket_ms < self.first_retained_bucket()
+        return expires_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
 
     def content_expiry_ms(self, record: Record) -> int | None:
         """Return when a record's content must be dropped, or None if there is no such time.
@@ -232,7 +233,7 @@ class Lifecycle:
         is later.
         """
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
-        return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
+        return max(bucket_end_ms, lifetime.created_at_ms + self.clock_skew_max_ms)
 
     def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:
         """Return True if no tombstone written since ``alive_ms`` can have been purged yet.
@@ -241,7 +242,7 @@ class Lifecycle:
         tombstone.
         """
         state = self._purge_states[partition]
-        return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
+        return not state.purged_up_to or state.newest_deleted_ms + self.clock_skew_max_ms < alive_ms
 
     def is_tombstone_in_purged_bucket(self, partition: int, deleted: Record) -> bool:
         assert deleted.tombstone is not None
@@ -258,11 +259,11 @@ class Lifecycle:
         assert alive.create is not None
         assert merged.tombstone is not None
         tombstone = merged.tombstone
-        promised = self._purge_states[partition].promised
+        promised = self._purge_states[partition].promised_up_to
         if tombstone.purge_at_ms // self.bucket_ms >= promised:
             return merged
         now_ms = self._clock_guard.latest_possible_ms()
-        if tombstone.deleted_at_ms + self.skew_ms < alive.create.created_at_ms:
+        if tombstone.deleted_at_ms + self.clock_skew_max_ms < alive.create.created_at_ms:
             return alive
         if self._clock_guard.is_wrong:
             now_ms = max(now_ms, promised * self.bucket_ms)
@@ -270,35 +271,35 @@ class Lifecycle:
         renewed = Tombstone(tombstone.deleted_at_ms, purge_at_ms, tombstone.erased)
         return Record(merged.create, renewed)
 
-    def first_bucket_to_compare(self) -> int:
+    def first_unexpired_ttl_bucket(self) -> int:
         """Return the first time bucket of expiring records that anti-entropy should compare."""
         return time_bucket_of(self._clock_guard.certainly_passed_ms(), self.bucket_ms)
 
-    def first_retained_bucket(self) -> int:
+    def first_retained_ttl_bucket(self) -> int:
         """Return the first time bucket of expiring records that must not be removed yet."""
         return time_bucket_of(self.passed_on_all_clocks_ms(), self.bucket_ms)
 
     def passed_on_all_clocks_ms(self) -> int:
         """Return a time that every node's clock has passed."""
-        return self._clock_guard.certainly_passed_ms() - self.skew_ms
+        return self._clock_guard.certainly_passed_ms() - self.clock_skew_max_ms
 
     def is_future_bucket(self, bucket: int) -> bool:
         """Return whether a time bucket is so far ahead that no correct clock has reached it."""
-        return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
+        return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.clock_skew_max_ms)
 
-    def without_future_progress(self, state: PurgeState) -> PurgeState:
+    def rewind_future_purge_state(self, state: PurgeState) -> PurgeState:
         """Return a partition's purge state, with any times in the future moved back (rule 9).
 
         Such times are left behind by clocks that were ahead.
         """
-        if not self.is_future_bucket(max(state.purged_up_to, state.promised)):
+        if not self.is_future_bucket(max(state.purged_up_to, state.promised_up_to)):
             return state
         now_ms = self._clock_guard.wall_ms()
         bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
         if newest_deleted_ms > now_ms and self.is_future_bucket(bucket):
             # The delete itself has a future timestamp, so the replicas share no past time. New
             # documents must not count as possibly purged.
-            bucket, newest_deleted_ms = 1, now_ms - 2 * self.skew_ms - 1
+            bucket, newest_deleted_ms = 1, now_ms - 2 * self.clock_skew_max_ms - 1
         elif self.is_future_bucket(bucket):
             bucket = newest_deleted_ms // self.bucket_ms + 1
         promised = max(bucket, time_bucket_of(now_ms, self.bucket_ms))
@@ -313,7 +314,7 @@ class Lifecycle:
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
         before, self._purge_states[partition] = self._purge_states[partition], state
         changed = [state]
-        if state.promised < before.promised:
+        if state.promised_up_to < before.promised_up_to:
             # The state was rewound, so recompute the maxima.
             changed, self.max_agreed_purge_bucket, self.maybe_purged_before_ms = (
                 self._purge_states,
@@ -321,9 +322,9 @@ class Lifecycle:
                 -1,
             )
         for current in changed:
-            self.max_agreed_purge_bucket = max(self.max_agreed_purge_bucket, current.promised)
+            self.max_agreed_purge_bucket = max(self.max_agreed_purge_bucket, current.promised_up_to)
             if current.purged_up_to:
-                maybe_purged_before_ms = current.newest_deleted_ms + self.skew_ms
+                maybe_purged_before_ms = current.newest_deleted_ms + self.clock_skew_max_ms
                 self.maybe_purged_before_ms = max(
                     self.maybe_purged_before_ms, maybe_purged_before_ms
                 )

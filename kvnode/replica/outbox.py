@@ -15,7 +15,7 @@ Rules for entries
    regions have acknowledged are deleted.
 4. An entry's timestamp comes from the wall clock, but never goes backwards. It is also never
    earlier than a watermark (rule 6) that has been sent, so a watermark is stored before it is sent.
-   Only ``rewind`` moves these times back, after a clock was ahead.
+   Only ``reset_future_timestamps`` moves these times back, after a clock was ahead.
 
 Rules for regions that fall behind
 ----------------------------------
@@ -54,15 +54,15 @@ from kvnode.storage.keys import (
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
-#: An entry: written_bytes, coordinated_ms, document_id. A whole record may follow.
+#: An entry: cumulative_bytes, appended_at_ms, document_id. A whole record may follow.
 ENTRY_ROW: Final = RowFormat(">QQ16s")
-#: A cursor: sequence, written_bytes, sent_watermark_ms.
+#: A cursor: sequence, cumulative_bytes, sent_watermark_ms.
 CURSOR_ROW: Final = RowFormat(">QQQ")
 #: A pending repair: since_ms.
 _REPAIR_ROW: Final = RowFormat(">Q")
 _ENTRY_KEY_BYTES: Final = 9
 #: The limits on rows that are deleted at once, and read at once.
-_TRIM_ROWS_MAX: Final = 4096
+_DELETES_PER_TRIM_MAX: Final = 4096
 _READ_ROWS_MAX: Final = 1024
 _ENTRIES_PER_SCAN_PAGE: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
@@ -73,8 +73,8 @@ class OutboxEntry(msgspec.Struct, frozen=True):
 
     sequence: int
     #: The cumulative size of all entries, up to and including this one.
-    written_bytes: int
-    coordinated_ms: int
+    cumulative_bytes: int
+    appended_at_ms: int
     document_id: DocumentId
     #: The record to ship; None means this node's current copy.
     record: bytes | None
@@ -83,9 +83,9 @@ class OutboxEntry(msgspec.Struct, frozen=True):
 class Cursor(msgspec.Struct):
     """How far one region has acknowledged the outbox."""
 
-    #: The last entry that the region has acknowledged, and that entry's ``written_bytes``.
+    #: The last entry that the region has acknowledged, and that entry's ``cumulative_bytes``.
     sequence: int = 0
-    written_bytes: int = 0
+    cumulative_bytes: int = 0
     #: The last watermark that was sent to the region.
     sent_watermark_ms: int = 0
 
@@ -104,7 +104,7 @@ class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     #: All writes that the members coordinated before this time have been replicated.
     until_ms: int
     #: The member with the lowest watermark.
-    slowest: NodeId
+    slowest_node: NodeId
 
 
 class PendingRegionRepair(msgspec.Struct, frozen=True):
@@ -150,11 +150,11 @@ class Outbox:
         self._last_deleted_sequence = self.last_sequence = 0
         #: No entry after this sequence number contains a record.
         self._last_sequence_with_record = 0
-        self._written_bytes = 0
+        self._cumulative_bytes = 0
         self._last_timestamp_ms = 0
-        #: The sequence number of the last entry before ``rewind``. Timestamps up to it are
-        #: unreliable.
-        self._last_sequence_before_rewind = 0
+        #: The sequence number of the last entry before ``reset_future_timestamps``. Timestamps up
+        #: to it are unreliable.
+        self._last_sequence_before_time_reset = 0
         #: The callbacks that are waiting for the next entry.
         self._append_callbacks: list[Callable[[], None]] = []
         #: The number of entries dropped at the size limit, and the number of completed repairs.
@@ -168,8 +168,8 @@ class Outbox:
         """
         self.last_sequence += 1
         size_bytes = _ENTRY_KEY_BYTES + ENTRY_ROW.size + (len(record) if record is not None else 0)
-        self._written_bytes += size_bytes
-        head = ENTRY_ROW.pack(self._written_bytes, self._now_ms(), document_id)
+        self._cumulative_bytes += size_bytes
+        head = ENTRY_ROW.pack(self._cumulative_bytes, self._now_ms(), document_id)
         self._engine.put(
             outbox_key(self.last_sequence), head + record if record is not None else head
         )
@@ -208,7 +208,7 @@ class Outbox:
         If there is no record to send when the entry is shipped, its partition is repaired instead.
         """
         if entry.sequence > self._last_deleted_sequence:
-            head = ENTRY_ROW.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
+            head = ENTRY_ROW.pack(entry.cumulative_bytes, entry.appended_at_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
             self._residue.mark(OUTBOX_PREFIX)
 
@@ -218,14 +218,15 @@ class Outbox:
     def acknowledge(self, region: str, upto: OutboxEntry) -> None:
         cursor = self.cursors[region]
         if upto.sequence > cursor.sequence:
-            cursor.sequence, cursor.written_bytes = upto.sequence, upto.written_bytes
+            cursor.sequence, cursor.cumulative_bytes = upto.sequence, upto.cumulative_bytes
             self._put_cursor(region)
             self.trim()
 
     def trim(self) -> None:
         waiting = (self.cursors[region].sequence for region in self.regions)
         last = min(
-            min(waiting, default=self.last_sequence), self._last_deleted_sequence + _TRIM_ROWS_MAX
+            min(waiting, default=self.last_sequence),
+            self._last_deleted_sequence + _DELETES_PER_TRIM_MAX,
         )
         if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
             self._residue.mark(OUTBOX_PREFIX)
@@ -237,7 +238,7 @@ class Outbox:
         return self.last_sequence - self.cursors[region].sequence
 
     def backlog_bytes(self, region: str) -> int:
-        return self._written_bytes - self.cursors[region].written_bytes
+        return self._cumulative_bytes - self.cursors[region].cumulative_bytes
 
     def backlog_fraction(self, region: str) -> float:
         """Return a region's backlog as a fraction of the outbox's size limit."""
@@ -257,7 +258,7 @@ class Outbox:
             for entry in entries:
                 if entry.sequence > self.cursors[region].sequence:
                     partition = partition_of(entry.document_id, self._partitions)
-                    self.schedule_repair(region, partition, entry.coordinated_ms)
+                    self.schedule_repair(region, partition, entry.appended_at_ms)
             self.acknowledge(region, entries[-1])
         self.dropped_count += len(entries)
 
@@ -280,9 +281,9 @@ class Outbox:
     def schedule_full_repair(self) -> None:
         """Schedule a repair of all partitions with all regions, because log entries were lost."""
         for region in self.regions:
-            self._schedule_all_partitions(region, self.cursors[region].sent_watermark_ms)
+            self._schedule_repair_of_all_partitions(region, self.cursors[region].sent_watermark_ms)
 
-    def _schedule_all_partitions(self, region: str, since_ms: int) -> None:
+    def _schedule_repair_of_all_partitions(self, region: str, since_ms: int) -> None:
         for partition in range(self._partitions):
             self.schedule_repair(region, partition, since_ms)
 
@@ -317,11 +318,11 @@ class Outbox:
         )
         self._move_cursor_to_end(region)
         self.trim()
-        self._schedule_all_partitions(region, self.cursors[region].sent_watermark_ms)
+        self._schedule_repair_of_all_partitions(region, self.cursors[region].sent_watermark_ms)
 
     def _move_cursor_to_end(self, region: str) -> None:
         cursor = self.cursors[region]
-        cursor.sequence, cursor.written_bytes = self.last_sequence, self._written_bytes
+        cursor.sequence, cursor.cumulative_bytes = self.last_sequence, self._cumulative_bytes
         self._put_cursor(region)
 
     def watermark_ms(self, region: str) -> int:
@@ -351,14 +352,14 @@ class Outbox:
             if value is not None:
                 oldest_ms = int(ENTRY_ROW.unpack_from(value)[1])
                 is_reliable = (
-                    sequence > self._last_sequence_before_rewind
+                    sequence > self._last_sequence_before_time_reset
                     and oldest_ms <= self._last_timestamp_ms
                 )
                 return oldest_ms if is_reliable else 0
             self.abandon_log()
         return self._now_ms()
 
-    def rewind(self, limit_ms: int) -> None:
+    def reset_future_timestamps(self, limit_ms: int) -> None:
         """Reset the outbox's timestamps to the wall clock if they are later than ``limit_ms``.
 
         This undoes the effect of a clock that was ahead. ``limit_ms`` must be in the future, so
@@ -366,7 +367,7 @@ class Outbox:
         """
         if self._last_timestamp_ms <= limit_ms:
             return
-        self._last_timestamp_ms, self._last_sequence_before_rewind = (
+        self._last_timestamp_ms, self._last_sequence_before_time_reset = (
             self._clock.wall_ms(),
             self.last_sequence,
         )
@@ -390,8 +391,8 @@ class Outbox:
         for region, cursor in self.cursors.items():
             row = rows.get(outbox_cursor_key(region))
             if row is not None:
-                cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms = CURSOR_ROW.unpack(
-                    row
+                cursor.sequence, cursor.cumulative_bytes, cursor.sent_watermark_ms = (
+                    CURSOR_ROW.unpack(row)
                 )
                 self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.sent_watermark_ms)
         known = [region for region in self.regions if outbox_cursor_key(region) in rows]
@@ -404,7 +405,7 @@ class Outbox:
             if region not in known:
                 self._move_cursor_to_end(region)
                 if not is_new:
-                    self._schedule_all_partitions(region, 0)
+                    self._schedule_repair_of_all_partitions(region, 0)
 
     def _find_sequence_bounds(self, known: Sequence[Cursor]) -> None:
         """Find the sequence numbers of the first and last stored entries.
@@ -419,15 +420,15 @@ class Outbox:
             middle = (low + high) // 2
             found = self._first_entry_at_or_after(middle)
             low, high = (middle, high) if found.pairs or found.gaps else (low, middle)
-        self.last_sequence, self._written_bytes = low, newest.written_bytes
+        self.last_sequence, self._cumulative_bytes = low, newest.cumulative_bytes
         self._last_sequence_with_record = low
         held = [number_in_key(key) - 1 for key, _ in self._first_entry_at_or_after(0).pairs]
         self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
         found = self._first_entry_at_or_after(low)
         if found.pairs:
             entry = _decode_entry(*found.pairs[0])
-            self._written_bytes = entry.written_bytes
-            self._last_timestamp_ms = max(self._last_timestamp_ms, entry.coordinated_ms)
+            self._cumulative_bytes = entry.cumulative_bytes
+            self._last_timestamp_ms = max(self._last_timestamp_ms, entry.appended_at_ms)
         elif found.gaps:
             self.abandon_log()
 
@@ -440,13 +441,13 @@ class Outbox:
 
     def _put_cursor(self, region: str) -> None:
         cursor = self.cursors[region]
-        row = CURSOR_ROW.pack(cursor.sequence, cursor.written_bytes, cursor.sent_watermark_ms)
+        row = CURSOR_ROW.pack(cursor.sequence, cursor.cumulative_bytes, cursor.sent_watermark_ms)
         self._engine.put(outbox_cursor_key(region), row)
 
 
 def _decode_entry(key: bytes, value: bytes) -> OutboxEntry:
-    written_bytes, coordinated_ms, document_id = ENTRY_ROW.unpack_from(value)
+    cumulative_bytes, appended_at_ms, document_id = ENTRY_ROW.unpack_from(value)
     record = value[ENTRY_ROW.size :] or None
     return OutboxEntry(
-        number_in_key(key), written_bytes, coordinated_ms, DocumentId(document_id), record
+        number_in_key(key), cumulative_bytes, appended_at_ms, DocumentId(document_id), record
     )

@@ -36,7 +36,7 @@ from kvnode.native import core
 #: The number of ids in a generation. At full speed that lasts several seconds, and takes 5 MiB.
 IDS_PER_GENERATION: Final = 65_536
 #: The capacity of the first Bloom filter. Each further filter is twice as large.
-FIRST_FILTER_CAPACITY: Final = 65_536
+FIRST_BLOOM_FILTER_CAPACITY: Final = 65_536
 _TIME_ORDERED_UUID_VERSION: Final = 7
 #: A UUIDv7 id starts with its timestamp in milliseconds, big-endian.
 _TIMESTAMP_BYTES: Final = 6
@@ -69,9 +69,9 @@ class _Presence:
         newest_ms: int,
         *,
         generation_ids: int = IDS_PER_GENERATION,
-        filter_ids: int = FIRST_FILTER_CAPACITY,
+        filter_ids: int = FIRST_BLOOM_FILTER_CAPACITY,
     ) -> None:
-        self._generation_ids = generation_ids
+        self._ids_per_generation = generation_ids
         # Whole ids are compared, because they sort by timestamp.
         self._newest_id = self._max_id_needing_lookup = (
             newest_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
@@ -81,7 +81,7 @@ class _Presence:
         self._has_future_ids = False
         self._new_generation: set[bytes] = set()
         self._old_generation: set[bytes] = set()
-        self._filters = [_BloomFilter(filter_ids)]
+        self._bloom_filters = [_BloomFilter(filter_ids)]
         #: Whether all ids that existed at start-up have been passed to ``add_stored``.
         self.complete = False
 
@@ -118,7 +118,7 @@ class _Presence:
                 return True
         elif not self.complete:
             return False
-        for bloom in self._filters:  # noqa: SIM110 (half the time of ``any``)
+        for bloom in self._bloom_filters:  # noqa: SIM110 (half the time of ``any``)
             if bloom.may_contain(document_id):
                 return False
         return True
@@ -133,7 +133,7 @@ class _Presence:
             return
         self._newest_id = max(self._newest_id, document_id)
         self._new_generation.add(document_id)
-        if len(self._new_generation) >= self._generation_ids:
+        if len(self._new_generation) >= self._ids_per_generation:
             self._rotate_id_generations()
 
     def _rotate_id_generations(self) -> None:
@@ -165,10 +165,10 @@ class _Presence:
             if document_id <= self._last_plausible_id:
                 return
             self._has_future_ids = True
-        newest = self._filters[-1]
+        newest = self._bloom_filters[-1]
         if newest.free_capacity == 0:
             newest = _BloomFilter(2 * newest.capacity)
-            self._filters.append(newest)
+            self._bloom_filters.append(newest)
         newest.add(document_id)
 
 
@@ -178,18 +178,18 @@ class _BloomFilter:
     The ids are hashes themselves, so their bits serve as hash values.
     """
 
-    __slots__ = ("_mask", "_words", "capacity", "free_capacity")
+    __slots__ = ("_word_index_mask", "_words", "capacity", "free_capacity")
 
     def __init__(self, capacity: int) -> None:
         assert capacity & (capacity - 1) == 0, "a power of two"
         self.capacity = self.free_capacity = capacity
         size = max(1, capacity * _BITS_PER_ID // _WORD_BITS)
         self._words = array("Q", bytes(8 * size))
-        self._mask = size - 1
+        self._word_index_mask = size - 1
 
     def add(self, document_id: bytes) -> None:
         hashed = int.from_bytes(document_id[9:], "big")
-        self._words[hashed & self._mask] |= _BLOOM_BIT_PATTERNS[
+        self._words[hashed & self._word_index_mask] |= _BLOOM_BIT_PATTERNS[
             hashed >> _PATTERN_BIT_OFFSET & 4095
         ]
         self.free_capacity -= 1
@@ -197,7 +197,7 @@ class _BloomFilter:
     def may_contain(self, document_id: bytes) -> bool:
         hashed = int.from_bytes(document_id[9:], "big")
         pattern = _BLOOM_BIT_PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
-        return self._words[hashed & self._mask] & pattern == pattern
+        return self._words[hashed & self._word_index_mask] & pattern == pattern
 
 
 if TYPE_CHECKING:

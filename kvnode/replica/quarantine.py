@@ -21,14 +21,14 @@ from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_ke
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId
 
-_COPY_HEADER: Final = RowFormat(">QB")
+_QUARANTINE_ROW_HEADER: Final = RowFormat(">QB")
 _COPIES_PER_RESTORE_PAGE: Final = 1000
 
 
-class State(IntEnum):
+class QuarantineState(IntEnum):
     """The state of a quarantined copy. The numbers are stored on disk."""
 
-    ASKED = 0
+    AWAITING_CHECK = 0
     ORPHAN = 1
 
 
@@ -36,8 +36,8 @@ class QuarantinedCopy(msgspec.Struct, frozen=True):
     """A record in quarantine."""
 
     document_id: DocumentId
-    held_at_ms: int
-    state: State
+    quarantined_at_ms: int
+    state: QuarantineState
     encoded: bytes
 
 
@@ -49,7 +49,7 @@ class Quarantine:
         self._residue = residue
         self._clock = clock
         #: The number of copies in each state.
-        self.counts = dict.fromkeys(State, 0)
+        self.counts = dict.fromkeys(QuarantineState, 0)
 
     def restore(self) -> None:
         after = b""
@@ -64,8 +64,8 @@ class Quarantine:
         The write joins the current batch.
         """
         if self._engine.latest(quarantine_key(document_id)) is None:
-            self._put(document_id, self._clock.wall_ms(), State.ASKED, encoded)
-            self.counts[State.ASKED] += 1
+            self._put(document_id, self._clock.wall_ms(), QuarantineState.AWAITING_CHECK, encoded)
+            self.counts[QuarantineState.AWAITING_CHECK] += 1
 
     def copies(self, after: bytes, limit: int) -> list[QuarantinedCopy]:
         """Return a page of quarantined copies after the id ``after``; empty at the end."""
@@ -80,12 +80,14 @@ class Quarantine:
         if not found:
             return None
         _, state, _ = _decode_copy(found[0][1])
-        return "orphan" if state is State.ORPHAN else "asked"
+        return "orphan" if state is QuarantineState.ORPHAN else "asked"
 
     def mark_orphan(self, copy: QuarantinedCopy) -> None:
         if self.remove(copy):
-            self._put(copy.document_id, copy.held_at_ms, State.ORPHAN, copy.encoded)
-            self.counts[State.ORPHAN] += 1
+            self._put(
+                copy.document_id, copy.quarantined_at_ms, QuarantineState.ORPHAN, copy.encoded
+            )
+            self.counts[QuarantineState.ORPHAN] += 1
 
     def remove(self, copy: QuarantinedCopy) -> bool:
         """Delete a copy from the quarantine. Returns False if it was already gone."""
@@ -99,18 +101,21 @@ class Quarantine:
         self.counts[state] -= 1
         return True
 
-    def _put(self, document_id: bytes, held_at_ms: int, state: State, encoded: bytes) -> None:
+    def _put(
+        self, document_id: bytes, quarantined_at_ms: int, state: QuarantineState, encoded: bytes
+    ) -> None:
         self._engine.put(
-            quarantine_key(document_id), _COPY_HEADER.pack(held_at_ms, state) + encoded
+            quarantine_key(document_id),
+            _QUARANTINE_ROW_HEADER.pack(quarantined_at_ms, state) + encoded,
         )
 
 
-def _decode_copy(value: bytes) -> tuple[int, State, bytes]:
+def _decode_copy(value: bytes) -> tuple[int, QuarantineState, bytes]:
     """Split a stored row into the time of quarantine, the state and the encoded record.
 
     Raises CorruptBlock.
     """
-    held_at_ms, state = _COPY_HEADER.unpack_from(value)
-    if state not in (State.ASKED, State.ORPHAN):
+    quarantined_at_ms, state = _QUARANTINE_ROW_HEADER.unpack_from(value)
+    if state not in (QuarantineState.AWAITING_CHECK, QuarantineState.ORPHAN):
         raise CorruptBlock(f"a quarantined copy has the invalid state {state}")
-    return held_at_ms, State(state), value[_COPY_HEADER.size :]
+    return quarantined_at_ms, QuarantineState(state), value[_QUARANTINE_ROW_HEADER.size :]

@@ -69,12 +69,12 @@ class RecordStore:
         self.count = 0
         #: The number of records that have a tombstone.
         self.deleted_count = 0
-        self._presence = Presence(0)
-        #: The key up to which stored ids have been scanned into ``_presence``; None when complete.
+        self._id_filter = Presence(0)
+        #: The key up to which stored ids have been scanned into ``_id_filter``; None when complete.
         self._id_scan_position: bytes | None = RECORD_PREFIX
-        #: Whether ``_presence`` may lack ids because part of the disk is unreadable.
+        #: Whether ``_id_filter`` may lack ids because part of the disk is unreadable.
         self._has_unreadable_ids = False
-        #: Whether the current scan will lower the floor of ``_presence``.
+        #: Whether the current scan will lower the floor of ``_id_filter``.
         self._is_rescanning_future_ids = False
         self._leaf_log = LeafLog(engine)
         #: The number of records that the current batch changes.
@@ -83,21 +83,21 @@ class RecordStore:
 
     # One record ---------------------------------------------------------------------------
 
-    def durable(self, document_id: bytes) -> bytes | None:
+    def get_durable(self, document_id: bytes) -> bytes | None:
         """Return a document's record as committed to disk, or None if there is none.
 
         Raises CorruptRecord if the record is unreadable.
         """
-        if self._presence.surely_absent(document_id):
+        if self._id_filter.surely_absent(document_id):
             return None
         return self._engine.get(record_key(document_id))
 
-    def latest(self, document_id: bytes) -> bytes | None:
+    def get_latest(self, document_id: bytes) -> bytes | None:
         """Return a document's record, including uncommitted changes, or None if there is none.
 
         Raises CorruptRecord if the record is unreadable.
         """
-        if self._presence.surely_absent(document_id):
+        if self._id_filter.surely_absent(document_id):
             return None
         return self._engine.latest(record_key(document_id))
 
@@ -107,7 +107,7 @@ class RecordStore:
         is_open: Callable[[int], bool],
         created_after_ms: int,
         first_bucket: int,
-        first_retained_bucket: Callable[[], int],
+        first_retained_ttl_bucket: Callable[[], int],
         *,
         is_verified: bool,
     ) -> Sequence[int]:
@@ -120,7 +120,7 @@ class RecordStore:
             is_open: Returns whether a partition accepts writes.
             created_after_ms: Skip creates up to this time, whose documents may have been purged.
             first_bucket: Skip tombstones in earlier time buckets, which may have been purged.
-            first_retained_bucket: Returns the first time bucket in which TTL records are kept.
+            first_retained_ttl_bucket: Returns the first time bucket in which TTL records are kept.
             is_verified: Whether the records have already been verified.
 
         Returns:
@@ -133,34 +133,34 @@ class RecordStore:
             self.forest.partitions,
             is_open,
             created_after_ms,
-            self._presence,
+            self._id_filter,
             is_verified,
-            self.latest,
+            self.get_latest,
             self.forest.bucket_ms,
             first_bucket,
-            first_retained_bucket,
+            first_retained_ttl_bucket,
         )
         if changes:
             self._changed_record_count += len(rows)
             self.count += len(rows) - len(deleted)
             self.deleted_count += len(deleted)
-            self.forest.toggle_lasting(rows)
+            self.forest.toggle_records_without_expiry(rows)
             for partition, number, digest in deleted:
-                self.forest.toggle_in_bucket(Bucket(DELETED, partition, number), digest)
+                self.forest.xor_into_bucket_digest(Bucket(DELETED, partition, number), digest)
             for partition, number, digest, count in expiring:
                 self._changed_record_count += count
                 self.count += count
-                self.forest.toggle_in_bucket(Bucket(EXPIRING, partition, number), digest)
+                self.forest.xor_into_bucket_digest(Bucket(EXPIRING, partition, number), digest)
             self._engine.put_all(changes)
         return cast("Sequence[int]", others)
 
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: Lifetime, before: bytes | None
     ) -> None:
-        """Store a record. ``before`` must be the record that it replaces, as read by ``latest``."""
+        """Store a record. ``before`` must be the record that it replaces, from ``get_latest``."""
         self._changed_record_count += 1
         if before is None:
-            self._presence.add(document_id)
+            self._id_filter.add(document_id)
             self.count += 1
         else:
             self._remove_from_indexes(document_id, before)
@@ -215,7 +215,7 @@ class RecordStore:
         change = self.forest.digest_of_bucket(bucket) ^ digest
         if not self._engine.is_all_durable() or not change:
             return False
-        self.forest.toggle_in_bucket(bucket, change)
+        self.forest.xor_into_bucket_digest(bucket, change)
         self._changed_record_count += 1
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return True
@@ -274,10 +274,10 @@ class RecordStore:
         """
         self.deleted_count -= bucket.family is DELETED
         self.delete_expiry_entry(document_id, bucket)
-        self.forest.toggle_in_bucket(bucket, digest_of(document_id, b""))
+        self.forest.xor_into_bucket_digest(bucket, digest_of(document_id, b""))
 
     def _add_to_indexes(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
-        self.forest.toggle(document_id, encoded, lifetime)
+        self.forest.add_or_remove_record(document_id, encoded, lifetime)
         self.deleted_count += lifetime.family is DELETED
         if lifetime.family is not LASTING:
             self._add_expiry_entry(document_id, lifetime)
@@ -288,7 +288,7 @@ class RecordStore:
 
     def _remove_from_indexes(self, document_id: bytes, encoded: bytes) -> None:
         lifetime = lifetime_of(encoded)
-        self.forest.toggle(document_id, encoded, lifetime)
+        self.forest.add_or_remove_record(document_id, encoded, lifetime)
         self.deleted_count -= lifetime.family is DELETED
         if lifetime.family is not LASTING:
             self._engine.delete(self._expiry_index_key(document_id, lifetime))
@@ -340,7 +340,7 @@ class RecordStore:
     def remove_transferred_records(self, ids: Iterable[DocumentId]) -> None:
         """Delete records that have been handed over to other nodes."""
         for document_id in ids:
-            stored = self.latest(document_id)
+            stored = self.get_latest(document_id)
             if stored is None:
                 continue
             try:
@@ -385,7 +385,7 @@ class RecordStore:
                 f"{bucket_ms / 1000:g} when this database was written; it can't be changed, "
                 "so restore the old value"
             )
-        self._presence = Presence(newest_ms)
+        self._id_filter = Presence(newest_ms)
         for key, value in salvage_prefix(self._engine, BUCKET_DIGEST_PREFIX):
             self.forest.restore_bucket(parse_bucket_digest_key(key), int.from_bytes(value, "big"))
         chunks = [value for _, value in salvage_prefix(self._engine, LEAF_SNAPSHOT_PREFIX)]
@@ -394,7 +394,7 @@ class RecordStore:
             self._leaf_log.restore(self.forest, chunks, changes)
         except CorruptBlock:
             return False
-        return bool(self.forest.total == total)
+        return bool(self.forest.total_digest == total)
 
     def rebuild(self) -> Iterator[None]:
         """Rebuild the counts, Merkle trees and expiry index from the records.
@@ -440,9 +440,9 @@ class RecordStore:
         if self._is_rescanning_future_ids:
             return False
         self._is_rescanning_future_ids = (
-            self._presence.floor_ms > horizon_ms and not self._has_unreadable_ids
+            self._id_filter.floor_ms > horizon_ms and not self._has_unreadable_ids
         )
-        self._presence.set_horizon(now_ms if self._is_rescanning_future_ids else horizon_ms)
+        self._id_filter.set_horizon(now_ms if self._is_rescanning_future_ids else horizon_ms)
         if self._is_rescanning_future_ids:
             self._id_scan_position = RECORD_PREFIX
         return self._is_rescanning_future_ids
@@ -459,11 +459,11 @@ class RecordStore:
         page, gaps = self._engine.salvage(self._id_scan_position, stop, limit, PAGE_BYTES)
         self._has_unreadable_ids = self._has_unreadable_ids or bool(gaps)
         for key, _ in page:
-            self._presence.add_stored(document_id_of(key))
+            self._id_filter.add_stored(document_id_of(key))
         if is_last_page(page, limit):
-            self._presence.complete = not self._has_unreadable_ids
+            self._id_filter.complete = not self._has_unreadable_ids
             if self._is_rescanning_future_ids and not self._has_unreadable_ids:
-                self._presence.lower_floor()
+                self._id_filter.lower_floor()
             self._is_rescanning_future_ids = False
             self._id_scan_position = None
             return False
@@ -486,7 +486,7 @@ class RecordStore:
         return changed
 
     def _encode_totals(self) -> bytes:
-        forest, newest_ms = self.forest, self._presence.newest_ms
+        forest, newest_ms = self.forest, self._id_filter.newest_ms
         return _TOTALS_ROW.pack(
-            self.count, self.deleted_count, newest_ms, forest.total, forest.bucket_ms
+            self.count, self.deleted_count, newest_ms, forest.total_digest, forest.bucket_ms
         )

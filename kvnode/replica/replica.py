@@ -91,7 +91,7 @@ from kvnode.topology.settings import ClusterSettings
 _CLOCK_CHECKPOINT_ROW: Final = RowFormat(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
-MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
+MERGE_BYTES_PER_COMMIT_MAX: Final = 4 * 1024 * 1024
 
 #: The records of a batch that were not stored as sent, by position: the record that is now stored,
 #: or the error.
@@ -103,12 +103,12 @@ MergeDoneCallback = Callable[[MergeDiscrepancies], None]
 class _MergeBatch(msgspec.Struct):
     """The arguments and results of one call of ``Replica.merge_all``."""
 
-    pairs: list[tuple[bytes, bytes]]
+    id_record_pairs: list[tuple[bytes, bytes]]
     discrepancies: MergeDiscrepancies
-    done: MergeDoneCallback
-    sender_purged: int | None
+    on_durable: MergeDoneCallback
+    sender_purged_up_to: int | None
     deferrable: bool
-    checked: bool
+    is_verified: bool
     #: The total size of the records in ``discrepancies``, which must fit in one reply.
     reply_bytes: int = 0
 
@@ -148,7 +148,7 @@ class Replica:
     ) -> None:
         self._engine = engine
         #: Returns the open database of the native core, if there is one.
-        self.database = engine.native_database_handle
+        self.get_native_database = engine.native_database_handle
         self._clock = clock
         self._owns_partition = owned
         self._partitions = partitions = settings.replication.partitions
@@ -176,7 +176,7 @@ class Replica:
         #: Whether the disk is too full for new documents. The node sets this.
         self.disk_low = False
         #: The number of corrupt records encountered. Each was reported as "unknown".
-        self.corrupt_count = 0
+        self.corrupt_record_count = 0
 
     def owns(self, partition: int) -> bool:
         return self._owns_partition(partition)
@@ -193,10 +193,10 @@ class Replica:
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
         """Return a durable record and its encoding, or None. Raises CorruptRecord."""
         try:
-            encoded = self.records.durable(document_id)
+            encoded = self.records.get_durable(document_id)
             return None if encoded is None else (decode(document_id, encoded), encoded)
         except CorruptRecord:
-            self.corrupt_count += 1
+            self.corrupt_record_count += 1
             raise
 
     def fetch(
@@ -212,13 +212,13 @@ class Replica:
         owned = self._owns_partition(partition)
         try:
             # After a partition has moved away, its records here are no longer kept up to date.
-            encoded = self.records.durable(document_id) if owned else None
+            encoded = self.records.get_durable(document_id) if owned else None
             if encoded is None:
                 encoded = self.record_from_hints(partition, document_id)
             else:
                 verify(document_id, encoded)
         except CorruptRecord:
-            self.corrupt_count += 1
+            self.corrupt_record_count += 1
             return FetchResult.UNKNOWN, None
         except UnsupportedFormat:
             return FetchResult.UNKNOWN, None
@@ -293,9 +293,9 @@ class Replica:
         return discrepancies
 
     def _merge_step(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
-        """Merge up to MERGE_STEP_BYTES of a batch now, and the remainder after the next commit."""
+        """Merge as much of a batch as fits in one commit, and the rest after that commit."""
         engine, discrepancies = self._engine, batch.discrepancies
-        stop_bytes = engine.pending_bytes + MERGE_STEP_BYTES
+        stop_bytes = engine.pending_bytes + MERGE_BYTES_PER_COMMIT_MAX
         for number, index in enumerate(positions):
             if engine.pending_bytes >= stop_bytes:
                 rest = positions[number:]
@@ -304,22 +304,22 @@ class Replica:
                 )
                 engine.barrier(partial(self._resume_merge, batch, rest))
                 return
-            document_id, encoded = batch.pairs[index]
+            document_id, encoded = batch.id_record_pairs[index]
             try:
-                if not batch.checked:
+                if not batch.is_verified:
                     verify(document_id, encoded)
-                vouched = batch.sender_purged == self.purged_up_to(document_id)
+                vouched = batch.sender_purged_up_to == self.purged_up_to(document_id)
                 held = self.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
                 discrepancies[index] = error
             else:
                 if held is not None:
                     discrepancies[index] = batch.fit_in_reply(document_id, held)
-        engine.barrier(partial(batch.done, discrepancies), deferrable=batch.deferrable)
+        engine.barrier(partial(batch.on_durable, discrepancies), deferrable=batch.deferrable)
 
     def _resume_merge(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         if self._engine.is_overloaded() or self._engine.is_closed:
-            batch.done(batch.discrepancies)
+            batch.on_durable(batch.discrepancies)
             return
         for index in positions:
             del batch.discrepancies[index]
@@ -342,7 +342,7 @@ class Replica:
             self._accepts_writes,
             self.lifecycle.maybe_purged_before_ms,
             first_bucket,
-            self.lifecycle.first_retained_bucket,
+            self.lifecycle.first_retained_ttl_bucket,
             is_verified=is_verified,
         )
 
@@ -381,7 +381,7 @@ class Replica:
         if self.fenced[partition] and not vouched:
             raise Fenced("this replica is being rebuilt")
         try:
-            stored = self.records.latest(document_id)
+            stored = self.records.get_latest(document_id)
             if stored is None:
                 self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
@@ -397,14 +397,14 @@ class Replica:
             return None
         theirs = decode_verified(encoded)
         if ours.create is not None and theirs.create is not None:
-            if self.lifecycle.replaces_expired(theirs, ours):
+            if self.lifecycle.reuses_id_of_expired_record(theirs, ours):
                 self.records.remove(document_id, stored)
                 self._votes.delete_vote(
                     document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(stored))
                 )
                 self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
-            if self.lifecycle.replaces_expired(ours, theirs):
+            if self.lifecycle.reuses_id_of_expired_record(ours, theirs):
                 return stored
         merged = self._merge_records(partition, document_id, ours, theirs, vouched=vouched)
         held = stored if merged is ours else self._replace_record(document_id, stored, ours, merged)
@@ -511,7 +511,7 @@ class Replica:
 
         Returns whether the record had content. Raises CorruptRecord or UnsupportedFormat.
         """
-        stored = self.records.latest(document_id)
+        stored = self.records.get_latest(document_id)
         if stored is None:
             return False
         ours = self._decode_stored(document_id, stored)
@@ -565,7 +565,7 @@ class Replica:
             Whether a record was removed.
         """
         try:
-            stored = self.records.latest(document_id)
+            stored = self.records.get_latest(document_id)
             if stored is not None:
                 verify(document_id, stored)
         except CorruptRecord:
@@ -630,7 +630,7 @@ class Replica:
         check_bucket(bucket)
         check_time(newest_deleted_ms)
         lifecycle = self.lifecycle
-        theirs = lifecycle.without_future_progress(PurgeState(bucket, bucket, newest_deleted_ms))
+        theirs = lifecycle.rewind_future_purge_state(PurgeState(bucket, bucket, newest_deleted_ms))
         ours = lifecycle.purge_state(partition)
         self.set_purge_state(
             partition, ours.merge_peer_purge(theirs.purged_up_to, theirs.newest_deleted_ms)
@@ -645,7 +645,7 @@ class Replica:
         if lifecycle.is_future_bucket(lifecycle.max_agreed_purge_bucket):
             for partition in range(self._partitions):
                 state = lifecycle.purge_state(partition)
-                rewound = lifecycle.without_future_progress(state)
+                rewound = lifecycle.rewind_future_purge_state(state)
                 repaired += rewound != state
                 self.set_purge_state(partition, rewound)
         return repaired
@@ -671,7 +671,7 @@ class Replica:
             CorruptRecord: The stored record is corrupt, and nothing was changed.
         """
         partition = partition_of(document_id, self._partitions)
-        stored = self.records.latest(document_id)
+        stored = self.records.get_latest(document_id)
         if stored is None:
             return False
         verify(document_id, stored)
@@ -709,7 +709,7 @@ class Replica:
             raise Fenced(
                 "this replica is being rebuilt, or its peers have not confirmed that it is current"
             )
-        stored = self.records.latest(document_id)
+        stored = self.records.get_latest(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
         if stored is not None and is_erased(stored):
@@ -733,7 +733,7 @@ class Replica:
             try:
                 has_vote = (
                     self.serves(partition_of(document_id, self._partitions))
-                    and self.records.latest(document_id) is None
+                    and self.records.get_latest(document_id) is None
                     and self._votes.cast(document_id, fingerprint, counts=True) == fingerprint
                 )
             except CorruptRecord:
@@ -765,13 +765,13 @@ class Replica:
         discrepancies: MergeDiscrepancies = dict.fromkeys(contested, error)
         elected = [position for position in range(len(pairs)) if position not in discrepancies]
 
-        def merged(exceptions_among_elected: MergeDiscrepancies) -> None:
+        def on_merged(merge_discrepancies: MergeDiscrepancies) -> None:
             done(
                 discrepancies
-                | {elected[index]: held for index, held in exceptions_among_elected.items()}
+                | {elected[index]: held for index, held in merge_discrepancies.items()}
             )
 
-        self.merge_all([pairs[position] for position in elected], merged, checked=True)
+        self.merge_all([pairs[position] for position in elected], on_merged, checked=True)
 
     @property
     def out_of_space(self) -> bool:
@@ -784,7 +784,7 @@ class Replica:
             raise Overloaded("the disk of this replica is full: free up some space")
 
     @property
-    def commit_s(self) -> float:
+    def commit_latency_s(self) -> float:
         """The recent average duration of a commit; 0 if there was none."""
         return self._engine.average_commit_duration_s()
 
@@ -823,5 +823,5 @@ class Replica:
         try:
             return decode(document_id, stored)
         except CorruptRecord:
-            self.corrupt_count += 1
+            self.corrupt_record_count += 1
             raise

@@ -37,7 +37,7 @@ from kvnode.topology.ids import partition_of
 
 #: The time limit of a take, and therefore of a reservation.
 TAKE_TIMEOUT_MAX_S: Final = 5.0
-TOKEN_BYTES: Final = 16
+RESERVATION_TOKEN_BYTES: Final = 16
 RESERVATIONS_MAX: Final = 65_536
 
 
@@ -57,7 +57,7 @@ class Reservations:
     def __init__(self, replica: Replica, clock: Clock, epoch: Callable[[], int]) -> None:
         self._replica = replica
         self._now_s = clock.elapsed_s
-        self._epoch = epoch
+        self._get_layout_epoch = epoch
         #: The reservations by document id, oldest first.
         self._reservations: dict[bytes, _Reservation] = {}
 
@@ -73,7 +73,7 @@ class Reservations:
             NotOwner, Fenced, Overloaded: Nothing was reserved.
         """
         replica, partition = self._replica, self._partition_of(document_id)
-        if epoch < self._epoch():
+        if epoch < self._get_layout_epoch():
             return ReserveResult.BUSY, None
         if not replica.owns(partition):
             raise NotOwner("this node is not a replica of the partition")
@@ -186,10 +186,10 @@ class Reservations:
         if not has_tombstone(tombstone):
             raise ValueError("the record in a CONSUME request must have a tombstone")
 
-        def voted(vote: bool) -> None:
+        def reply_with_vote(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
 
-        self.consume(document_id, _check_token(token), tombstone, voted)
+        self.consume(document_id, _check_token(token), tombstone, reply_with_vote)
 
     def _handle_release(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -200,6 +200,6 @@ class Reservations:
 
 
 def _check_token(token: object) -> bytes:
-    if not (isinstance(token, bytes) and len(token) == TOKEN_BYTES):
-        raise TypeError(f"the reservation token of a take must be {TOKEN_BYTES} bytes")
+    if not (isinstance(token, bytes) and len(token) == RESERVATION_TOKEN_BYTES):
+        raise TypeError(f"the reservation token of a take must be {RESERVATION_TOKEN_BYTES} bytes")
     return token

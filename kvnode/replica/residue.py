@@ -102,11 +102,11 @@ class Residue:
     def is_marked(self, slot: bytes) -> bool:
         return slot in self._dirty_since_ms or slot in self._rewriting_since_ms
 
-    def slots(self) -> list[bytes]:
+    def ranges_to_rewrite(self) -> list[bytes]:
         """Return the key ranges that must be rewritten, each as its first key, in key order."""
         return sorted(self._dirty_since_ms | self._rewriting_since_ms)
 
-    def oldest_ms(self) -> int | None:
+    def oldest_unerased_deletion_ms(self) -> int | None:
         """Return the time of the oldest deletion whose content may still be in a file."""
         return min(
             (*self._dirty_since_ms.values(), *self._rewriting_since_ms.values()), default=None

@@ -88,7 +88,7 @@ _ROW_CONFLICT_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] 
 }
 
 
-def find(directory: Path, *, synced: bool) -> Sequence[Path]:
+def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Path]:
     """Return the old databases in ``directory`` that were wrongly replaced as corrupt.
 
     Databases that have already been recovered are omitted. The oldest is first. Raises OSError.
@@ -109,7 +109,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
     """
     synced, copy = settings.storage.fsync == "always", directory / RECOVERY_WORKING_COPY_DIRECTORY
     try:
-        for aside in reversed(find(directory, synced=synced)):
+        for aside in reversed(find_recoverable_databases(directory, synced=synced)):
             shutil.rmtree(copy, ignore_errors=True)
             needed_bytes = sum(path.stat().st_size for path in aside.iterdir())
             if shutil.disk_usage(directory).free < needed_bytes:
@@ -144,7 +144,7 @@ async def _open_and_merge(
     loop, merging = asyncio.get_running_loop(), asyncio.current_task()
     failures: list[BaseException] = []
 
-    def fail(error: BaseException) -> None:
+    def on_engine_failure(error: BaseException) -> None:
         failures.append(error)
         assert merging is not None
         merging.cancel()
@@ -152,7 +152,7 @@ async def _open_and_merge(
     async with AsyncExitStack() as opened:
         engines = []
         for files in (directory, old):
-            engines.append(LevelDBEngine(files, loop, fsync="always", failed=fail))
+            engines.append(LevelDBEngine(files, loop, fsync="always", failed=on_engine_failure))
             opened.push_async_callback(engines[-1].close)
         new, before = engines
         try:
@@ -191,7 +191,7 @@ async def merge_databases(
         stays_fenced = (current.fenced or is_empty) and (before.fenced or purged or changed)
         state = current.advance(before.purged_up_to, before.newest_deleted_ms)
         fenced = stays_fenced or partition not in owned
-        states.append(replace(state.promise(before.promised), fenced=fenced))
+        states.append(replace(state.promise(before.promised_up_to), fenced=fenced))
     _merge_non_record_rows(old, new, replica.hints)
     # Delete the replacement marker in the same batch as the fencing flags that supersede it.
     new.delete(REPLACEMENT_MARKER_KEY)
@@ -217,10 +217,10 @@ async def _merge_records(
     """
     current = replica.lifecycle.purge_state(partition)
     # A fenced replica may have learned of a purge that it never promised.
-    purged = current.purged_up_to > (0 if before.fenced else before.promised)
+    purged = current.purged_up_to > (0 if before.fenced else before.promised_up_to)
     if purged:
         # This state applies only during the merge, and is not stored.
-        kept = PurgeState(0, current.promised, current.newest_deleted_ms)
+        kept = PurgeState(0, current.promised_up_to, current.newest_deleted_ms)
         replica.lifecycle.set_purge_state(partition, kept)
         replica.fenced[partition] = False
     for key, encoded in scan_range(old, *partition_range(partition, len(replica.fenced))):

@@ -41,7 +41,7 @@ class Watermarks:
         writes have arrived.
         """
         for region, reported_ms in self._node_watermarks_ms.items():
-            since_ms = self.of(region)
+            since_ms = self.region_watermark_ms(region)
             nodes = self._rings.nodes_of(region)
             self._node_watermarks_ms[region] = {
                 node: reported_ms.get(node, since_ms) for node in nodes
@@ -80,7 +80,7 @@ class Watermarks:
                 reported, until_ms=until_ms
             )
 
-    def rewind(self, limit_ms: int) -> None:
+    def reset_future_timestamps(self, limit_ms: int) -> None:
         """Discard watermarks later than ``limit_ms``, which only a fast clock can have produced."""
         for reported_ms in self._node_watermarks_ms.values():
             reported_ms.update({node: 0 for node, ms in reported_ms.items() if ms > limit_ms})
@@ -93,7 +93,7 @@ class Watermarks:
     def region_watermarks(self) -> Sequence[RegionWatermark]:
         return tuple(self._region_watermarks.values())
 
-    def of(self, region: str) -> int:
+    def region_watermark_ms(self, region: str) -> int:
         """Return the time (Unix ms) up to which a region's writes have arrived here."""
         return max(
             min(self._node_watermarks_ms[region].values()), self._combined_watermark_ms(region)
@@ -115,5 +115,5 @@ class Watermarks:
         reported_ms, known = self._node_watermarks_ms[region], self._region_watermarks.get(region)
         slowest = min(reported_ms, key=reported_ms.__getitem__)
         if known is not None and known.until_ms > reported_ms[slowest]:
-            return known.slowest
+            return known.slowest_node
         return slowest

@@ -92,10 +92,12 @@ def _create_databases(arguments: argparse.Namespace) -> None:
 
 
 def _list_recoverable_databases(arguments: argparse.Namespace) -> None:
-    from kvnode.replica.takeback import find  # noqa: PLC0415
+    from kvnode.replica.takeback import find_recoverable_databases  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
-    found = find(arguments.directory, synced=settings.storage.fsync == "always")
+    found = find_recoverable_databases(
+        arguments.directory, synced=settings.storage.fsync == "always"
+    )
     sys.stdout.write(json.dumps([str(aside) for aside in found]) + "\n")
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.errors import CannotStart
 from kvnode.replica import takeback
-from kvnode.replica.takeback import find, recover_old_databases
+from kvnode.replica.takeback import find_recoverable_databases, recover_old_databases
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import vote_key
 from kvnode.storage.leveldb import LevelDBEngine
@@ -50,7 +50,7 @@ def check_taken_back(aside, before):
     with closing(open_database(directory)) as opened:
         assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
-    assert find(directory, synced=True) == []
+    assert find_recoverable_databases(directory, synced=True) == []
     assert not (directory / replacement.RECOVERY_WORKING_COPY_DIRECTORY).exists()
     assert not replacement.has_unrecovered_database(directory), (
         "so a damaged database is set aside at once"
@@ -120,10 +120,10 @@ def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
         recover_old_databases(directory, SETTINGS, A1)
     aside.with_name(f"{replacement.OLD_DATABASE_DIRECTORY_PREFIX}empty").mkdir()
     build(aside.with_name(f"{replacement.OLD_DATABASE_DIRECTORY_PREFIX}sound"), [3], 1)
-    assert find(directory, synced=True) == [aside]
+    assert find_recoverable_databases(directory, synced=True) == [aside]
     table = max(aside.glob("*.ldb"))
     table.rename(aside / "elsewhere")
-    assert find(directory, synced=True) == []
+    assert find_recoverable_databases(directory, synced=True) == []
 
 
 @pytest.mark.parametrize("state", ["complete", "moving-in"])

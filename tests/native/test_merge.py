@@ -36,12 +36,17 @@ def is_merged(
     created_after_ms=-1,
     is_sound=False,
     first_bucket=0,
-    first_retained_bucket=0,
+    first_retained_ttl_bucket=0,
 ):
     """Whether the core merges one record. If it does not, it must change nothing."""
     admission = 8, lambda _: True, created_after_ms, core.Presence(0), is_sound
     left, changes, *_ = core.merge_plain(
-        [(ID, record)], *admission, lambda _: stored, 1, first_bucket, lambda: first_retained_bucket
+        [(ID, record)],
+        *admission,
+        lambda _: stored,
+        1,
+        first_bucket,
+        lambda: first_retained_ttl_bucket,
     )
     assert bool(left) != bool(changes)
     return not left
@@ -75,9 +80,9 @@ def test_core_does_not_merge_a_malformed_record_even_if_checksums_are_not_verifi
 def test_core_does_not_merge_an_expired_or_possibly_purged_create():
     assert is_merged(created(), created_after_ms=CREATED_MS - 1)
     assert not is_merged(created(), created_after_ms=CREATED_MS)
-    assert is_merged(created(expires_at_ms=9000), first_retained_bucket=9000)
-    assert is_merged(created(expires_at_ms=9000), first_retained_bucket=-1)
-    assert not is_merged(created(expires_at_ms=9000), first_retained_bucket=9001)
+    assert is_merged(created(expires_at_ms=9000), first_retained_ttl_bucket=9000)
+    assert is_merged(created(expires_at_ms=9000), first_retained_ttl_bucket=-1)
+    assert not is_merged(created(expires_at_ms=9000), first_retained_ttl_bucket=9001)
     assert not is_merged(created(expires_at_ms=9000), created_after_ms=CREATED_MS)
     assert not is_merged(created(expires_at_ms=BUCKET_NUMBER_LIMIT))
 

@@ -9,7 +9,7 @@ from kvnode.admin.reports import status
 from kvnode.codec import lifetime_of
 from kvnode.errors import Unavailable
 from kvnode.replica.hashtree import HashForest
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
 from tests.simulation.checker.checks import Violation, judge_converged
@@ -162,7 +162,7 @@ def wrong_books(cluster):
         if counted != there:
             found.append(f"{machine.name} counts {counted} records and has {there}")
         anew = forest_of(machine, records.forest)
-        if anew.total != records.forest.total or differing(anew, records.forest):
+        if anew.total_digest != records.forest.total_digest or differing(anew, records.forest):
             wrong = differing(anew, records.forest)
             found.append(f"{machine.name}'s trees are wrong, in partitions {wrong}")
     return found
@@ -185,7 +185,7 @@ def forest_of(machine, like):
     forest = HashForest(like.partitions, like.bucket_ms)
     for key, encoded in machine.disk.values.items():
         if key.startswith(RECORD_PREFIX) and readable(document_id_of(key), encoded) is not None:
-            forest.toggle(document_id_of(key), encoded, lifetime_of(encoded))
+            forest.add_or_remove_record(document_id_of(key), encoded, lifetime_of(encoded))
     return forest
 
 
@@ -212,14 +212,18 @@ def fenced(cluster):
 def stale(cluster):
     """List the nodes with quarantined copies that still await a decision."""
     counts = {one.name: one.serving.replica.quarantine.counts for one in cluster.alive()}
-    return [f"{name} asks about {one}" for name, one in counts.items() if one[State.ASKED]]
+    return [
+        f"{name} asks about {one}"
+        for name, one in counts.items()
+        if one[QuarantineState.AWAITING_CHECK]
+    ]
 
 
 def unlevel(cluster):
     """List the partitions whose replicas differ in their records or their purge state."""
     found = []
     replicas = {one.name: one.serving.replica for one in cluster.alive()}
-    expiring = max(one.lifecycle.first_bucket_to_compare() for one in replicas.values())
+    expiring = max(one.lifecycle.first_unexpired_ttl_bucket() for one in replicas.values())
     for partition in range(cluster.rings.partitions):
         seen = {}
         for owner in cluster.rings.owners(partition):

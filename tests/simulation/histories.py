@@ -484,4 +484,4 @@ def large_history(seed, regions, nodes):
 
 
 def _watermark_ms(cluster, name, region):
-    return cluster.nodes[name].serving.watermarks.of(region)
+    return cluster.nodes[name].serving.watermarks.region_watermark_ms(region)

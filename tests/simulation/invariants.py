@@ -257,34 +257,34 @@ class DiskWatch:
 
     def _logged(self, disk, value, changes):
         """Check that a write is in the outbox, with its record or in the same batch."""
-        _, coordinated_ms, raw_id = ENTRY_ROW.unpack_from(value)
+        _, appended_at_ms, raw_id = ENTRY_ROW.unpack_from(value)
         document_id, key = DocumentId(raw_id), record_key(raw_id)
         encoded = value[ENTRY_ROW.size :] or changes.get(key, disk.values.get(key))
         # None: the document has ended, and is stored nowhere.
         record = readable(document_id, encoded)
         for region in self._rings.other_regions(NodeId(disk.name)):
             untold = self._untold.setdefault((disk.name, region), [])
-            untold.append((coordinated_ms, document_id, record))
+            untold.append((appended_at_ms, document_id, record))
 
     def _told(self, disk, region, value):
         """Check a watermark that is about to be sent to another region."""
         *_, told_ms = CURSOR_ROW.unpack(value)
         untold = self._untold.get((disk.name, region), [])
         self._untold[disk.name, region] = [entry for entry in untold if entry[0] >= told_ms]
-        for coordinated_ms, document_id, record in untold:
-            if coordinated_ms >= told_ms or record is None or document_id in self.atlas.lost:
+        for appended_at_ms, document_id, record in untold:
+            if appended_at_ms >= told_ms or record is None or document_id in self.atlas.lost:
                 continue
             partition = partition_of(document_id, self._rings.partitions)
             owners = self._rings.by_region[region].readers(partition)
             missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
-            if not self._purged_before(document_id, coordinated_ms):
+            if not self._purged_before(document_id, appended_at_ms):
                 # A document from a region declared gone may be purged before the log says so, and
                 # deleted again.
                 purged = self._ever_purged.get(document_id, {})
                 missing = [owner for owner in missing if owner not in purged]
             if 2 * len(missing) >= len(owners):
                 what = f"{disk.name} says that {missing} are beyond {told_ms}, and they lack"
-                logged = f"{describe(record)}, logged at {coordinated_ms}"
+                logged = f"{describe(record)}, logged at {appended_at_ms}"
                 self._violated("I20", f"{what} {logged}", document_id)
 
     def _has_all(self, owner, document_id, wanted):
@@ -357,7 +357,7 @@ class DiskWatch:
         bucket = record.tombstone.purge_at_ms // self._bucket_ms
         disks = [self._disks[owner] for owner in self._rings.owners_in_region(region, partition)]
         purges = [disk.values.get(purge_state_key(partition)) for disk in disks]
-        return all(state and decode_purge_state(state).promised > bucket for state in purges)
+        return all(state and decode_purge_state(state).promised_up_to > bucket for state in purges)
 
     def is_purged(self, disk, document_id, record):
         """Whether a tombstone is older than the purge mark on a disk."""

@@ -7,7 +7,7 @@ from collections import Counter
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, Found
 from kvnode.errors import KeyDeleted, KeyReused, ReadTimeout, Unavailable, WriteTimeout
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.topology.layout import Phase
 from tests.simulation.checker.history import Kind, NoAnswer
 
@@ -77,7 +77,7 @@ def met_in_history(cluster):
         met["read repaired"] += coordinator.counts.read_repairs
         met["read hedged"] += coordinator.counts.hedged_reads
         met["key replayed"] += coordinator.counts.replays
-        met["bodies in conflict"] += replica.conflicts.count
+        met["bodies in conflict"] += replica.conflicts.detected_count
     return met
 
 
@@ -122,7 +122,7 @@ def met_in_lifetimes(cluster):
         met["node rebuilt"] += _logged(machine, "node.rebuilt")
         met["foreign disk refused"] += len(machine.refusals)
         met["stale copy asked about"] += sum(quarantined.counts.values())
-        met["orphan"] += quarantined.counts[State.ORPHAN]
+        met["orphan"] += quarantined.counts[QuarantineState.ORPHAN]
         met["hint over its age"] += sum(
             line.fields["reason"] == "expired" for line in machine.events("hint.dropped")
         )
@@ -143,7 +143,9 @@ def met_in_regions(cluster):
         met["shipping postponed"] += _logged(machine, "shipping.postponed")
         met["outbox overflowed"] += _logged(machine, "outbox.overflowed")
         met["region's debt paid"] += outbox.completed_repair_count
-        met["watermark known"] += any(map(machine.serving.watermarks.of, outbox.regions))
+        met["watermark known"] += any(
+            map(machine.serving.watermarks.region_watermark_ms, outbox.regions)
+        )
     return met
 
 

@@ -75,7 +75,7 @@ def begun(monkeypatch):
 
     async def noted(node):
         await start(node)
-        known_then.append(set(node.access.revoked))
+        known_then.append(set(node.access.revocation_cutoffs_s))
 
     monkeypatch.setattr(Node, "start", noted)
     return known_then

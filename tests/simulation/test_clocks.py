@@ -9,7 +9,7 @@ import pytest
 from docservice.documents import DocumentDeleted
 from kvnode.admin.health import findings
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
-from kvnode.clocks.skew import PROBE
+from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.errors import ClockWrong, Refused, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
@@ -296,7 +296,7 @@ async def test_forward_clock_jump_does_not_expire_token_revocations(cluster):
     jump(cluster, 100 * YEAR_S)
     await asyncio.sleep(NOTICED_S)
     node.access.drop_expired(node.access_sync.now_s)
-    assert "stolen" in node.access.revoked
+    assert "stolen" in node.access.revocation_cutoffs_s
 
 
 # What a wrong clock leaves behind ---------------------------------------------------------------
@@ -396,7 +396,7 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
     cluster.kill("a1")
     await cluster.restart("a1", "a3")
     await asyncio.sleep(NOTICED_S)
-    presence = cluster.nodes["a1"].serving.replica.records._presence
+    presence = cluster.nodes["a1"].serving.replica.records._id_filter
     assert presence.surely_absent(uuid7(cluster.nodes["a1"].clock.wall_ms(), b"\x55" * 10))
     await is_deleted(cluster, future)
 
@@ -408,7 +408,9 @@ async def test_peers_on_an_older_release_are_used_to_detect_clock_skew_but_not_t
     await settled(cluster)
 
     def as_before(self, connection, request_id, timeout_s, fields):
-        compare(self, connection, request_id, timeout_s, [fields[0].replace(PROBE, b"")])
+        compare(
+            self, connection, request_id, timeout_s, [fields[0].replace(CLOCK_PROBE_PAYLOAD, b"")]
+        )
 
     compare = Gossip._handle_membership_hash
     monkeypatch.setattr(Gossip, "_handle_membership_hash", as_before)

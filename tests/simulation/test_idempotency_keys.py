@@ -56,7 +56,9 @@ async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write)
         assert found.create.content.decode() == BODIES[heard.index("created")]
     counts = [node.serving.coordinator.counts for node in cluster.nodes.values()]
     assert sum(one.key_conflicts for one in counts) == 1
-    assert sum(node.serving.replica.conflicts.count for node in cluster.nodes.values()) == 0
+    assert (
+        sum(node.serving.replica.conflicts.detected_count for node in cluster.nodes.values()) == 0
+    )
 
 
 @pytest.mark.parametrize("down", [None, *NODES])
@@ -114,7 +116,7 @@ async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counte
     )
     for via in (*NODES, DOCS):
         assert (await cluster.read(via, id_of_key(KEY))).create == first
-    assert sum(node.serving.replica.conflicts.count for node in cluster.nodes.values()) > 0
+    assert sum(node.serving.replica.conflicts.detected_count for node in cluster.nodes.values()) > 0
 
 
 @simulated(settings_of(5), seeds=2)

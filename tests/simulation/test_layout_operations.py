@@ -163,7 +163,7 @@ async def test_node_drains_on_operator_request(cluster):
     draining = node.background.drain
     draining.begin()
     await cluster.until(lambda: draining.state is DrainState.DRAINED, 5.0, "it goes on")
-    assert node.replica.records._presence.complete
+    assert node.replica.records._id_filter.complete
 
 
 @simulated(settings_of())

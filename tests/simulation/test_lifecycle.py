@@ -9,7 +9,7 @@ from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.codec import encode
 from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import encode_hint
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.merges import MergeBatcher
@@ -218,7 +218,7 @@ async def test_restored_hint_of_a_purged_document_is_quarantined_and_not_served(
     await cluster.restart(outsider)
     quarantine = cluster.nodes[target].serving.replica.quarantine
     await cluster.until(
-        lambda: quarantine.counts[State.ORPHAN] == 1, 20.0, lambda: quarantine.counts
+        lambda: quarantine.counts[QuarantineState.ORPHAN] == 1, 20.0, lambda: quarantine.counts
     )
     await cluster.until(
         lambda: bool(cluster.nodes[target].events("orphan.quarantined")), 1.0, "no line"

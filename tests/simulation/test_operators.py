@@ -17,7 +17,7 @@ from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.recovery import recover
 from kvnode.admin.reports import members, owners, regions, ring, status
 from kvnode.errors import Refused, Unavailable
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.services.jobs import JobState
@@ -240,7 +240,7 @@ async def test_counters_never_decrease_while_a_node_runs(cluster):
     quarantine.add(bytes(16), b"late")
     await asyncio.sleep(1.0)
     (copy,) = quarantine.copies(b"", 1)
-    if copy.state is State.ASKED:
+    if copy.state is QuarantineState.AWAITING_CHECK:
         quarantine.mark_orphan(copy)
     for second in range(50):
         look()

@@ -59,8 +59,8 @@ async def test_corrupt_records_are_never_served(cluster):
             else:
                 found = await cluster.read(via, created.document_id, read=level)
                 assert found.create == created.create
-        assert damaged.serving.replica.corrupt_count > counted
-        counted = damaged.serving.replica.corrupt_count
+        assert damaged.serving.replica.corrupt_record_count > counted
+        counted = damaged.serving.replica.corrupt_record_count
         damaged.damage(created.document_id, position)
     await cluster.read("a1", created.document_id, read=3)
 

@@ -117,14 +117,16 @@ async def test_lost_region_is_fully_rebuilt_when_it_returns(cluster):
             await cluster.read(name, created[1].document_id)
         with pytest.raises(Unavailable, match="declared region b gone"):
             await cluster.create(name, "refused")
-    told = cluster.nodes["b1"].serving.watermarks.of("a")
+    told = cluster.nodes["b1"].serving.watermarks.region_watermark_ms("a")
     say(cluster, "a3", "b", gone=False)
     owed = cluster.nodes["a3"].serving.replica.outbox.pending_repairs("b")
     assert len(owed) == cluster.rings.partitions
     await returned(cluster, B)
     assert cluster.nodes["b1"].serving.replica.records.count == 9
     await cluster.until(
-        lambda: cluster.nodes["b1"].serving.watermarks.of("a") > told, 10, "it stands still"
+        lambda: cluster.nodes["b1"].serving.watermarks.region_watermark_ms("a") > told,
+        10,
+        "it stands still",
     )
     await cluster.delete("b2", created[1].document_id, write=3)
     await ended(cluster)

@@ -76,7 +76,7 @@ async def test_crashed_coordinator_ships_acknowledged_writes_after_restart(clust
     cluster.power_off("a1")
     await cluster.heal()
     await asyncio.sleep(3)
-    told = cluster.nodes["b1"].serving.watermarks.of("a")
+    told = cluster.nodes["b1"].serving.watermarks.region_watermark_ms("a")
     assert all(one.create.created_at_ms >= told - 10_000 for one in created)
     assert logged(cluster) >= 5
     await cluster.restart("a1")
@@ -227,7 +227,9 @@ async def test_lost_outbox_schedules_a_full_cross_region_repair(cluster):
     for one in created:
         await cluster.read("a1", one.document_id, read=3)
     await cluster.until(
-        lambda: bool(cluster.nodes["a1"].serving.watermarks.of("b")), 10, "it stands still"
+        lambda: bool(cluster.nodes["a1"].serving.watermarks.region_watermark_ms("b")),
+        10,
+        "it stands still",
     )
 
 
@@ -246,7 +248,7 @@ async def test_a_region_whose_disks_are_all_lost_is_rebuilt_from_another(cluster
     await level(cluster)
     assert cluster.nodes["b1"].serving.replica.records.count == 11
     await cluster.until(
-        lambda: all(cluster.nodes[name].serving.watermarks.of("b") for name in A),
+        lambda: all(cluster.nodes[name].serving.watermarks.region_watermark_ms("b") for name in A),
         10,
         "what b owes is not paid",
     )

@@ -78,7 +78,14 @@ def book_of(*told):
 
 
 def content(book):
-    return book.page(), book.digest, book.revoked, book.quotas, book.addresses, book.issued
+    return (
+        book.page(),
+        book.digest,
+        book.revocation_cutoffs_s,
+        book.quotas,
+        book.addresses,
+        book.issued_grants,
+    )
 
 
 def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
@@ -90,19 +97,19 @@ def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
     heard.merge(book.record_issued_token(long, NOW_S), NOW_S)
     heard.merge(book.record_issued_token(short, NOW_S), NOW_S)
     both = Grant("shop", "t1", long.scopes | short.scopes, NOW_S + 1, long.expires_s)
-    assert book.issued == heard.issued == {("shop", "t1"): both}
+    assert book.issued_grants == heard.issued_grants == {("shop", "t1"): both}
     assert not told, "what a token is worth has not changed"
 
     book.revoke("shop", both.issued_s, 0)
     after = Grant("shop", "t1", short.scopes, NOW_S + 20, NOW_S + 2 * DAY_S)
     book.record_issued_token(after, NOW_S + 20)
-    assert book.issued == {("shop", "t1"): after}
+    assert book.issued_grants == {("shop", "t1"): after}
     book.drop_expired(after.expires_s)
-    assert not book.issued
+    assert not book.issued_grants
 
-    monkeypatch.setattr(access, "ISSUED_NAMES_MAX", 1)
+    monkeypatch.setattr(access, "TRACKED_TOKEN_NAMES_MAX", 1)
     assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S) == []
-    monkeypatch.setattr(access, "ISSUED_NAMES_MAX", 2)
+    monkeypatch.setattr(access, "TRACKED_TOKEN_NAMES_MAX", 2)
     for _ in range(2):
         assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S)
 
@@ -169,7 +176,7 @@ def test_revocation_is_kept_until_its_last_token_expires():
 
 
 def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(monkeypatch):
-    monkeypatch.setattr(access, "REVOKED_NAMES_MAX", 2)
+    monkeypatch.setattr(access, "REVOKED_TOKEN_NAMES_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
     monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
     book = AccessRegistry()
@@ -187,7 +194,7 @@ def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(m
     book.merge([(b"tc", struct.pack(">Q", NOW_S))], NOW_S)
     assert book.is_revoked("c", NOW_S)
     book.revoke("d", NOW_S + (TOKEN_LIFETIME_MAX_S + SKEW_S), SKEW_S)
-    assert list(book.revoked) == ["a", "d"]
+    assert list(book.revocation_cutoffs_s) == ["a", "d"]
 
 
 def test_rejects_a_name_over_the_byte_limit():
@@ -373,11 +380,11 @@ def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
         nodes.news[node].set_quota("shop", Quota(1 + NODES.index(node)))
         assert nodes.deliver() == 2 * 2 * len(nodes.links)
         assert len({book.digest for book in nodes.books.values()}) == 1
-        assert f"token of {node}" in nodes.books[NODES[0]].revoked
+        assert f"token of {node}" in nodes.books[NODES[0]].revocation_cutoffs_s
     restored = AccessRegistry()
     nodes.news[NODES[0]].import_entries(restored.revoke("of a backup", 5, 1))
     nodes.deliver()
-    assert "of a backup" in nodes.books[NODES[-1]].revoked
+    assert "of a backup" in nodes.books[NODES[-1]].revocation_cutoffs_s
     assert nodes.reviewed == {*NODES}
 
 
@@ -393,7 +400,7 @@ def test_newly_connected_peer_receives_all_earlier_entries(monkeypatch):
     nodes.link(*LINE[1])
     assert len(nodes.under_way) == 2 * (3 + 1), "three pages, and that this was all"
     nodes.deliver()
-    assert all(len(nodes.books[node].revoked) == 12 for node in NODES[:4])
+    assert all(len(nodes.books[node].revocation_cutoffs_s) == 12 for node in NODES[:4])
 
 
 @pytest.mark.parametrize(

@@ -132,7 +132,7 @@ async def test_revocation_matches_the_exact_name(name):
         await asyncio.to_thread(routes.revoke(name), place, 10.0)
         with pytest.raises(api.Rejected, match="tenant"):
             await asyncio.to_thread(routes.set_quota(name, Quota(1, 1)), place, 10.0)
-    assert list(node.access.revoked) == [name]
+    assert list(node.access.revocation_cutoffs_s) == [name]
     assert not node.access.quotas
 
 

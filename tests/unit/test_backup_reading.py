@@ -176,7 +176,7 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
     cluster = Cluster()
     for owner in cluster.owners.values():
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=5_000))
-    sure_ms = 5_000 + cluster.asked.replica.lifecycle.skew_ms + REQUEST_MS
+    sure_ms = 5_000 + cluster.asked.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1], sure_ms + spare_ms))
     purged, lost = ([], DOCUMENTS[:1]) if spare_ms else (DOCUMENTS[:1], [])
     assert (answer.absent, answer.lost) == (purged, lost)

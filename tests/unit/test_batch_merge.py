@@ -70,7 +70,7 @@ class Merged:
     def rows(self):
         """Return all rows except the leaf change log, which also lists reverted changes."""
         rows = {key: one for key, one in self.disk.values.items() if key[:1] != LEAF_CHANGES_PREFIX}
-        return rows, self.replica.records.forest.total
+        return rows, self.replica.records.forest.total_digest
 
     def merge_all(self, pairs, sender_purged):
         self.replica.merge_all(pairs, self.answered, sender_purged=sender_purged)

@@ -16,7 +16,7 @@ from kvnode.errors import KeyReused, Overloaded, StoreError, Unavailable
 from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, SeenCreate, Tombstone
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
-from kvnode.replica.handlers import Inspection, ReplicaHandlers, from_wire
+from kvnode.replica.handlers import Inspection, ReplicaHandlers, inspection_from_wire
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import Reservations
 from kvnode.replica.watermarks import Watermarks
@@ -412,8 +412,13 @@ def test_response_with_wrong_fields_fails_validation(op):
 
 def test_inspect_request_returns_the_durable_state_without_waiting_for_commits():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
-    assert from_wire(fields) == Inspection(
-        owner=True, doubt=None, record=None, damaged=False, hints_for=(), quarantined=None
+    assert inspection_from_wire(fields) == Inspection(
+        owner=True,
+        not_serving_reason=None,
+        record=None,
+        is_record_unreadable=False,
+        hints_for=(),
+        quarantined=None,
     )
     assert merged == [Op.REPLY, 1, None]
 

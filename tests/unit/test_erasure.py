@@ -12,7 +12,7 @@ from kvnode.codec import encode
 from kvnode.errors import Overloaded
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.replica.residue import NON_RECORD_SLOTS
 from kvnode.services.removal import receipts
 from kvnode.services.removal.erasure import (
@@ -207,11 +207,11 @@ async def test_range_stays_marked_for_erasure_if_it_is_marked_again_or_its_rewri
     residue.finish_rewrite([HINT_PREFIX])
     await node.replica.durable()
     node.start(2)
-    assert node.replica.residue.oldest_ms() == NOW_MS + 5000
+    assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS + 5000
     await node.replica.durable()
     node.disk.apply(crashed)
     node.start(2)
-    assert node.replica.residue.oldest_ms() == NOW_MS
+    assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS
 
 
 async def test_all_data_is_marked_for_erasure_rewrite_if_an_older_release_ran_in_between():
@@ -219,11 +219,11 @@ async def test_all_data_is_marked_for_erasure_rewrite_if_an_older_release_ran_in
     await node.replica.durable()
     node.start(2)
     await node.replica.durable()
-    assert node.replica.residue.slots() == []
+    assert node.replica.residue.ranges_to_rewrite() == []
     node.start(4)
     residue = node.replica.residue
-    slots = [slot for slot in residue.slots() if slot not in NON_RECORD_SLOTS]
-    assert len(slots) + len(NON_RECORD_SLOTS) == len(residue.slots())
+    slots = [slot for slot in residue.ranges_to_rewrite() if slot not in NON_RECORD_SLOTS]
+    assert len(slots) + len(NON_RECORD_SLOTS) == len(residue.ranges_to_rewrite())
     assert [*map(residue.slot_end_key, slots)] == [*slots[1:], b"s"]
     assert slots[0] <= record_key(bytes(16))
 
@@ -247,7 +247,7 @@ async def test_erase_removes_every_local_copy_even_in_a_fenced_or_moved_partitio
     progress = await node.erase_now()
     assert progress.removed_from == ["record", "vote", "conflict", "hint", "quarantine"]
     assert (progress.failure, node.holds(SECRET.fingerprint[:8])) == ("", "")
-    assert node.replica.quarantine.counts[State.ASKED] == 0
+    assert node.replica.quarantine.counts[QuarantineState.AWAITING_CHECK] == 0
     assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(tombstone=ERASED))
 
 
@@ -287,7 +287,7 @@ async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s,
     node.passed_s = deadline_s / 2
     assert await node.erasure.run_once() is Work.IDLE
     assert node.erasure.interval_s == rest_s
-    assert node.replica.residue.slots() == [NON_RECORD_SLOTS[1]]
+    assert node.replica.residue.ranges_to_rewrite() == [NON_RECORD_SLOTS[1]]
 
 
 @given(

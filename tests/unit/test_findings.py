@@ -14,7 +14,7 @@ from cluster.hosts.files import ClusterFiles, create
 from cluster.hosts.plan import parse_host_spec, plan
 from kvnode.admin.health import PURGE_STUCK_AFTER_S, _check_result, findings
 from kvnode.capacity.capacity import Resource
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
 from kvnode.security.authority import CREDENTIALS_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -45,9 +45,9 @@ def node():
                 skewed_peers={}, skews=[1, 2], is_wrong=False, jump_ms=0, seconds_until_confirmed=0
             ),
             disk_low=False,
-            commit_s=0.1,
+            commit_latency_s=0.1,
             conflicts=[],
-            quarantine=Fake(counts=dict.fromkeys(State, 0)),
+            quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0)),
             hints=Fake(pending_repairs=list),
             incarnations=Fake(copy_detected_ms=0),
         ),
@@ -79,7 +79,7 @@ def test_healthy_node_has_no_findings():
     ("changes", "code", "severity", "values"),
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
-        ({"replica.commit_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
+        ({"replica.commit_latency_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
         ({"replica.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
         ({"background.budget.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
@@ -99,7 +99,12 @@ def test_healthy_node_has_no_findings():
             *("damage", "warning", {"count": 2, "replaced": 2}),
         ),
         (
-            {"replica.quarantine.counts": {State.ORPHAN: 3, State.ASKED: 0}},
+            {
+                "replica.quarantine.counts": {
+                    QuarantineState.ORPHAN: 3,
+                    QuarantineState.AWAITING_CHECK: 0,
+                }
+            },
             *("orphans", "warning", {"count": 3}),
         ),
         (

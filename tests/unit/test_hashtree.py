@@ -57,13 +57,13 @@ def forest_of(told):
     forest = HashForest(PARTITIONS, BUCKET_MS)
     for document_id, record in told:
         encoded = encode(document_id, record)
-        forest.toggle(document_id, encoded, lifetime_of(encoded))
+        forest.add_or_remove_record(document_id, encoded, lifetime_of(encoded))
     return forest
 
 
 #: The queries to run on a forest right after records were added.
 QUESTIONS = [
-    lambda forest: forest.total,
+    lambda forest: forest.total_digest,
     lambda forest: forest.root(0, 0, 0),
     lambda forest: forest.digest_of_span(Span(0, 2)),
     lambda forest: forest.pack_leaves(0, 2),
@@ -88,10 +88,10 @@ def test_merkle_tree_digests_match_the_stored_records(told):
     held = {place: digest for place, digest in digests.items() if digest}
     leaves = [held.get(tail, 0) for tail in range(MERKLE_LEAF_COUNT)]
 
-    assert forest.total == reduce(xor, held.values(), 0)
+    assert forest.total_digest == reduce(xor, held.values(), 0)
     for ask in QUESTIONS:
         asked_before = forest_of(told)
-        assert asked_before.total == forest.total
+        assert asked_before.total_digest == forest.total_digest
         assert ask(forest_of(told)) == ask(asked_before), "it has not summed what it was told"
     assert {*forest.all_buckets()} == {one for one in held if isinstance(one, Bucket)}
     for partition in range(PARTITIONS):
@@ -144,12 +144,12 @@ test_forest_digests_match_without_the_native_core = patch.object(
 
 def test_large_batch_is_hashed_in_chunks(monkeypatch):
     """Otherwise all its records would wait in memory, and hashing them would block the loop."""
-    monkeypatch.setattr(hashtree, "_PENDING_HEADERS_MAX", 3)
+    monkeypatch.setattr(hashtree, "_UNHASHED_RECORDS_MAX", 3)
     forest = HashForest(PARTITIONS, BUCKET_MS)
     waiting = []
     for number in range(5):
-        forest.toggle_lasting([bytes([number]) * 100])
-        waiting.append(len(forest._pending_headers))
+        forest.toggle_records_without_expiry([bytes([number]) * 100])
+        waiting.append(len(forest._unhashed_record_headers))
     assert waiting == [1, 2, 0, 1, 2]
 
 
@@ -205,7 +205,7 @@ def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
             assert len(rows) <= _SLOTS + 16
             found, _ = rows.restored()
             assert {tail: found.digest_of_span(Span(tail, 1)) for tail in model} == model
-            assert found.root(0, 0, 0) == found.total == forest.total
+            assert found.root(0, 0, 0) == found.total_digest == forest.total_digest
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from kvnode.codec import encode
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.budget import Budget
 from kvnode.services.delivery import record_from_response
@@ -225,7 +225,7 @@ async def test_hint_counts_as_delivered_when_the_target_quarantines_it():
     target.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7))
     await region.miss(A2, 3)
     await region.run(1.0)
-    assert target.quarantine.counts[State.ASKED] == 3
+    assert target.quarantine.counts[QuarantineState.AWAITING_CHECK] == 3
     assert (region.book.stored_count, region.book.delivered_count) == (0, 3)
 
 

@@ -244,7 +244,7 @@ def test_hint_counters_match_the_disk(happens):
         for one, told in store.targets():
             held = [row for key, row in values.items() if key.startswith(hint_prefix(one))]
             assert (told.count, told.size_bytes) == (len(held), sum(map(len, held)))
-            assert told.oldest_ms <= min(decode_hint(row)[0] for row in held)
+            assert told.oldest_hint_time_ms <= min(decode_hint(row)[0] for row in held)
         held_bytes = sum(len(row) for key, row in values.items() if key[:1] == b"h")
         assert store.held_bytes == held_bytes
         assert store.stored_count == sum(key[:1] == b"h" for key in values)
@@ -276,7 +276,7 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
     ]
     # The age check may be late by a sixteenth of the hint window.
     ((_, told),) = store.targets()
-    due_ms = told.oldest_ms + 10_626
+    due_ms = told.oldest_hint_time_ms + 10_626
     assert [store.is_age_check_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
     store.start_age_check(A2, 50_000)
     store.schedule_age_check(A2, 50_000)

@@ -6,7 +6,13 @@ from hypothesis import strategies as st
 
 from kvnode.codec import encode
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
-from kvnode.replica.handlers import Inspection, RecordMetadata, from_wire, inspect, to_wire
+from kvnode.replica.handlers import (
+    Inspection,
+    RecordMetadata,
+    inspect_document,
+    inspection_from_wire,
+    inspection_to_wire,
+)
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import NodeId
 from tests.support.http import NOW_MS, StoppedWallClock
@@ -41,7 +47,7 @@ async def test_a_record_is_shown_without_its_content():
             RecordMetadata(None, None, None, None, NOW_MS + 1, NOW_MS + 2),
         ),
     ):
-        inspection = inspect((await replica_with(record))[0], ID, 0)
+        inspection = inspect_document((await replica_with(record))[0], ID, 0)
         assert inspection.record == held
         assert "secret" not in repr(inspection)
 
@@ -53,27 +59,27 @@ async def test_inspection_shows_hints_and_quarantined_copies():
     replica.hints.store_hint(NodeId("a2"), OTHER, encode(ID, LIVE), lambda _: None)
     replica.quarantine.add(ID, encode(ID, LIVE))
     await replica.durable()
-    seen = inspect(replica, ID, 0)
+    seen = inspect_document(replica, ID, 0)
     assert (seen.owner, seen.record, seen.hints_for) == (False, None, ("a3",))
     assert seen.quarantined == "asked"
     (copy,) = replica.quarantine.copies(b"", 1)
     replica.quarantine.mark_orphan(copy)
     await replica.durable()
-    assert inspect(replica, ID, 0).quarantined == "orphan"
-    assert inspect(replica, OTHER, 0).quarantined is None
+    assert inspect_document(replica, ID, 0).quarantined == "orphan"
+    assert inspect_document(replica, OTHER, 0).quarantined is None
 
 
 async def test_inspection_shows_whether_the_replica_is_joining_fenced_or_corrupt():
     """Operators inspect a document when something is wrong, so these states must be visible."""
     replica, disk = await replica_with(LIVE)
     replica.leased_until_s[0] = float("-inf")
-    assert inspect(replica, ID, 0).doubt == "joining"
+    assert inspect_document(replica, ID, 0).not_serving_reason == "joining"
     replica.set_fenced(0, True)
-    seen = inspect(replica, ID, 0)
-    assert (seen.doubt, seen.record is not None) == ("fenced", True)
+    seen = inspect_document(replica, ID, 0)
+    assert (seen.not_serving_reason, seen.record is not None) == ("fenced", True)
     disk.values[record_key(ID)] = disk.values[record_key(ID)][:-1] + b"?"
-    seen = inspect(replica, ID, 0)
-    assert (seen.record, seen.damaged) == (None, True)
+    seen = inspect_document(replica, ID, 0)
+    assert (seen.record, seen.is_record_unreadable) == (None, True)
 
 
 _times = st.none() | st.integers(0, 1 << 47)
@@ -81,9 +87,9 @@ _held = st.builds(RecordMetadata, _times, _times, st.none() | st.binary(), _time
 _inspections = st.builds(
     Inspection,
     owner=st.booleans(),
-    doubt=st.sampled_from(["fenced", "joining", None]),
+    not_serving_reason=st.sampled_from(["fenced", "joining", None]),
     record=st.none() | _held,
-    damaged=st.booleans(),
+    is_record_unreadable=st.booleans(),
     hints_for=st.lists(st.text().map(NodeId)).map(tuple),
     quarantined=st.sampled_from(["asked", "orphan", None]),
 )
@@ -91,10 +97,10 @@ _inspections = st.builds(
 
 @given(_inspections)
 def test_inspection_round_trips_over_the_wire(inspection):
-    assert from_wire(to_wire(inspection)) == inspection
+    assert inspection_from_wire(inspection_to_wire(inspection)) == inspection
 
 
 @pytest.mark.parametrize("raw", [None, [], [1], [True, "doubt", None, False, [], None], {}])
 def test_rejects_a_malformed_inspection(raw):
     with pytest.raises(ValueError, match=r"Expected|Invalid"):
-        from_wire(raw)
+        inspection_from_wire(raw)

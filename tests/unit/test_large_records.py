@@ -9,7 +9,7 @@ from kvnode.codec import RECORD_BYTES_MAX, decode, encode
 from kvnode.errors import StoreError
 from kvnode.ports import PAGE_BYTES
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
-from kvnode.replica.replica import MERGE_STEP_BYTES
+from kvnode.replica.replica import MERGE_BYTES_PER_COMMIT_MAX
 from kvnode.rpc import connection, dispatch
 from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack
 from kvnode.rpc.dispatch import RequestTasks
@@ -135,7 +135,7 @@ async def test_batch_delete_of_large_documents_is_split_into_several_commits():
     assert sum(map(len, held.values())) < FRAME_BYTES_MAX
     assert {decode(ids(12)[at], one).tombstone for at, one in held.items()} == {tombstone}
     assert {owner.stored(one).tombstone for one in ids(12)} == {tombstone}
-    assert max(commits) <= MERGE_STEP_BYTES + RECORD_BYTES_MAX
+    assert max(commits) <= MERGE_BYTES_PER_COMMIT_MAX + RECORD_BYTES_MAX
 
 
 @pytest.mark.parametrize("expires_at_ms", [0, LATER_MS])
@@ -197,10 +197,10 @@ async def test_scrub_checks_a_bucket_of_large_records_in_several_steps(monkeypat
         disks.here.join(document_id, large(LATER_MS))
     (bucket,) = records.forest.all_buckets()
     right = records.forest.digest_of_bucket(bucket)
-    records.forest.toggle_in_bucket(bucket, 1)
+    records.forest.xor_into_bucket_digest(bucket, 1)
     await disks.here.replica.durable()
-    units, durable, run_once = [], records.durable, disks.scrub.run_once
-    records.durable = lambda one: units[-1].append(one) or durable(one)
+    units, durable, run_once = [], records.get_durable, disks.scrub.run_once
+    records.get_durable = lambda one: units[-1].append(one) or durable(one)
     disks.scrub.run_once = lambda: units.append([]) or run_once()
     await disks.one_pass()
     assert (records.forest.digest_of_bucket(bucket), disks.logged) == (right, ["bucket.corrected"])

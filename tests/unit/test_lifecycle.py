@@ -25,7 +25,7 @@ CLOCK.now_s = NOW_S
 
 def _lifecycle():
     lifecycle = Lifecycle(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=1)
-    lifecycle.set_purge_state(0, PurgeState(promised=PROMISED))
+    lifecycle.set_purge_state(0, PurgeState(promised_up_to=PROMISED))
     return lifecycle
 
 
@@ -73,11 +73,11 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
     assert decode_purge_state(state.encode()) == state
     promised = state.promise(bucket)
     assert promised == PurgeState(
-        state.purged_up_to, max(state.promised, bucket), state.newest_deleted_ms, state.fenced
+        state.purged_up_to, max(state.promised_up_to, bucket), state.newest_deleted_ms, state.fenced
     )
     agreed = PurgeState(
         max(state.purged_up_to, bucket),
-        max(state.promised, bucket),
+        max(state.promised_up_to, bucket),
         max(state.newest_deleted_ms, newest_deleted_ms),
         state.fenced,
     )
@@ -86,7 +86,7 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
     if bucket <= state.purged_up_to:
         assert met is state
     else:
-        assert met == replace(agreed, fenced=state.fenced or bucket > state.promised)
+        assert met == replace(agreed, fenced=state.fenced or bucket > state.promised_up_to)
 
 
 @given(

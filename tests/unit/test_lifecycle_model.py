@@ -83,7 +83,7 @@ class Owner:
 
     @property
     def records(self):
-        latest = ((one, self.replica.records.latest(one)) for one in IDS)
+        latest = ((one, self.replica.records.get_latest(one)) for one in IDS)
         return {one: encoded for one, encoded in latest if encoded is not None}
 
     @property
@@ -298,7 +298,7 @@ class Lives(RuleBasedStateMachine):
     def sweep(self, owner):
         replica = self.owners[owner].replica
         expiring, deleted = (
-            replica.lifecycle.first_retained_bucket(),
+            replica.lifecycle.first_retained_ttl_bucket(),
             replica.lifecycle.purge_state(0).purged_up_to,
         )
         for family, first in ((Family.EXPIRING, expiring), (Family.DELETED, deleted)):
@@ -316,8 +316,11 @@ class Lives(RuleBasedStateMachine):
             forest = owner.replica.records.forest
             anew = HashForest(forest.partitions, forest.bucket_ms)
             for document_id, encoded in owner.records.items():
-                anew.toggle(document_id, encoded, lifetime_of(encoded))
-            assert (anew.total, anew.root(0, 0, 0)) == (forest.total, forest.root(0, 0, 0))
+                anew.add_or_remove_record(document_id, encoded, lifetime_of(encoded))
+            assert (anew.total_digest, anew.root(0, 0, 0)) == (
+                forest.total_digest,
+                forest.root(0, 0, 0),
+            )
             assert owner.replica.records.count == len(owner.records)
         first, *others = self.owners
         for owner in others:
@@ -386,7 +389,7 @@ def _exchange(here, there):
     if not (push or pull):
         return
     ours, theirs = TreeReader(here), TreeReader(there)
-    first_expiring = here.lifecycle.first_bucket_to_compare()
+    first_expiring = here.lifecycle.first_unexpired_ttl_bucket()
     leaves = [Span(tail_of(document_id), 1) for document_id in IDS]
     buckets = ours.bucket_digests(0, first_expiring) | theirs.bucket_digests(0, first_expiring)
     found = RecordDifferences()
@@ -431,8 +434,8 @@ def _forgetful(self, bucket, newest_deleted_ms):
 
 
 def _undone(self, bucket, newest_deleted_ms):
-    fenced = self.fenced or bucket > self.promised
-    return PurgeState(bucket, self.promised, newest_deleted_ms, fenced)
+    fenced = self.fenced or bucket > self.promised_up_to
+    return PurgeState(bucket, self.promised_up_to, newest_deleted_ms, fenced)
 
 
 _ADD, _ADMIT, _ADVANCE = RecordDifferences.add, Lifecycle.admit, PurgeState.advance

@@ -152,7 +152,7 @@ class OutboxModel(RuleBasedStateMachine):
                 partition = partition_of(document_id, PARTITIONS)
                 assert document_id in waiting or owed[partition] <= time_ms
             if self.engine.is_all_durable():
-                first_ms = behind[0].coordinated_ms if behind else self.outbox._now_ms()
+                first_ms = behind[0].appended_at_ms if behind else self.outbox._now_ms()
                 assert self.outbox.watermark_ms(region) == min(first_ms, *owed.values(), first_ms)
 
     @invariant()
@@ -213,7 +213,7 @@ def test_single_region_cluster_writes_no_outbox_rows():
 
 def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     monkeypatch.setattr(module, "_READ_ROWS_MAX", 4)
-    monkeypatch.setattr(module, "_TRIM_ROWS_MAX", 3)
+    monkeypatch.setattr(module, "_DELETES_PER_TRIM_MAX", 3)
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)

@@ -133,7 +133,7 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
         presence.add(uuid8_of_key(bytes(16), "", str(number)))
     others = [uuid8_of_key(bytes(16), "other", str(number)) for number in range(500)]
     assert sum(not presence.surely_absent(one) for one in others) <= 20
-    assert make is not _Presence or len(presence._filters) <= 3, "each is twice as large"
+    assert make is not _Presence or len(presence._bloom_filters) <= 3, "each is twice as large"
 
 
 @both

@@ -11,7 +11,7 @@ from kvnode.errors import CorruptBlock
 from kvnode.record import Create
 from kvnode.replica import quarantine as module
 from kvnode.replica.conflicts import Conflicts
-from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, State
+from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, QuarantineState
 from kvnode.storage.keys import IDEMPOTENCY_CONFLICT_PREFIX, quarantine_key, scan_prefix
 from kvnode.topology.ids import DocumentId, uuid7
 from tests.support.handcranked import HandCrankedLoop
@@ -39,13 +39,16 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         if deed == 0 and copy is not None:
             quarantine.mark_orphan(copy)
             if copy.document_id in held:
-                held[copy.document_id] = replace(copy, state=State.ORPHAN)
+                held[copy.document_id] = replace(copy, state=QuarantineState.ORPHAN)
         elif deed == 1 and copy is not None:
             quarantine.remove(copy)
             held.pop(copy.document_id, None)
         elif deed > 1:
             at_ms = loop.wall_ms()
-            held.setdefault(document_id, QuarantinedCopy(document_id, at_ms, State.ASKED, encoded))
+            held.setdefault(
+                document_id,
+                QuarantinedCopy(document_id, at_ms, QuarantineState.AWAITING_CHECK, encoded),
+            )
             quarantine.add(document_id, encoded)
             quarantine.add(document_id, b"another")
         loop.run_all()
@@ -63,7 +66,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         engine = memory_engine(loop, disk)
         again = Quarantine(engine, residue_of(engine), loop)
         again.restore()
-        counts = {state: sum(one.state is state for one in in_order) for state in State}
+        counts = {state: sum(one.state is state for one in in_order) for state in QuarantineState}
         assert quarantine.counts == again.counts == counts
 
 

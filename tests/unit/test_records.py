@@ -58,17 +58,17 @@ class Store:
 
     def put(self):
         document_id = self.random.choice(self.ids)
-        encoded, before = self.drawn(document_id), self.records.latest(document_id)
+        encoded, before = self.drawn(document_id), self.records.get_latest(document_id)
         assert before == self.held.get(document_id)
         self.records.put(document_id, encoded, lifetime_of(encoded), before)
         self.held[document_id] = encoded
-        assert self.records.latest(document_id) == encoded
+        assert self.records.get_latest(document_id) == encoded
 
     def remove(self):
         if self.held:
             document_id = self.random.choice([*self.held])
             self.records.remove(document_id, self.held.pop(document_id))
-            assert self.records.latest(document_id) is None
+            assert self.records.get_latest(document_id) is None
 
     def forget(self):
         """Remove records as if handed over to other nodes, whether or not they are stored here."""
@@ -145,10 +145,10 @@ class Store:
         assert [forest.digest_of_span(Span(tail, 1)) for tail in TAILS] == [
             leaves.get(tail, 0) for tail in TAILS
         ]
-        assert forest.total == reduce(xor, [*leaves.values(), *buckets.values()], 0)
+        assert forest.total_digest == reduce(xor, [*leaves.values(), *buckets.values()], 0)
         for document_id in self.ids:
             encoded = self.held.get(document_id)
-            assert records.durable(document_id) == records.latest(document_id) == encoded
+            assert records.get_durable(document_id) == records.get_latest(document_id) == encoded
             bucket = bucket_of(document_id, encoded) if encoded is not None else None
             assert records.find_bucket_in_index(document_id) == bucket
         in_order = sorted(self.held.items(), key=lambda one: record_key(one[0]))
@@ -228,7 +228,7 @@ def test_creating_a_new_document_needs_no_disk_lookup(stored):
         store.records.put(document_id, encoded, lifetime_of(encoded), None)
     store.restart()
     new, old, keyed = uuid7(1000, bytes(10)), uuid7(0, b"\1" * 10), bytes(16)
-    looks = [store.records.durable, store.records.latest]
+    looks = [store.records.get_durable, store.records.get_latest]
     store.disk.damaged = {record_key(new), record_key(old), record_key(keyed)}
     for look in looks:
         assert look(new) is None
@@ -265,7 +265,7 @@ def test_tree_rebuild_skips_corrupt_records():
         store.engine.set_before_commit_hook(store.records._write_batch_metadata)
     assert store.records.count == len(store.ids)
     leaves, buckets = store.digests()
-    assert store.records.forest.total == reduce(xor, [*leaves.values(), *buckets.values()])
+    assert store.records.forest.total_digest == reduce(xor, [*leaves.values(), *buckets.values()])
     store.restart()
 
 

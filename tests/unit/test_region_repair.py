@@ -267,7 +267,7 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
 
 @virtually
 async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeypatch):
-    monkeypatch.setattr(outbox, "_TRIM_ROWS_MAX", 2)
+    monkeypatch.setattr(outbox, "_DELETES_PER_TRIM_MAX", 2)
     regions = Regions()
     for _ in range(9):
         regions.outbox.append(bytes(16), None)

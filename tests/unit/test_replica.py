@@ -320,13 +320,13 @@ def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_fi
     life.replica._on_conflict = told.append
     for record in (first, first, DELETED):
         life.merge(ID, record)
-    assert life.replica.conflicts.count == 0
+    assert life.replica.conflicts.detected_count == 0
     for record in (second, first, second):
         life.merge(ID, record)
     life.merge(ID, again)  # a retry on another node, with the same content
     life.loop.run_all()
 
-    assert life.replica.conflicts.count == 1
+    assert life.replica.conflicts.detected_count == 1
     (logged,) = told
     assert (logged.document_id, logged.lost_created_at_ms) == (ID, 2)
     assert logged.kept_fingerprint == logged.lost_fingerprint == b""
@@ -390,7 +390,7 @@ def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged
     life = Life()
     life.put(record_key(ID), damaged)
     assert life.replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
-    assert life.replica.corrupt_count == 1
+    assert life.replica.corrupt_record_count == 1
     for attempt in (
         partial(life.replica.get, ID),
         partial(life.merge, ID, record),
@@ -398,7 +398,7 @@ def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged
     ):
         with pytest.raises(CorruptRecord):
             attempt()
-    assert life.replica.corrupt_count == 4
+    assert life.replica.corrupt_record_count == 4
     life.loop.run_all()
     assert life.disk.values == {record_key(ID): damaged}
 
@@ -410,7 +410,7 @@ def test_corrupt_hint_makes_fetch_return_unknown(life):
     life.put(hint_key(A2, ID), bytes(8) + b"damaged")
     life.restart()
     assert life.replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
-    assert life.replica.corrupt_count == 1
+    assert life.replica.corrupt_record_count == 1
 
 
 def test_hint_of_a_possibly_purged_document_is_not_served(life):

@@ -46,7 +46,7 @@ def records_of(replica):
     return {
         "count": records.count,
         "deleted": records.deleted_count,
-        "total": forest.total,
+        "total": forest.total_digest,
         "leaves": forest.pack_leaves(0, MERKLE_LEAF_COUNT),
         "buckets": {one: forest.digest_of_bucket(one) for one in forest.all_buckets()},
     }

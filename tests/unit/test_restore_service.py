@@ -198,7 +198,7 @@ async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
         cluster.owners[A1].join(DOCUMENT, here)
     for owner in cluster.owners.values():
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=EARLY_MS))
-    sure_ms = EARLY_MS + cluster.replica.lifecycle.skew_ms + REQUEST_MS
+    sure_ms = EARLY_MS + cluster.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     found = await cluster.take(brought, complete_to_ms=sure_ms + spare_ms)
     assert found == RestoreResult(**{outcome: 1})
     expected = brought if outcome in {"restored", "already_present"} else None

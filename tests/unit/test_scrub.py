@@ -74,7 +74,7 @@ class Disks:
 
     def roots(self, owner):
         forest = owner.replica.records.forest
-        return [forest.total, *(forest.root(one, 0, 0) for one in range(PARTITIONS))]
+        return [forest.total_digest, *(forest.root(one, 0, 0) for one in range(PARTITIONS))]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from kvnode.codec import Family, Lifetime, decode, encode
 from kvnode.errors import CorruptRecord, Fenced, StaleCopy
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component
@@ -35,8 +35,8 @@ from tests.support.rings import rings_with
 ID = DocumentId(bytes(16))
 CREATE = Create(b"x", 1000, 0, b"c" * 32)
 TOMBSTONE = Tombstone(2000, 5000)
-PURGED = PurgeState(purged_up_to=9, promised=9, newest_deleted_ms=2000)
-BEFORE = PurgeState(purged_up_to=3, promised=3, newest_deleted_ms=1500)
+PURGED = PurgeState(purged_up_to=9, promised_up_to=9, newest_deleted_ms=2000)
+BEFORE = PurgeState(purged_up_to=3, promised_up_to=3, newest_deleted_ms=1500)
 
 
 LOST = Lost("timeout", "no answer in time", sent=True)
@@ -79,8 +79,8 @@ async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replica
     await replica.durable()
     owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
     await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
-    assert replica.records.durable(ID) is None
-    assert replica.quarantine.counts[State.ASKED]
+    assert replica.records.get_durable(ID) is None
+    assert replica.quarantine.counts[QuarantineState.AWAITING_CHECK]
 
 
 async def test_scrub_ignores_a_fetched_copy_if_the_document_was_purged_meanwhile():
@@ -98,7 +98,7 @@ async def test_scrub_ignores_a_fetched_copy_if_the_document_was_purged_meanwhile
     await Owners({ID: ["live"]}, delete).asked_by(scrub).run_once()
     await replica.durable()
     assert (scrub.corrupt_count, scrub.healed_count) == (1, 0)
-    assert replica.records.durable(ID) is None
+    assert replica.records.get_durable(ID) is None
 
 
 async def test_stale_copy_of_a_document_about_to_be_purged_is_not_stored():
@@ -106,8 +106,8 @@ async def test_stale_copy_of_a_document_about_to_be_purged_is_not_stored():
     replica = _with_a_stale_copy(PURGED)
     await replica.durable()
     await Owners({ID: ["over"]}).asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
-    assert replica.records.durable(ID) is None
-    assert not replica.quarantine.counts[State.ASKED], "it is decided"
+    assert replica.records.get_durable(ID) is None
+    assert not replica.quarantine.counts[QuarantineState.AWAITING_CHECK], "it is decided"
 
 
 LATER = Tombstone(3000, 10_000_000)
@@ -133,7 +133,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
     assert units == len(range(0, 36, unit)) + 1
     assert (sorted(owners.asked), sum(events)) == (sorted(said), 1)
     for one, pair in said.items():
-        stored = replica.records.durable(DocumentId(one))
+        stored = replica.records.get_durable(DocumentId(one))
         if "damaged" not in pair and not {"live", "deleted"}.isdisjoint(pair):
             known = Record(CREATE, LATER) if "deleted" in pair else Record(CREATE)
             assert (replica.quarantine.state_of(one), stored) == (None, encode(one, known))
@@ -158,7 +158,10 @@ async def test_copy_stays_quarantined_if_a_region_is_declared_gone_while_replica
 
     for owners in (Owners({ID: ("absent", "absent")}, speak), Owners({ID: ()})):
         await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
-        assert replica.quarantine.counts == {State.ASKED: 1, State.ORPHAN: 0}
+        assert replica.quarantine.counts == {
+            QuarantineState.AWAITING_CHECK: 1,
+            QuarantineState.ORPHAN: 0,
+        }
 
 
 def _replica(state):
@@ -231,7 +234,7 @@ def test_purged_tombstone_is_kept_longer_only_if_a_replica_still_has_the_live_do
     # Some senders have only the tombstone.
     for one in (theirs, encode(_ID, Record(None, deletion))):
         replica.merge_verified(_ID, one, vouched=vouched)
-    held = replica.records.latest(_ID)
+    held = replica.records.get_latest(_ID)
     assert replica.lifecycle.is_tombstone_in_purged_bucket(0, decode(_ID, held)) is (
         knows or not vouched
     )
@@ -254,7 +257,7 @@ def test_record_is_not_quarantined_if_it_was_deleted_since_the_scan_found_it(tol
         end = encode(_ID, Record(tombstone=Tombstone(_DELETED_MS, delete_at_ms)))
         replica.merge_verified(_ID, end, vouched=True)
     assert replica.quarantine_if_maybe_purged(_ID) is not told_first
-    assert (replica.records.latest(_ID) is not None) is told_first
+    assert (replica.records.get_latest(_ID) is not None) is told_first
 
 
 @pytest.mark.parametrize(("bucket", "is_purged"), [(4, True), (5, False)])
@@ -268,7 +271,7 @@ def test_live_copy_postpones_removing_a_tombstone_only_if_the_purge_was_already_
     replica.set_purge_state(0, PurgeState(5, 9))
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32)))
     replica.merge_verified(_ID, live, vouched=True)
-    found = decode(_ID, replica.records.latest(_ID))
+    found = decode(_ID, replica.records.get_latest(_ID))
     assert (found.tombstone.purge_at_ms > bucket) == is_purged
 
 

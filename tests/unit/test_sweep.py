@@ -120,7 +120,7 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     assert disk.held([one]) == 1
     await disk.all_units()
     assert disk.held([one]) == 0
-    assert (disk.replica.records.count, disk.replica.records.forest.total) == (0, 0)
+    assert (disk.replica.records.count, disk.replica.records.forest.total_digest) == (0, 0)
     # Its replicas are later queried to verify that it is gone everywhere.
     assert disk.sweep.sampled_removed_ids.keys() == {Family.DELETED, Family.EXPIRING}
     assert not disk.sweep.sampled_removed_ids[Family.DELETED]
@@ -148,7 +148,7 @@ async def test_corrupt_record_is_removed_when_its_expiry_bucket_is_swept():
     forest = disk.replica.records.forest
     empty = next(one for one in forest.all_buckets() if one.number == 0)
     await disk.all_units()
-    forest.toggle_in_bucket(empty, 12345)
+    forest.xor_into_bucket_digest(empty, 12345)
     await disk.all_units()
     assert disk.held([damaged]) == 0
     assert forest.digest_of_bucket(empty) == 0

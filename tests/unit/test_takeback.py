@@ -98,11 +98,11 @@ def test_recovery_merges_the_records_of_the_old_and_the_replacement_database(bef
         trees = HashForest(1, replica.lifecycle.bucket_ms)
         for document_id in before | since:
             known = [one[document_id] for one in (before, since) if document_id in one]
-            stored = replica.records.durable(document_id)
+            stored = replica.records.get_durable(document_id)
             assert decode(document_id, stored) == merge(known[0], known[-1])
-            trees.toggle(document_id, stored, lifetime_of(stored))
+            trees.add_or_remove_record(document_id, stored, lifetime_of(stored))
         assert replica.records.count == len(before | since)
-        assert replica.records.forest.total == trees.total
+        assert replica.records.forest.total_digest == trees.total_digest
 
     taken_back(partial(holding, before), partial(holding, since), check)
 
@@ -214,7 +214,7 @@ def test_recovery_includes_votes_hints_and_access_entries():
         engine, book = replica._engine, AccessRegistry(replica._engine)
         assert engine.get(vote_key(DOCUMENT)) == b"old"
         book.restore(0)
-        assert book.revoked == {"before": 5, "since": 5, "both": 7}
+        assert book.revocation_cutoffs_s == {"before": 5, "since": 5, "both": 7}
         hints = [engine.get(hint_key(TARGET, one)) for one in (b"old".ljust(16), DOCUMENT)]
         assert [decode_hint(hint or b"")[0] for hint in hints] == [1, 1]
         assert decode(DOCUMENT, decode_hint(hints[1])[1]) == merge(CREATED, DELETED)

@@ -151,7 +151,7 @@ class Cluster:
 
     def seen(self, region, there):
         return {
-            self.known[node].of(region)
+            self.known[node].region_watermark_ms(region)
             for node in self.nodes
             if node.startswith(there) and node not in self.down
         }
@@ -267,13 +267,13 @@ async def test_watermarks_from_an_older_layout_are_ignored():
     cluster.rings[knowing].adopt(replace(layout, epoch=layout.epoch + 1))
     cluster.until_ms = dict.fromkeys(cluster.nodes, 200)
     await cluster.run(8)
-    assert {node: cluster.known[node].of("a") for node in named(4, "b")} == {
+    assert {node: cluster.known[node].region_watermark_ms("a") for node in named(4, "b")} == {
         node: 100 if node == knowing else 200 for node in named(4, "b")
     }
     for epoch, until_ms in ((layout.epoch, 200), (layout.epoch + 1, 0)):
         unheard = WatermarkReport(epoch, bytes(3), ())
         told = cluster.watermark_tree[cluster.nodes[0]]._compute_region_watermark("b", unheard)
-        assert (told.until_ms, told.slowest) == (until_ms, "a000")
+        assert (told.until_ms, told.slowest_node) == (until_ms, "a000")
     for node in cluster.nodes:
         if cluster.rings[node].layouts["a"].epoch == layout.epoch:
             cluster.rings[node].adopt(replace(layout, epoch=layout.epoch + 1))
@@ -312,7 +312,11 @@ def test_region_watermark_is_that_of_its_slowest_node(told):
         watermarks.update_node(node, watermark_ms)
 
     latest = {node: max((ms for one, ms in told if one == node), default=0) for node in B}
-    assert watermarks.of("b") == min(latest.values()) == latest[watermarks.slowest_node("b")]
+    assert (
+        watermarks.region_watermark_ms("b")
+        == min(latest.values())
+        == latest[watermarks.slowest_node("b")]
+    )
 
 
 def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
@@ -344,9 +348,9 @@ def test_new_members_start_at_the_region_watermark():
         watermarks.node_watermark_ms(b2),
         watermarks.node_watermark_ms(b3),
     ) == (0, 70, 50)
-    assert (watermarks.of("b"), watermarks.slowest_node("b")) == (50, b3)
+    assert (watermarks.region_watermark_ms("b"), watermarks.slowest_node("b")) == (50, b3)
     watermarks.update_node(b3, 90)
-    assert (watermarks.of("b"), watermarks.slowest_node("b")) == (70, b2)
+    assert (watermarks.region_watermark_ms("b"), watermarks.slowest_node("b")) == (70, b2)
 
 
 def test_brief_clock_jump_does_not_freeze_the_region_watermark():
@@ -354,7 +358,7 @@ def test_brief_clock_jump_does_not_freeze_the_region_watermark():
     epoch = RINGS.layouts["b"].epoch
     for computed_at_ms, until_ms in ((1 << 48, 50), (100, 70), (101, 60)):
         watermarks.update_region(RegionWatermark("b", epoch, computed_at_ms, until_ms, B[0]))
-    assert watermarks.of("b") == 70
+    assert watermarks.region_watermark_ms("b") == 70
 
 
 STRANGERS = [NodeId("a1")]

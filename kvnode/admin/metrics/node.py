@@ -19,7 +19,7 @@ from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import counter, gauge, summary
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
-from kvnode.replica.quarantine import State
+from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.topology.ids import NodeId
@@ -65,7 +65,7 @@ def _request_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_idempotency_conflicts",
         "Keyed creates whose key was already used with different content.",
-        counts.key_conflicts + node.replica.conflicts.count,
+        counts.key_conflicts + node.replica.conflicts.detected_count,
     )
     yield counter(
         "stele_reads_elsewhere",
@@ -101,7 +101,7 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
     )
     yield gauge("stele_tombstones", "Tombstones on this node's disk.", deleted)
     yield counter(
-        "stele_corrupt_records", "Corrupt records found by requests.", replica.corrupt_count
+        "stele_corrupt_records", "Corrupt records found by requests.", replica.corrupt_record_count
     )
     yield counter("stele_scrub_corrupt", "Corrupt records found by scrubbing.", scrub.corrupt_count)
     yield counter(
@@ -116,7 +116,7 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_disk_commit_seconds",
         "Recent average duration of a durable write (0 = nothing was written).",
-        replica.commit_s,
+        replica.commit_latency_s,
     )
     yield gauge(
         "stele_last_backup_timestamp_seconds",
@@ -236,13 +236,13 @@ def _removal_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_quarantined_copies",
         "Quarantined stale copies that are being checked with their document's replicas.",
-        quarantined[State.ASKED],
+        quarantined[QuarantineState.AWAITING_CHECK],
     )
     # This gauge was once a counter, and keeps the suffix because alerts use the name.
     yield gauge(
         "stele_orphans_total",
         "Quarantined stale copies of documents that no replica knows.",
-        quarantined[State.ORPHAN],
+        quarantined[QuarantineState.ORPHAN],
     )
 
 
@@ -259,7 +259,9 @@ def _region_metrics(node: Node) -> Iterator[Metric]:
         {region: node.replica.region_states.is_gone(region) for region in node.rings.by_region},
         by="region",
     )
-    watermarks_ms = {region: node.watermarks.of(region) for region in outbox.regions}
+    watermarks_ms = {
+        region: node.watermarks.region_watermark_ms(region) for region in outbox.regions
+    }
     yield gauge(
         "stele_region_lag_seconds",
         "Replication lag: all of the region's writes that are older than this have arrived here.",

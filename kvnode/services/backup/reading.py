@@ -120,7 +120,7 @@ class BackupReader(Component):
             return Tree(
                 partition, is_serving=False, is_fenced=fenced, has_hints=is_readable and hinted
             )
-        first_unexpired_bucket = replica.lifecycle.first_bucket_to_compare()
+        first_unexpired_bucket = replica.lifecycle.first_unexpired_ttl_bucket()
         span = forest.span_of(partition)
         buckets = self._tree_reader.bucket_digests(partition, first_unexpired_bucket)
         return Tree(
@@ -233,7 +233,7 @@ class BackupReader(Component):
         for count, document_id in enumerate(ids, 1):
             stored = None
             with contextlib.suppress(CorruptRecord):
-                stored = self._replica.records.latest(document_id)
+                stored = self._replica.records.get_latest(document_id)
             size += largest if stored is None else len(stored)
             if size >= PAGE_BYTES:
                 return count

@@ -157,7 +157,7 @@ class Restorer(Component):
         before = None
         # A corrupt record is replaced.
         with suppress(CorruptRecord):
-            stored = replica.records.latest(document_id)
+            stored = replica.records.get_latest(document_id)
             if stored is not None:
                 verify(document_id, stored)
             before = stored
@@ -167,7 +167,7 @@ class Restorer(Component):
             if admission is Admission.MAYBE_PURGED:
                 return "possibly_deleted"
         replica.merge_verified(document_id, encoded, vouched=before is None)
-        held = replica.records.latest(document_id)
+        held = replica.records.get_latest(document_id)
         if held is None:
             return "expired"
         if lifetime.family is DELETED:

@@ -37,7 +37,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.ports import PAGE_BYTES
-from kvnode.replica.quarantine import QuarantinedCopy, State
+from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.integrity import is_from_newer_release
 from kvnode.services.repair.ledger import RepairLedger
@@ -176,7 +176,7 @@ class Transfer(Component):
         found: list[QuarantinedCopy] = []
         after, size_bytes = b"", 0
         while (
-            quarantine.counts[State.ASKED]
+            quarantine.counts[QuarantineState.AWAITING_CHECK]
             and len(found) < _HANDOVER_RECORDS_PER_RUN
             and size_bytes < PAGE_BYTES
         ):
@@ -187,7 +187,7 @@ class Transfer(Component):
             found += [
                 copy
                 for copy in copies
-                if copy.state is State.ASKED
+                if copy.state is QuarantineState.AWAITING_CHECK
                 and not self._replica.owns(partition_of(copy.document_id, partitions))
             ]
             size_bytes = sum(len(copy.encoded) for copy in found)

@@ -27,7 +27,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.clocks.skew import PROBE, ProbeReply
+from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ProbeReply
 from kvnode.errors import Refused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost, Outcome
@@ -55,7 +55,7 @@ class ClockWatch(Component):
     def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
         super().__init__(context)
         self._clock_guard = context.replica.clock_guard
-        self._clock_guard.on_change = self._on_clock_state_change
+        self._clock_guard.on_is_wrong_change = self._on_clock_state_change
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
         self._checkpoint_interval_s = min(
@@ -76,7 +76,7 @@ class ClockWatch(Component):
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.disagreeing_peers), _PROBES_PER_RUN_MAX)
             )
-        elif guard.needs_confirmation:
+        elif guard.has_unconfirmed_or_unknown_jump:
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
@@ -125,7 +125,7 @@ class ClockWatch(Component):
         for peer in list(peers):
             replied = partial(self._on_probe_response, peer, self._clock.wall_ms())
             self._transport.request(
-                peer, Op.SUMMARY, self._request_deadline_s(), [PROBE], 16, replied
+                peer, Op.SUMMARY, self._request_deadline_s(), [CLOCK_PROBE_PAYLOAD], 16, replied
             )
 
     def _on_probe_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
@@ -186,5 +186,5 @@ class ClockWatch(Component):
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.
         limit_ms = self._clock_guard.wall_ms() + 2 * self._clock_guard.tolerance_ms
-        self._replica.outbox.rewind(limit_ms)
-        self._watermarks.rewind(limit_ms)
+        self._replica.outbox.reset_future_timestamps(limit_ms)
+        self._watermarks.reset_future_timestamps(limit_ms)

@@ -21,7 +21,7 @@ from functools import partial
 
 import msgspec
 
-from kvnode.clocks.skew import PROBE
+from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ObserveClock, ServiceContext
@@ -204,7 +204,7 @@ class Gossip(Component):
         if not isinstance(summary, bytes):
             raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
-        if summary == PROBE:
+        if summary == CLOCK_PROBE_PAYLOAD:
             response.append(self._replica.clock_guard.jump_to_report_ms())
         connection.reply(request_id, response, 16)
 

@@ -176,7 +176,7 @@ class Shipping(OutboxReader):
         """Return an outbox entry's record, or None if it has expired or can't be read (rule 3)."""
         partition = partition_of(entry.document_id, self._rings.partitions)
         try:
-            record = entry.record or self._replica.records.durable(entry.document_id)
+            record = entry.record or self._replica.records.get_durable(entry.document_id)
             if record is not None:
                 verify(entry.document_id, record)
                 return record
@@ -188,7 +188,7 @@ class Shipping(OutboxReader):
             if entry.record is not None:
                 self._preserve_newer_release_record(entry.document_id, entry.record)
         if not has_expired:
-            self._outbox.schedule_repair(self._target_region, partition, entry.coordinated_ms)
+            self._outbox.schedule_repair(self._target_region, partition, entry.appended_at_ms)
         return None
 
     def _send_batch(self, target: NodeId, batch: _Batch) -> "asyncio.Future[Outcome] | None":

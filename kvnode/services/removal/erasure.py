@@ -105,7 +105,7 @@ class Erasure(Component):
 
         The value is 0 if nothing is waiting.
         """
-        oldest_ms = self._erasure_marks.oldest_ms()
+        oldest_ms = self._erasure_marks.oldest_unerased_deletion_ms()
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
 
@@ -115,7 +115,9 @@ class Erasure(Component):
         if not self._ranges_to_rewrite:
             if not self._is_rewrite_pass_due(now_s):
                 return Work.IDLE
-            self._ranges_to_rewrite = self._key_ranges_of_slots(self._erasure_marks.slots())
+            self._ranges_to_rewrite = self._key_ranges_of_slots(
+                self._erasure_marks.ranges_to_rewrite()
+            )
             self._pass_started_at_s, self._rewritten_bytes_at_pass_start = (
                 now_s,
                 self.rewritten_bytes,

@@ -106,7 +106,7 @@ class PurgeVoter:
 
     def propose(self, partition: int) -> Proposal | None:
         """Return a proposal for a partition, or None if no purge is due."""
-        due = self._lifecycle.first_retained_bucket()
+        due = self._lifecycle.first_retained_ttl_bucket()
         oldest = self._replica.records.forest.oldest_bucket_number(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
         if oldest is None or not state.purged_up_to <= oldest < due:
@@ -146,7 +146,7 @@ class PurgeVoter:
         if self._replica.hints.has_hints_in_partition(proposal.partition):
             return "hints"
         outbox = self._replica.outbox
-        newest_ms = proposal.newest_deleted_ms + self._lifecycle.skew_ms
+        newest_ms = proposal.newest_deleted_ms + self._lifecycle.clock_skew_max_ms
         shipped = all(outbox.watermark_ms(region) > newest_ms for region in outbox.regions)
         return None if shipped else "outbox"
 
@@ -156,7 +156,7 @@ class PurgeVoter:
         A vote in favour is stored. The caller must wait until it is durable before responding to
         the proposer.
         """
-        if proposal.purge_up_to_bucket > self._lifecycle.first_bucket_to_compare():
+        if proposal.purge_up_to_bucket > self._lifecycle.first_unexpired_ttl_bucket():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
         veto = self.replica_veto_reason(proposal)

@@ -124,7 +124,10 @@ class CopyReview(Component):
         ends_ms = lifecycle.content_expiry_ms(record)
         if ends_ms is None or ends_ms > lifecycle.passed_on_all_clocks_ms():
             return False
-        if tombstone is None and ends_ms // lifecycle.bucket_ms < lifecycle.first_retained_bucket():
+        if (
+            tombstone is None
+            and ends_ms // lifecycle.bucket_ms < lifecycle.first_retained_ttl_bucket()
+        ):
             self._drop_copy_content(copy, None, ends_ms)
         elif tombstone is not None and self._replica.format.allows_v2:
             erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)

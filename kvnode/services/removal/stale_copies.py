@@ -23,7 +23,7 @@ from typing import Final
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge
-from kvnode.replica.quarantine import QuarantinedCopy, State
+from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import confirms_no_record, record_from_response
@@ -48,13 +48,13 @@ class StaleCopyResolver(Component):
         self._resume_after_id = b""
 
     async def run_once(self) -> Work:
-        if not self._replica.quarantine.counts[State.ASKED]:
+        if not self._replica.quarantine.counts[QuarantineState.AWAITING_CHECK]:
             return Work.IDLE
         copies = self._replica.quarantine.copies(self._resume_after_id, _COPIES_PER_RUN)
         self._resume_after_id = copies[-1].document_id if copies else b""
-        unresolved = [copy for copy in copies if copy.state is State.ASKED]
+        unresolved = [copy for copy in copies if copy.state is QuarantineState.AWAITING_CHECK]
         pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
-        orphans_before = self._replica.quarantine.counts[State.ORPHAN]
+        orphans_before = self._replica.quarantine.counts[QuarantineState.ORPHAN]
         state_versions = [
             self._purge_and_region_state_counters(copy.document_id) for copy in unresolved
         ]
@@ -63,7 +63,7 @@ class StaleCopyResolver(Component):
             if self._purge_and_region_state_counters(copy.document_id) == before:
                 self._merge_or_mark_orphan(copy, responses)
         await self._replica.durable()
-        if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:
+        if orphans := self._replica.quarantine.counts[QuarantineState.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
         return Work.BUSY if self._resume_after_id else Work.IDLE
 

@@ -58,10 +58,10 @@ class Sweep(Component):
 
     async def run_once(self) -> Work:
         left = _RECORDS_PER_RUN
-        first_retained_bucket = self._replica.lifecycle.first_retained_bucket()
+        first_retained_ttl_bucket = self._replica.lifecycle.first_retained_ttl_bucket()
         for _ in range(self._rings.partitions):
             first_kept_buckets = self._first_kept_buckets(
-                self._next_partition, first_retained_bucket
+                self._next_partition, first_retained_ttl_bucket
             )
             for bucket in self._removable_buckets(self._next_partition, first_kept_buckets):
                 if left <= 0:
@@ -91,16 +91,19 @@ class Sweep(Component):
         lifecycle = self._replica.lifecycle
         return bool(
             self._removable_buckets(
-                partition, self._first_kept_buckets(partition, lifecycle.first_retained_bucket())
+                partition,
+                self._first_kept_buckets(partition, lifecycle.first_retained_ttl_bucket()),
             )
         )
 
-    def _first_kept_buckets(self, partition: int, first_retained_bucket: int) -> dict[Family, int]:
+    def _first_kept_buckets(
+        self, partition: int, first_retained_ttl_bucket: int
+    ) -> dict[Family, int]:
         """Return the oldest time bucket to keep, separately for TTL records and tombstones."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
-        first_deleted = min(state.purged_up_to, lifecycle.first_bucket_to_compare())
-        return {EXPIRING: first_retained_bucket, DELETED: 0 if state.fenced else first_deleted}
+        first_deleted = min(state.purged_up_to, lifecycle.first_unexpired_ttl_bucket())
+        return {EXPIRING: first_retained_ttl_bucket, DELETED: 0 if state.fenced else first_deleted}
 
     def _removable_buckets(
         self, partition: int, first_kept_buckets: dict[Family, int]

@@ -124,7 +124,7 @@ class RecoveryWindow(Component):
             cutoff_ms, earliest_ms, size_bytes = self._lifecycle.passed_on_all_clocks_ms(), inf, 0
             for after, _ in page:
                 try:
-                    stored = records.latest(after)
+                    stored = records.get_latest(after)
                     record = Record() if stored is None else decode(after, stored)
                 except StoreError:
                     # The scrub replaces a corrupt record, so it is read again in the next round.

@@ -226,7 +226,7 @@ class AntiEntropy(Component):
         session = RepairSession(self._context, peer, self.name)
         attempt = self._ledger.start_attempt(peer)
         try:
-            first_unexpired_bucket = self._replica.lifecycle.first_bucket_to_compare()
+            first_unexpired_bucket = self._replica.lifecycle.first_unexpired_ttl_bucket()
             await session.run(partitions, first_unexpired_bucket)
             round_.backoff.reset()
         except RepairAborted as lost:

@@ -134,7 +134,7 @@ class Scrub(Component):
                     return count
                 count, check.resume_after_id = count + 1, document_id
                 try:
-                    encoded = records.durable(document_id)
+                    encoded = records.get_durable(document_id)
                     if encoded is None:
                         continue
                     verify(document_id, encoded)

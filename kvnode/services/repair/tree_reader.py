@@ -213,7 +213,7 @@ class TreeReader:
     def _read_record_or_empty(self, document_id: bytes) -> bytes:
         """Return a document's durable record, or empty bytes if it is missing or unreadable."""
         try:
-            return self._records.durable(document_id) or b""
+            return self._records.get_durable(document_id) or b""
         except CorruptRecord:
             return b""
 

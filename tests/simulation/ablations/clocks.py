@@ -96,10 +96,10 @@ def future_purge_marks_kept(_):
 
 
 @instead(Sweep, "_first_kept_buckets", r"\[\] == ", _DEADLINE)
-def tombstones_swept_before_their_deadline(self, partition, first_retained_bucket):
+def tombstones_swept_before_their_deadline(self, partition, first_retained_ttl_bucket):
     """The sweep removes every tombstone below the purge mark, even before its deadline."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {EXPIRING: first_retained_bucket, DELETED: 0 if state.fenced else state.purged_up_to}
+    return {EXPIRING: first_retained_ttl_bucket, DELETED: 0 if state.fenced else state.purged_up_to}
 
 
 @instead(Lifecycle, "admit", r"== \[\]", _DEADLINE)
@@ -125,5 +125,5 @@ def future_documents_treated_as_new(self, partition, lifetime):
 @ablation("a majority of its replicas do not have it", _WATERMARKS)
 def future_watermarks_kept(patch):
     """Watermarks in the future are not rewound after the clocks are corrected."""
-    patch.setattr(Outbox, "rewind", lambda *_: None)
-    patch.setattr(Watermarks, "rewind", lambda *_: None)
+    patch.setattr(Outbox, "reset_future_timestamps", lambda *_: None)
+    patch.setattr(Watermarks, "reset_future_timestamps", lambda *_: None)

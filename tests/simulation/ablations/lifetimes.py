@@ -48,7 +48,7 @@ def purged_without_proof(patch):
 def promises_reported_as_purges(self):
     """A peer that has agreed to a purge counts as one that has purged."""
     every = enumerate(map(self.lifecycle.purge_state, range(self._partitions)))
-    return [[one, state.promised, state.newest_deleted_ms] for one, state in every]
+    return [[one, state.promised_up_to, state.newest_deleted_ms] for one, state in every]
 
 
 @ablation(
@@ -85,10 +85,10 @@ def promise_before_it_is_durable(self, connection, request_id, _, fields):
 
 
 @instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
-def fenced_tombstones_swept(self, partition, first_retained_bucket):
+def fenced_tombstones_swept(self, partition, first_retained_ttl_bucket):
     """A fenced replica sweeps tombstones before the other replicas have received them."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {Family.EXPIRING: first_retained_bucket, Family.DELETED: state.purged_up_to}
+    return {Family.EXPIRING: first_retained_ttl_bucket, Family.DELETED: state.purged_up_to}
 
 
 @instead(

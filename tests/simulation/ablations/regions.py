@@ -200,7 +200,7 @@ def gone_region_not_fenced(self, original, context, fence_all):
     original(self, context, fence_all=lambda: None)
 
 
-@instead(Outbox, "_schedule_all_partitions", "assert 0 == 16", first_failing(_BACK))
+@instead(Outbox, "_schedule_repair_of_all_partitions", "assert 0 == 16", first_failing(_BACK))
 def returning_region_not_repaired(self, region, since_ms):
     """No repair is scheduled for the writes that a region missed while it was declared gone."""
 

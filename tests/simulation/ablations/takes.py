@@ -101,7 +101,7 @@ def no_extra_vote_while_owners_change(original, context, document_id):
 )
 def outdated_layouts_accepted(self, original, document_id, token, _, *rest):
     """A coordinator in another region may count votes by any earlier layout."""
-    return original(self, document_id, token, self._epoch(), *rest)
+    return original(self, document_id, token, self._get_layout_epoch(), *rest)
 
 
 @instead(Probation, "start", _TWO_WINNERS, _REBUILT)

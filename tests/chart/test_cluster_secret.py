@@ -62,7 +62,7 @@ def test_rejects_secret_of_another_release_even_if_host_names_match(files):
         Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
-def test_secret_of_another_release_may_supply_the_identity_but_cannot_be_adopted(files):
+def test_secret_of_another_helm_release_is_accepted_only_as_the_identity_secret(files):
     secrets = Secrets({"docs": files})
     store = Store(secrets, replace(DRILL, identity_secret="docs"))
     assert store.load() is None
@@ -94,7 +94,7 @@ def test_chart_does_not_create_a_new_cluster_when_its_secret_is_lost():
             check_can_create(PROD, stamps, running=running, stamp=stamp)
 
 
-def test_recorded_certificate_host_names_are_discarded_if_a_node_file_changed(files):
+def test_saved_certificate_host_names_are_discarded_if_a_node_file_changed(files):
     """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
     state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
     data = Cluster(files, state).to_secret()

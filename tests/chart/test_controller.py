@@ -153,7 +153,7 @@ def test_cluster_converges_if_a_scale_down_is_rolled_back_at_any_point(rounds):
     model.settle()
 
 
-def test_scale_down_drains_nodes_right_after_starting_their_decommission():
+def test_controller_starts_the_decommission_and_then_drains_the_node_when_scaling_down():
     model = Model(4)
     model.goal = 3
     assert [model.controller() for _ in range(3)] == [Action.LEAVE, Action.DRAIN, Action.WAIT]
@@ -224,7 +224,7 @@ def test_pre_stop_hook_does_not_block_namespace_deletion():
     assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
-def test_new_node_joins_the_same_stele_zone_as_initial_nodes_in_its_kubernetes_zone():
+def test_new_node_gets_the_stele_zone_of_an_initial_node_that_is_in_the_same_kubernetes_zone():
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]

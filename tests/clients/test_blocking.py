@@ -104,7 +104,7 @@ def test_an_old_idle_connection_is_replaced(proxy, monkeypatch):
     assert len({request.connection for request in proxy.requests}) == 2
 
 
-def test_the_deadline_holds_while_a_server_trickles_its_response(proxy):
+def test_call_times_out_at_its_deadline_even_if_the_server_trickles_its_response(proxy):
     def trickle(request):
         request.connection.sendall(OK + b"Content-Length: 100000\r\n\r\n")
         while True:
@@ -150,7 +150,7 @@ def test_bulk_requests_run_in_parallel_but_callbacks_run_in_the_calling_thread(p
     assert threads == {threading.current_thread()}
 
 
-def test_close_aborts_a_take_in_flight_and_the_client_can_be_reopened(proxy):
+def test_closing_the_client_aborts_a_running_take_request_and_the_client_can_be_reopened(proxy):
     client = connect(proxy.url)
     proxy.script.append(lambda request: client.close() or faults.stall(request))
     with pytest.raises(stele.TakeOutcomeUnknown, match="client was closed"):

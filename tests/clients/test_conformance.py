@@ -147,7 +147,7 @@ WRONG_DOCUMENTS = [
 
 
 @pytest.mark.parametrize("fields", WRONG_DOCUMENTS, ids=ascii)
-def test_a_wrong_type_or_unknown_option_sends_no_create(client, proxy, fields):
+def test_create_is_not_sent_if_an_option_is_unknown_or_has_the_wrong_type(client, proxy, fields):
     """Regression: stele.mjs dropped such a TTL, and the document was kept for ever."""
     assert client.create(**fields).code == "argument"
     assert client.create_many([{"content": "valid"}, fields]).code == "argument"
@@ -452,7 +452,7 @@ def test_a_bulk_request_is_split_for_a_proxy_with_a_lower_body_limit(client, pro
     assert failure(too_large) == ("body-too-large", "not_applied")
 
 
-def test_accepts_response_rechunked_by_a_proxy(client, proxy):
+def test_client_accepts_a_response_that_a_proxy_has_split_into_chunks(client, proxy):
     def chunked(request):
         body = request.forward().partition(b"\r\n\r\n")[2]
         chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
@@ -577,7 +577,7 @@ def test_bulk_requests_are_split_by_bytes(client, proxy):
     assert sizes == [4, 8, 13]
 
 
-def test_gets_that_overflow_a_bulk_response_are_resent_without_using_the_retry_budget(
+def test_reads_that_do_not_fit_a_bulk_response_are_resent_without_using_the_retry_budget(
     client, proxy
 ):
     """The call takes 30 rounds, which is more than the retry budget allows."""
@@ -618,7 +618,7 @@ def test_erase_option_is_sent_even_for_an_already_deleted_document(client, proxy
     assert json.loads(plain_bulk.body)["operations"] == [operation]
 
 
-def test_exactly_one_of_eight_racing_takes_gets_the_document(client, proxy, key):
+def test_exactly_one_of_eight_concurrent_take_requests_gets_the_document(client, proxy, key):
     assert failure(client.take({"key": key})) == ("not-found", "not_applied")
     created = client.create("secret", key=key)
     names = [{"key": key}, {"id": created["id"]}] * 4
@@ -638,7 +638,7 @@ def test_exactly_one_of_eight_racing_takes_gets_the_document(client, proxy, key)
     ],
     ids=lambda fault: getattr(fault, "__name__", None) or fault[9:12].decode(),
 )
-def test_a_take_without_a_usable_response_is_never_retried(client, proxy, fault):
+def test_take_request_is_never_retried_if_its_response_is_unusable(client, proxy, fault):
     """The create leaves an idle connection, on which HTTP libraries may resend by themselves."""
     created = client.create("secret")
     proxy.script.append(fault)
@@ -646,7 +646,7 @@ def test_a_take_without_a_usable_response_is_never_retried(client, proxy, fault)
     assert len(proxy.requests) == 2
 
 
-def test_take_is_retried_only_if_the_error_says_nothing_was_written(driver, proxy):
+def test_take_request_is_retried_only_if_the_error_says_nothing_was_written(driver, proxy):
     for code, listed in CATALOGUE.items():
         driver.connect(proxy.url)
         proxy.script.append(problem(code))
@@ -656,14 +656,14 @@ def test_take_is_retried_only_if_the_error_says_nothing_was_written(driver, prox
         assert failure(driver.take({"id": ID})) == expected, code
 
 
-def test_a_take_fails_over_when_it_cannot_connect(driver, proxy, closed_port):
+def test_take_request_goes_to_another_server_if_the_connection_fails(driver, proxy, closed_port):
     driver.connect(proxy.url)
     created = [driver.create("secret") for _ in range(4)]
     driver.connect([closed_port, proxy.url])
     assert [driver.take({"id": item["id"]})["content"] for item in created] == ["secret"] * 4
 
 
-def test_take_uses_the_whole_deadline_instead_of_the_per_attempt_timeout(driver, proxy):
+def test_take_request_uses_the_whole_deadline_instead_of_the_per_attempt_timeout(driver, proxy):
     driver.connect(proxy.url, try_timeout_s=5)
     assert driver.take({"id": ID}).code == "not-found"
     assert int(proxy.requests[-1].headers["stele-timeout-ms"]) > 5000

@@ -67,7 +67,7 @@ def test_status_and_metrics_report_whether_native_core_is_used(cluster):
     assert status["compiled"] is (core is not None)
 
 
-def test_put_get_owners_and_rm_commands_work_on_one_document(cluster):
+def test_document_can_be_created_read_inspected_and_deleted_from_the_command_line(cluster):
     """The raw content goes to stdout, and everything else to stderr."""
     text = "Grüße,\n\tnaïve\n"
     document = put(cluster, text, "--consistency", "all", "--ttl", "60")

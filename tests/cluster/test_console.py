@@ -63,7 +63,7 @@ def press(page, name, answer):
     expect(page.locator("#answer")).to_contain_text(answer)
 
 
-def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, asked):
+def test_console_can_create_read_inspect_and_delete_a_document(page, two, complaints, asked):
     """Everything happens on one page, and any content is shown as plain text.
 
     No font, script or image comes from another host, because an operator's machine may have no
@@ -112,7 +112,7 @@ def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, as
     expect(page.locator("#throughput path.reads")).to_have_attribute("d", re.compile("L"))
 
 
-def test_uploads_and_downloads_binary_content_up_to_the_configured_limit(
+def test_console_uploads_and_downloads_binary_content_up_to_the_configured_limit(
     browser, shared, complaints
 ):
     limit = 1_000_000
@@ -148,7 +148,7 @@ def test_uploads_and_downloads_binary_content_up_to_the_configured_limit(
     assert complaints == []
 
 
-def test_ignores_a_late_response_to_an_earlier_click(page):
+def test_console_ignores_a_late_response_to_an_earlier_click(page):
     """Otherwise a deleted document could appear to still exist."""
     create(page, "looked for, and deleted meanwhile")
     late: list[Route] = []
@@ -165,7 +165,9 @@ def test_ignores_a_late_response_to_an_earlier_click(page):
     expect(page.locator("#inspected")).to_be_hidden()
 
 
-def test_shows_a_killed_node_and_fails_over_to_another_console(browser, page, two, complaints):
+def test_console_shows_a_killed_node_as_down_and_fails_over_to_another_node(
+    browser, page, two, complaints
+):
     """Regression: the consoles of a killed node froze.
 
     A page on which somebody is typing stays, names another console, and recovers when its node

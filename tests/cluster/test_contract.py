@@ -169,7 +169,7 @@ def test_delete_with_erase_works_on_live_and_already_deleted_documents(client, k
     assert [type(result) for result in results] == [stele.Deleted] * 3
 
 
-def test_exactly_one_racing_take_gets_the_document(client, key):
+def test_exactly_one_of_several_concurrent_take_requests_gets_the_document(client, key):
     def take(_):
         with suppress(stele.Deleted):
             return client.take(key=key).data

@@ -201,7 +201,7 @@ def test_document_is_readable_via_every_node_and_a_document_service(hosts):
             assert ask(connection, "DELETE", path, bearer=bearer)[0] == 403
 
 
-def test_load_and_put_commands_store_documents_for_the_given_tenant(hosts, tmp_path):
+def test_load_command_and_put_command_both_store_documents_for_the_given_tenant(hosts, tmp_path):
     """Other tenants can't see the documents. An operator must name the tenant."""
     (tmp_path / "docs.jsonl").write_text('{"content": "one"}\n{"content": "two"}\n')
     load = ("load", str(tmp_path / "docs.jsonl"), "--tenant", "shop", "-o", "json")

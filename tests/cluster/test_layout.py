@@ -20,7 +20,7 @@ request_timeout_ms = 500
 
 
 @pytest.mark.long
-def test_a_node_joins_and_another_leaves_and_no_client_notices(make_cluster):
+def test_clients_see_no_errors_while_one_node_joins_and_another_leaves(make_cluster):
     """The operator needs two commands.
 
     No acknowledged document is lost, and none is resurrected. The load balancer, ``status`` and

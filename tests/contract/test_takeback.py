@@ -58,7 +58,9 @@ def check_taken_back(aside, before):
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_recovering_a_replaced_database_keeps_newer_writes(aside, monkeypatch, *, links):
+def test_writes_made_after_a_database_was_replaced_survive_recovery_of_the_old_database(
+    aside, monkeypatch, *, links
+):
     """This also works on a file system without hard links."""
     before = files_of(aside)
     if not links:

@@ -139,7 +139,9 @@ def test_region_header_takes_precedence_over_the_listener_port(balancer, nodes):
         assert answering(balancer, "POST", {"Stele-Region": wish}, port) == expected
 
 
-def test_fails_over_to_next_region_only_when_no_local_node_is_ready(balancer, nodes):
+def test_load_balancer_fails_over_to_the_next_region_only_if_no_local_node_is_ready(
+    balancer, nodes
+):
     """Traffic returns to the local region when its nodes are back.
 
     Requests to a draining node stop before its drain period ends.

@@ -23,7 +23,7 @@ def browser(url):
         yield browser
 
 
-def test_one_of_eight_readers_gets_the_secret(browser):
+def test_only_one_of_eight_concurrent_readers_gets_the_secret(browser):
     link = browser.post("/", content="hunter2").text
     assert browser.get(link).status_code == 405
     with ThreadPoolExecutor(8) as threads:

@@ -100,7 +100,7 @@ async def test_failed_operation_does_not_affect_the_others(served):
     assert len(served.store.records) == 2
 
 
-async def test_error_result_names_the_problem_without_leaking_content(served):
+async def test_error_of_a_bulk_operation_describes_the_problem_without_leaking_content(served):
     secret = {"op": "create", "content": "SECRET", "idempotency_key": "SECRET\n", "x": "SECRET"}
     response = await bulk(served, {"op": "MARKER"}, {"op": "get", "id": "MARKER"}, secret)
     assert response.raw.count(b"MARKER") == 2

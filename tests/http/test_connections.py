@@ -115,7 +115,9 @@ async def test_connection_resumes_reading_after_a_large_body(served):
                 await wire.ask(request(method, target, bulk))
 
 
-async def test_server_responds_to_a_get_and_closes_without_waiting_for_its_body(served):
+async def test_server_responds_to_a_get_request_and_disconnects_without_waiting_for_its_body(
+    served,
+):
     """The response is ready at once, so reading the body would be pointless."""
     async with await served.connect() as wire:
         response = await wire.ask(request("GET", TARGET, None, Content_Length="100"))

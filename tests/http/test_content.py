@@ -51,7 +51,7 @@ async def bulk(served, operations):
     ],
     ids=range(9),
 )
-async def test_binary_content_round_trips_and_uses_the_oldest_record_version_that_can_hold_it(
+async def test_binary_content_round_trips_and_is_stored_in_the_oldest_possible_record_version(
     content, attributes, version, is_text
 ):
     async with serving(documents=LARGE) as served:

@@ -73,14 +73,16 @@ async def test_only_the_first_take_request_returns_the_document(served, by_key):
     assert served.calls.each_quorum_histograms["take"].outcomes == {"ok": 2}
 
 
-async def test_take_of_an_absent_or_expired_document_fails_and_an_absent_key_stays_usable(served):
+async def test_take_request_fails_for_an_absent_or_expired_document_and_leaves_an_unused_key_usable(
+    served,
+):
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "not-found"
     assert (await create(served)).status == 201
     served.clock.now_ms += 60_000
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "deleted"
 
 
-async def test_take_never_returns_404_for_a_document_seen_in_the_session(served):
+async def test_take_request_never_returns_404_for_a_document_seen_in_the_session(served):
     created = await create(served)
     served.store.records.clear()
     target, session = f"{created.headers['location']}/take", created.headers["stele-session"]
@@ -88,7 +90,7 @@ async def test_take_never_returns_404_for_a_document_seen_in_the_session(served)
     assert (problem.code, problem.outcome) == ("session-unreachable", "not_applied")
 
 
-async def test_a_take_that_times_out_has_an_unknown_outcome(served):
+async def test_take_request_has_an_unknown_outcome_if_it_times_out(served):
     served.store.failure = WriteTimeout("too slow")
     assert (await served.call("POST", "/documents/take?key=k")).problem.outcome == "unknown"
 
@@ -105,13 +107,15 @@ async def test_a_take_that_times_out_has_an_unknown_outcome(served):
         ("POST", "", {"Origin": "https://other.example"}, 415),
     ],
 )
-async def test_rejected_take_does_not_delete_the_document(served, method, query, headers, status):
+async def test_rejected_take_request_does_not_delete_the_document(
+    served, method, query, headers, status
+):
     path = (await create(served)).headers["location"]
     assert (await served.call(method, f"{path}/take{query}", **headers)).status == status
     assert has_content(served)
 
 
-async def test_take_requires_read_and_delete_scopes_and_is_limited_to_its_tenant():
+async def test_take_request_needs_the_read_and_delete_scopes_and_is_limited_to_its_tenant():
     async with serving(book=AccessRegistry()) as served:
         await create(served, **bearer(tenant="shop"))
         statuses = [

@@ -62,7 +62,7 @@ async def test_native_core_serves_requests_with_headers_of_real_clients(client, 
 
 
 @pytest.mark.parametrize("ttl", ["60", "null"])
-async def test_native_core_serves_a_create_with_a_ttl_even_if_the_body_follows_the_headers_later(
+async def test_native_core_serves_a_create_with_a_ttl_even_if_the_body_arrives_after_the_headers(
     served, ttl
 ):
     body = b'{"content": "a", "ttl_seconds": %b}' % ttl.encode()
@@ -79,7 +79,7 @@ async def test_native_core_serves_a_304_for_a_matching_etag(served):
     assert await is_read_natively(served, path, 304, If_None_Match=etag)
 
 
-async def test_native_core_leaves_reads_that_it_cannot_serve_locally_to_the_coordinator(served):
+async def test_read_goes_to_the_coordinator_if_the_native_core_cannot_serve_it_locally(served):
     path = await create(served)
     assert not await is_read_natively(served, f"{path}?r=3")
     assert not await is_read_natively(served, f"{path}?consistency=each_quorum")

@@ -131,7 +131,7 @@ async def test_an_invalid_put_stores_nothing(served, target, headers, code):
     assert served.store.records == {}
 
 
-async def test_too_large_content_is_rejected_before_it_is_sent(served):
+async def test_oversized_object_is_rejected_before_the_client_sends_its_body(served):
     head = request("PUT", "/objects/k", Content_Length=2049, Expect="100-continue")
     detail = (await served.ask(head)).problem.detail
     assert "2,049 bytes, and the limit is 2,048 bytes; documents.content_bytes_max" in detail

@@ -47,7 +47,7 @@ async def test_burst_of_connections_is_queued_and_served(server, monkeypatch):
 
 
 @pytest.mark.parametrize("missing", [None, socket.AF_INET, socket.AF_INET6])
-async def test_listens_on_all_available_address_families(monkeypatch, missing):
+async def test_server_listens_on_all_available_address_families(monkeypatch, missing):
     """Some machines have no IPv6, and some have only IPv6."""
     create = socket.create_server
 

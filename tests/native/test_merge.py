@@ -57,7 +57,7 @@ def test_core_does_not_merge_a_delete_into_a_corrupt_record():
     assert not is_merged(deleted(), flipped(created()))
 
 
-def test_core_falls_back_to_python_to_delete_an_absent_deleted_or_expiring_document():
+def test_core_leaves_a_delete_to_python_if_the_document_is_absent_already_deleted_or_has_a_ttl():
     for stored in (None, deleted(), created(expires_at_ms=9000)):
         assert not is_merged(deleted(), stored)
 

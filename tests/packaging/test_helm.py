@@ -107,7 +107,7 @@ def test_scaling_changes_the_replica_count_but_not_the_pod_template():
     assert before["template"] == after["template"]
 
 
-def test_upgrade_leaves_jobs_pods_and_the_mounted_config_map_unchanged():
+def test_helm_upgrade_does_not_modify_existing_jobs_or_pods_or_the_mounted_config_map():
     before, after = rendered(*RELEASED), rendered(*RELEASED, "image.name=b", "config=[log]")
     for kind, name in before.keys() & after.keys():
         if kind in ("Job", "Pod") or name == "docs-scripts":
@@ -132,7 +132,7 @@ def test_pods_also_set_the_deprecated_service_account_field_so_that_rollbacks_wo
         assert spec.get("serviceAccount") == spec["serviceAccountName"]
 
 
-def test_upgrade_with_reuse_values_from_the_first_chart_version_gets_the_new_defaults(tmp_path):
+def test_new_defaults_apply_if_an_upgrade_reuses_the_values_of_the_first_chart_version(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")
     values = yaml.safe_load((CHART / "values.yaml").read_text())

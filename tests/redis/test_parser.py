@@ -133,7 +133,7 @@ def test_parsing_is_independent_of_chunking_for_many_mutated_inputs():
 
 
 @given(st.lists(st.lists(st.binary(max_size=40), max_size=5), max_size=5))
-def test_any_commands_round_trip_byte_by_byte(commands):
+def test_parser_returns_the_original_commands_if_they_arrive_one_byte_at_a_time(commands):
     data = b"".join(command(*words) for words in commands)
     assert parsed([bytes([byte]) for byte in data], 200) == commands
 

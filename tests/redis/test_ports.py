@@ -29,7 +29,7 @@ def test_default_redis_port_is_the_http_port_plus_3000():
         (-8101, "0, which is not from 1 to 65535"),
     ],
 )
-def test_port_collision_error_names_the_setting_and_both_listeners(offset, problem):
+def test_port_collision_error_mentions_the_setting_and_both_listeners(offset, problem):
     with pytest.raises(ConfigError, match=f"redis.port_offset = {offset} .* a1 {problem}"):
         planned(enabled=True, port_offset=offset)
 

@@ -44,7 +44,7 @@ def test_benchmark_requests_have_the_right_content_length_and_a_token(name):
         ("create-request-id", "X-Request-Id"),
     ],
 )
-def test_request_kinds_with_a_varying_header_send_a_different_value_each_time(name, header):
+def test_benchmark_sends_a_new_value_in_each_request_if_a_header_is_meant_to_vary(name, header):
     assert len({headers[header] for _, headers, _ in sent(name)}) == 100
 
 
@@ -111,7 +111,7 @@ def test_result_table_has_ratios_to_the_baseline_and_to_other_versions():
     assert balancers_table(results, PLAN, []).rows == [{"": "Envoy", "us per read": 90}]
 
 
-def test_headline_rounds_rates_down_and_is_empty_if_a_result_is_missing():
+def test_benchmark_summary_has_rounded_down_rates_and_is_empty_if_a_result_is_missing():
     rates = (5_999, 19_999, 1_650, 4_321)
     results = [
         result(kind.name, 100, balancer_us=1, per_second=rate)

@@ -60,7 +60,7 @@ def test_cpu_spike_in_one_round_does_not_skew_the_ratio_between_versions():
 
 
 @pytest.mark.parametrize(("idle_s_max", "times_connected"), [(3600, 1), (-1, 3)])
-async def test_long_idle_benchmark_connections_are_replaced(
+async def test_benchmark_connections_are_replaced_after_a_long_idle_period(
     monkeypatch, idle_s_max, times_connected
 ):
     """Regression: HAProxy closed a lane's connections while the other lanes were measured."""

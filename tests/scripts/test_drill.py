@@ -9,7 +9,7 @@ from scripts.drill import differences
 from tests.support.backups import write_backup
 
 
-def test_reports_each_missing_changed_or_resurrected_document(tmp_path):
+def test_backup_comparison_reports_each_missing_changed_or_resurrected_document(tmp_path):
     ids = [
         format_document_id(bytes(14) + number.to_bytes(2, "big"))
         for number in range(0, 65536, 5000)

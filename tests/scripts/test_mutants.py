@@ -63,7 +63,7 @@ def wrong_versions(functions, body):
         ("return g(a + b, c)", "g(c, a + b)", "arguments are swapped"),
     ],
 )
-def test_generates_each_kind_of_mutation(functions, right, wrong, kind):
+def test_mutator_generates_each_kind_of_mutation(functions, right, wrong, kind):
     assert wrong_versions(functions, right)[wrong] == kind
 
 

@@ -31,7 +31,7 @@ def wrong_versions(statement):
         ("if (a) return b;", ";", "a special case is left out"),
     ],
 )
-def test_generates_each_kind_of_mutation(right, wrong, kind):
+def test_mutator_generates_each_kind_of_mutation(right, wrong, kind):
     assert wrong_versions(right)[wrong] == kind
 
 

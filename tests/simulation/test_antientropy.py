@@ -65,7 +65,7 @@ async def test_idle_cluster_with_equal_replicas_repairs_nothing(cluster):
     ),
     seeds=2,
 )
-async def test_document_deleted_while_corrupt_is_eventually_purged(cluster):
+async def test_corrupt_document_is_eventually_purged_after_it_is_deleted(cluster):
     """Its bucket's digest is wrong until the scrub, and no replica agrees to a purge until then."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(6)]
     sick = cluster.nodes["a2"]

@@ -245,7 +245,9 @@ async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster)
 
 
 @simulated()
-async def test_interrupted_backup_records_which_partitions_were_read_without_a_quorum(cluster):
+async def test_manifest_of_an_interrupted_backup_lists_the_partitions_read_without_a_quorum(
+    cluster,
+):
     """Otherwise the next run would not read those partitions again."""
     await cluster.create("a1", "text", write=2)
     cluster.kill("a2", "a3")

@@ -312,7 +312,7 @@ def mark_ahead(cluster, newest_deleted_ms):
 
 @pytest.mark.parametrize("deleted_ago_s", [60.0, -YEAR_S / 2])
 @simulated(brief())
-async def test_purge_mark_in_the_future_is_corrected_without_fencing_any_node(
+async def test_purge_progress_dated_in_the_future_is_corrected_without_fencing_any_node(
     cluster, deleted_ago_s
 ):
     await settled(cluster)
@@ -332,7 +332,7 @@ async def test_purge_mark_in_the_future_is_corrected_without_fencing_any_node(
 
 
 @simulated(brief())
-async def test_no_tombstone_is_removed_early_while_the_purge_mark_is_in_the_future(cluster):
+async def test_no_tombstone_is_removed_early_while_purge_progress_is_dated_in_the_future(cluster):
     """This happens before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)

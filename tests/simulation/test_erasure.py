@@ -269,7 +269,7 @@ async def test_shorter_recovery_window_applies_to_earlier_deletes_after_the_upgr
 
 @pytest.mark.long
 @simulated(erasing(4, "ab", recovery_window_s=2.0), seeds=4)
-async def test_erasure_deadline_holds_under_random_faults(cluster):
+async def test_content_is_erased_by_its_deadline_under_random_faults(cluster):
     keep_old_values(cluster)
     chance, ended, live = Random(cluster.loop.seed), [], []
     for number in range(40):

@@ -182,7 +182,7 @@ async def test_stopping_node_hands_off_its_hints_first(cluster, monkeypatch):
 
 
 @virtually
-async def test_hints_for_an_unresponsive_target_are_scanned_and_sent_only_once():
+async def test_hints_are_not_scanned_or_sent_again_while_their_target_is_unresponsive():
     """Only one batch is in flight to the target."""
     region = Region()
     region.wire.fates = {A2: Fate.HANGS, A4: Fate.DOWN}

@@ -170,9 +170,7 @@ DOORS = {
 
 @pytest.mark.parametrize("door", DOORS)
 @simulated(settings_of(4), conditions=Conditions(programs=True))
-async def test_create_read_and_delete_give_the_same_results_through_every_entry_point(
-    cluster, door
-):
+async def test_all_apis_give_the_same_results_for_the_same_creates_reads_and_deletes(cluster, door):
     """The entry points share little code, so a bug in one would not show in the others."""
     ask, said = DOORS[door](cluster), []
     for what, body, _ in TURNS:

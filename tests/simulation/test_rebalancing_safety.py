@@ -218,7 +218,7 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
-async def test_adding_a_replica_does_not_let_two_creates_win_the_same_key(cluster):
+async def test_only_one_conflicting_create_succeeds_while_a_replica_is_added(cluster):
     """Another body was elected without the newcomer, and its coordinator has been paused since."""
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,), (one, _) = way.outside, way.stay

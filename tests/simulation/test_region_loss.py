@@ -251,7 +251,7 @@ async def test_all_nodes_agree_whether_a_region_is_declared_gone_after_a_power_l
 
 
 @simulated(COMPARED)
-async def test_regions_that_declared_each_other_gone_need_an_operator(cluster):
+async def test_operator_must_restore_service_if_two_regions_declare_each_other_gone(cluster):
     """Each may have purged without the other, so neither can be trusted by itself."""
     created = await cluster.create("a1", "content", write=3)
     await level(cluster)
@@ -282,7 +282,7 @@ async def test_regions_that_declared_each_other_gone_need_an_operator(cluster):
 
 
 @simulated(COMPARED)
-async def test_session_read_of_a_document_lost_with_its_region_fails_instead_of_returning_404(
+async def test_session_read_fails_instead_of_returning_404_if_the_document_was_lost_with_its_region(
     cluster,
 ):
     """A response older than what the session has seen is an error. Other clients get a 404."""

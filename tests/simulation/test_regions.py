@@ -323,7 +323,7 @@ THREE = settings_of(regions="abc", between=TWO.regions)
 
 
 @simulated(THREE, seeds=2)
-async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster):
+async def test_write_at_level_each_quorum_is_immediately_readable_in_every_region(cluster):
     """A quorum in each region returns it without asking another region.
 
     The same holds for deletes.
@@ -344,7 +344,7 @@ async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster
 
 
 @simulated(TWO, seeds=2)
-async def test_failed_each_quorum_request_reports_the_acks_of_every_region(cluster):
+async def test_failed_request_at_level_each_quorum_reports_the_acks_of_every_region(cluster):
     """The first response is 504, as this region stored the write.
 
     Once the cut is known, it is 503.
@@ -365,7 +365,7 @@ async def test_failed_each_quorum_request_reports_the_acks_of_every_region(clust
 
 
 @simulated(TWO, seeds=3)
-async def test_pausing_a_coordinator_does_not_let_two_creates_win_the_same_key(cluster):
+async def test_conflicting_creates_never_both_succeed_if_one_coordinator_is_paused(cluster):
     """The paused create is the earlier one, so it would replace a create that was acknowledged."""
     cluster.nodes["b1"].clock.jump(-2.0)
 

@@ -153,7 +153,7 @@ def test_checker_detects_resurrection_if_a_restore_omits_tombstones():
 
 
 @pytest.mark.parametrize("living_first", [True, False])
-def test_restore_loses_no_live_document_only_if_tombstones_are_sent_last(living_first):
+def test_restore_must_send_tombstones_last_to_avoid_losing_live_documents(living_first):
     """Once tombstones are purged, a replica can't tell an older document from a purged one."""
 
     async def scenario(cluster):
@@ -216,7 +216,7 @@ async def test_lost_document_is_restored_even_after_later_purges(cluster):
 
 
 @simulated()
-async def test_backup_timestamp_is_capped_at_node_time_if_the_clock_of_the_backup_host_is_ahead(
+async def test_backup_timestamp_is_capped_at_the_node_clock_if_the_backup_host_clock_is_ahead(
     cluster,
 ):
     """Otherwise the backup would appear to be newer than deletes that happened after it."""

@@ -86,7 +86,7 @@ def cluster_of(seed):
 
 
 @simulated(cluster_of, seeds=12)
-async def test_racing_takes_have_exactly_one_winner_even_with_a_node_down(cluster):
+async def test_exactly_one_concurrent_take_request_succeeds_even_if_a_node_is_down(cluster):
     for down in (None, *cluster.nodes):
         documents = [await secret(cluster) for _ in range(3)]
         if down is not None:
@@ -104,7 +104,7 @@ def owners(cluster, document_id):
 
 
 @simulated(seeds=3)
-async def test_take_has_one_winner_despite_an_undetected_hung_node(cluster):
+async def test_exactly_one_take_request_succeeds_even_if_a_node_hangs_undetected(cluster):
     document_id = await secret(cluster)
     cluster.pause(first := cluster.owners(document_id)[0])
     vias = [name for name in cluster.nodes if name != first] * 4
@@ -113,7 +113,7 @@ async def test_take_has_one_winner_despite_an_undetected_hung_node(cluster):
 
 
 @simulated(seeds=2)
-async def test_take_returns_the_document_even_if_a_tombstone_arrives_mid_take(cluster):
+async def test_take_request_returns_the_document_even_if_a_tombstone_arrives_while_it_runs(cluster):
     """Its own delete, read repair and a racing delete all arrive before CONSUME."""
     document_id = await secret(cluster)
     intercept(cluster, "a1", Op.CONSUME, lambda send, _: cluster.loop.call_later(0.3, send))
@@ -125,7 +125,9 @@ async def test_take_returns_the_document_even_if_a_tombstone_arrives_mid_take(cl
 
 
 @simulated(seeds=2)
-async def test_take_returns_only_after_all_healthy_replicas_erased_the_content(cluster):
+async def test_take_request_returns_only_after_all_healthy_replicas_have_erased_the_content(
+    cluster,
+):
     for via in cluster.machines:
         document_id = await secret(cluster)
         assert await take(cluster, via, document_id) == "won"
@@ -135,7 +137,7 @@ async def test_take_returns_only_after_all_healthy_replicas_erased_the_content(c
 
 
 @simulated()
-async def test_taking_an_absent_expired_or_deleted_document_changes_nothing(cluster):
+async def test_take_request_changes_nothing_if_the_document_is_absent_expired_or_deleted(cluster):
     absent, expired, deleted = (
         id_of_key("key"),
         await secret(cluster, ttl_s=1),
@@ -153,7 +155,7 @@ async def test_taking_an_absent_expired_or_deleted_document_changes_nothing(clus
 
 
 @simulated(settings_of(5))
-async def test_take_without_a_majority_fails_and_keeps_the_document(cluster):
+async def test_take_request_fails_and_keeps_the_document_if_a_majority_of_replicas_is_down(cluster):
     """Fallback nodes are up, and could keep hints."""
     document_id = await secret(cluster)
     _, *down = cluster.owners(document_id)
@@ -164,7 +166,7 @@ async def test_take_without_a_majority_fails_and_keeps_the_document(cluster):
 
 
 @simulated(settings_of(**UNREPAIRED), seeds=2)
-async def test_replica_that_missed_a_take_does_not_return_the_document_again(cluster):
+async def test_replica_that_missed_a_take_request_does_not_return_the_document_again(cluster):
     document_id = await secret(cluster)
     missed, first, second = cluster.owners(document_id)
     await cluster.lose(missed)
@@ -177,7 +179,7 @@ async def test_replica_that_missed_a_take_does_not_return_the_document_again(clu
 
 @pytest.mark.parametrize("loss", ["disk", "record"])
 @simulated(settings_of(**UNREPAIRED), seeds=2)
-async def test_document_cannot_be_taken_again_after_a_replica_is_rebuilt_from_a_stale_peer(
+async def test_second_take_request_fails_even_if_a_replica_was_rebuilt_from_a_stale_peer(
     cluster, loss
 ):
     taken, untouched = await secret(cluster), await secret(cluster)
@@ -209,7 +211,7 @@ async def test_document_cannot_be_taken_again_after_a_replica_is_rebuilt_from_a_
 
 
 @simulated(settings_of(5, **UNREPAIRED), seeds=2)
-async def test_disk_loss_during_a_take_does_not_let_a_second_take_succeed(cluster):
+async def test_second_take_request_fails_even_if_a_disk_is_lost_during_the_first(cluster):
     """The first take has one vote from the lost disk, and its second vote is still on its way."""
     document_id = await secret(cluster)
     slow, lost, missed = cluster.owners(document_id)
@@ -230,7 +232,7 @@ async def test_disk_loss_during_a_take_does_not_let_a_second_take_succeed(cluste
 
 
 @simulated(settings_of(5, **UNREPAIRED), seeds=2)
-async def test_only_one_take_wins_even_if_restarting_replicas_lose_a_reservation(cluster):
+async def test_only_one_take_request_succeeds_even_if_a_restart_loses_its_reservation(cluster):
     document_id = await secret(cluster)
     via, other = cluster.fallbacks(document_id)
     held = []
@@ -248,7 +250,7 @@ async def test_only_one_take_wins_even_if_restarting_replicas_lose_a_reservation
 
 
 @simulated()
-async def test_document_can_be_taken_once_the_reservation_of_a_crashed_take_expires(cluster):
+async def test_take_request_succeeds_once_the_reservation_of_a_crashed_coordinator_expires(cluster):
     document_id = await secret(cluster)
     for op in (Op.MERGE, Op.CONSUME):
         intercept(
@@ -260,7 +262,7 @@ async def test_document_can_be_taken_once_the_reservation_of_a_crashed_take_expi
 
 
 @simulated(seeds=2)
-async def test_take_with_a_lost_response_reports_an_unknown_outcome(cluster):
+async def test_take_request_has_an_unknown_outcome_if_its_response_is_lost(cluster):
     """The document service retries through another node, and loses to its own first try."""
     document_id = await secret(cluster)
     cluster.loop.network.cut(cluster.owners(document_id)[0], DOCS)
@@ -268,7 +270,7 @@ async def test_take_with_a_lost_response_reports_an_unknown_outcome(cluster):
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_take_finds_a_document_not_yet_replicated_from_another_region(cluster):
+async def test_take_request_finds_a_document_not_yet_replicated_from_another_region(cluster):
     intercept(cluster, "b1", Op.SHIP, lambda send, _: cluster.loop.call_later(1.0, send))
     document_id = await secret(cluster, "b1", key="not shipped")
     assert await take(cluster, "a1", document_id) == "won"
@@ -277,7 +279,7 @@ async def test_take_finds_a_document_not_yet_replicated_from_another_region(clus
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_take_fails_while_a_region_is_cut_off_until_it_is_declared_gone(cluster):
+async def test_take_request_fails_until_an_unreachable_region_is_declared_gone(cluster):
     document_id = await secret(cluster, write=2, sloppy=False, each_region=True)
     cluster.cut_off("b")
     await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
@@ -290,7 +292,7 @@ async def test_take_fails_while_a_region_is_cut_off_until_it_is_declared_gone(cl
 
 
 @simulated(ending())
-async def test_key_reused_after_a_purge_can_be_taken_again(cluster):
+async def test_take_request_succeeds_on_a_document_recreated_with_a_purged_key(cluster):
     document_id = await secret(cluster, key="key")
     assert await race(cluster, document_id) == ONE_WINNER
     with pytest.raises(KeyDeleted):
@@ -303,7 +305,9 @@ async def test_key_reused_after_a_purge_can_be_taken_again(cluster):
 
 
 @simulated(settings_of(spares=1, regions="ab"), seeds=2)
-async def test_racing_takes_have_one_winner_in_every_phase_of_a_layout_change(cluster):
+async def test_exactly_one_concurrent_take_request_succeeds_in_every_phase_of_a_layout_change(
+    cluster,
+):
     begin(cluster, add=("a4",), remove=("a1",))
     seen = set()
     while not cluster.rings.layouts[REGION].is_stable or not seen:
@@ -328,7 +332,7 @@ async def moving(cluster, phase):
 
 
 @simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
-async def test_take_fails_on_both_sides_of_a_two_against_two_partition_during_rebalancing(cluster):
+async def test_take_request_fails_if_the_network_splits_in_half_during_rebalancing(cluster):
     document_id = await moving(cluster, Phase.SWITCH)
     await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
     cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])
@@ -337,7 +341,7 @@ async def test_take_fails_on_both_sides_of_a_two_against_two_partition_during_re
 
 
 @simulated(settings_of(spares=1, regions="ab", **UNREPAIRED))
-async def test_replicas_reject_a_take_from_a_coordinator_with_an_outdated_layout(cluster):
+async def test_replicas_reject_a_take_request_if_its_coordinator_has_an_outdated_layout(cluster):
     """The coordinator would count two old replicas as a majority, and another take two new ones."""
     outdated = cluster.rings.by_region[REGION]
     document_id = await moving(cluster, Phase.SWITCH)

@@ -402,7 +402,7 @@ def test_ignores_an_invalid_event_id(last_id):
     assert missed in (0, 6)
 
 
-def test_event_id_from_before_a_restart_resumes_at_the_oldest_stored_event():
+def test_event_stream_resumes_at_the_oldest_stored_event_if_the_given_id_predates_a_restart():
     """Numbering restarts at 1 after a restart, so the same number means a different event."""
     before, ring = EventRing("b00t", KEPT), EventRing("0ther", KEPT)
     for _ in range(10):

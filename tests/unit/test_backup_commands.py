@@ -235,7 +235,7 @@ def test_restore_sends_documents_even_if_nodes_reject_revocations(
 
 
 @pytest.mark.parametrize("filename", [None, "/backup/stele/manifest.json.new"])
-def test_write_error_names_the_file_and_the_fix(tmp_path, filename):
+def test_backup_write_error_includes_the_file_name_and_the_fix(tmp_path, filename):
     with pytest.raises(CommandError) as caught, taking.explain_write_errors(tmp_path, "go on"):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), filename)
     assert str(caught.value) == f"{filename or tmp_path}: No space left on device; go on."

@@ -392,7 +392,7 @@ async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
         assert nodes.available_nodes() == []
 
 
-async def test_reconnects_after_the_node_closes_an_idle_connection(a1):
+async def test_backup_reconnects_after_the_node_closes_an_idle_connection(a1):
     """Servers close idle connections, and a backup may pause between two requests."""
     settings, connections = a1
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]

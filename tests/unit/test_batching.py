@@ -61,7 +61,7 @@ async def test_write_is_delayed_for_batching_only_under_recent_concurrent_load()
 
 
 @virtually
-async def test_writes_are_batched_only_if_their_callback_options_and_timeout_match():
+async def test_writes_share_a_batch_only_if_they_have_matching_callbacks_options_and_timeouts():
     writes = Writes()
     now_s = writes.loop.time()
     await asyncio.gather(

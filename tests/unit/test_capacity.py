@@ -47,7 +47,7 @@ def test_total_client_memory_never_exceeds_the_limit(steps):
     assert capacity.reserved_bytes == 0
 
 
-def test_rejecting_a_client_for_lack_of_capacity_raises_a_temporary_warning():
+def test_node_warns_for_a_limited_time_after_it_rejects_a_client_for_lack_of_capacity():
     now_s = [100.0]
     capacity = Capacity(HttpSettings(connections_max=7), lambda: now_s[0])
     assert capacity.shortage_warnings == {}

@@ -189,7 +189,7 @@ def test_newly_gained_partition_gets_its_own_lease():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_node_fences_itself_if_a_peer_remembers_a_start_that_its_disk_does_not(is_known):
+def test_node_fences_itself_if_a_peer_knows_of_a_restart_that_is_missing_from_its_disk(is_known):
     node = Node()
     node.up.add(A2)
     if is_known:
@@ -223,7 +223,7 @@ def test_node_fences_itself_if_a_peer_remembers_a_start_that_its_disk_does_not(i
     assert node.checkin.peers_awaiting_checkin == [A2]
 
 
-def test_partition_is_fenced_if_peers_purged_it_without_this_node():
+def test_node_fences_a_partition_if_peers_purged_its_tombstones_without_this_node():
     """The fencing is logged once, and malformed responses change nothing."""
     node = Node()
     node.up.add(A2)
@@ -260,7 +260,9 @@ async def test_node_gets_no_lease_until_it_has_checked_in_with_every_live_replic
     assert node.checkin.joining_partitions == []
 
 
-def test_checkin_reply_in_a_large_cluster_lists_all_incarnations_only_for_some_peers(monkeypatch):
+def test_node_in_a_large_cluster_sends_all_incarnations_only_to_peers_that_share_its_partitions(
+    monkeypatch,
+):
     node = Node()
     replies = []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))

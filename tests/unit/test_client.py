@@ -448,7 +448,7 @@ def test_client_waits_for_a_busy_server_rather_than_retrying_a_dead_one():
     assert servers.asked.count(A) <= 3
 
 
-def test_fails_over_within_the_region_first():
+def test_client_tries_servers_in_the_same_region_before_it_fails_over_to_another_region():
     """Servers in the same region are tried first, whatever the error was."""
     servers = Servers(a=always(problem("unavailable")), b=always(found()), c=always(found()))
     client = AsyncClient({"n": [A, B], "f": ["http://c"]})

@@ -78,7 +78,7 @@ def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
 
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_MAX_S)])
-def test_clock_jump_is_trusted_after_a_wait_equal_to_its_size_capped_at_one_day(
+def test_clock_jump_is_trusted_after_it_has_lasted_as_long_as_its_size_or_one_day(
     sign, size_ms, wait_s
 ):
     machine = Machine()

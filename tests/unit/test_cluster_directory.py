@@ -184,7 +184,7 @@ def test_directory_lock_excludes_concurrent_commands(tmp_path):
         assert var.settings() == SETTINGS
 
 
-def test_directory_lock_does_not_remove_an_empty_directory_and_rejects_a_file(var):
+def test_locking_keeps_an_empty_cluster_directory_and_fails_if_the_path_is_a_file(var):
     """A rejected command must change nothing: the directory may have a custom owner and mode."""
     for make in (False, True):
         with var.locked(create=make):
@@ -196,7 +196,7 @@ def test_directory_lock_does_not_remove_an_empty_directory_and_rejects_a_file(va
         pass
 
 
-def test_printed_commands_name_the_cluster_directory():
+def test_printed_commands_include_the_cluster_directory():
     """Advice that acts on another cluster would be worse than none."""
     assert ClusterDirectory(Path("var")).command("stele down") == "`stele down`"
     assert ClusterDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"
@@ -223,7 +223,9 @@ def test_printed_command_shell_quotes_the_cluster_directory(name):
     assert (program, arguments) == ("stele", ["stop", "a2", "--var", str(var.root)])
 
 
-def test_printed_command_names_an_existing_executable(tmp_path, monkeypatch):
+def test_printed_command_runs_this_installation_of_stele_whatever_the_search_path_is(
+    tmp_path, monkeypatch
+):
     """``stele`` may be missing from the PATH, or may be a different installation."""
     other = tmp_path / "stele"
     other.write_text("#!/bin/sh\n")

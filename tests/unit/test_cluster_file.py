@@ -213,7 +213,7 @@ cluster_id = "x"                    | cluster_id cannot be set here, because it 
 
 
 @pytest.mark.parametrize("line", REFUSED.strip().splitlines())
-def test_config_error_names_the_key_and_the_expected_value(tmp_path, line):
+def test_config_error_mentions_the_key_and_the_expected_value(tmp_path, line):
     """An operator who edits the file once a year does not remember the keys."""
     config, said = line.split(" | ")
     path = file(tmp_path, config.strip().replace("/", "\n"))
@@ -321,7 +321,9 @@ def test_nodes_on_different_loopback_addresses_may_use_the_same_port(tmp_path, h
         ({"port_base": 0}, "not 0. Change --port-base (PORT_BASE for `make up`)."),
     ],
 )
-def test_invalid_cluster_size_or_port_is_rejected_with_the_arguments_name(arguments, complaint):
+def test_error_for_an_invalid_cluster_size_or_port_says_which_argument_is_wrong(
+    arguments, complaint
+):
     """The user typed either an option of ``stele up`` or a variable of ``make up``."""
     with pytest.raises(UsageError, match=re.escape(complaint)):
         plan(**arguments)
@@ -349,7 +351,9 @@ def test_new_secret_is_random_and_readable_only_by_its_owner(tmp_path):
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP, errno.EIO])
-def test_tolerates_file_systems_without_directory_fsync(tmp_path, monkeypatch, code):
+def test_file_is_replaced_even_if_the_file_system_cannot_fsync_a_directory(
+    tmp_path, monkeypatch, code
+):
     """Some network shares do not support it. A real I/O error must still be raised."""
     sync = os.fsync
 

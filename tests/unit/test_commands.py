@@ -192,7 +192,7 @@ def test_dry_run_exit_code_shows_whether_every_document_would_be_stored(
     assert result["documents"] == content.count(b'"content"')
 
 
-def test_config_check_names_the_invalid_key(tmp_path, capsys):
+def test_config_check_command_reports_which_key_is_invalid(tmp_path, capsys):
     sound, config = tmp_path / "cluster.toml", tmp_path / "config.toml"
     sound.write_text(render_cluster_file(SETTINGS))
     check = ("config", "check")
@@ -209,7 +209,7 @@ def test_config_check_names_the_invalid_key(tmp_path, capsys):
     assert (said, found["sound"], reason in found["reason"]) == ("", False, True)
 
 
-def test_up_names_the_options_that_differ_from_an_existing_cluster(tmp_path, capsys):
+def test_stele_up_lists_the_options_that_differ_from_the_existing_cluster(tmp_path, capsys):
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
     options = ("--nodes", "5", "--regions", "2", "--port-base", "9000")
     error = stele(capsys, "up", *options, "--var", str(tmp_path), exit_code=1)[1]
@@ -226,7 +226,9 @@ def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
     assert complete_node(context, "a3") == ["a3"]
 
 
-def test_layout_plan_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsys):
+def test_layout_plan_command_reports_an_unreachable_node_that_may_have_a_staged_change(
+    tmp_path, capsys
+):
     """Regression: `stele layout plan` crashed when the first node of another region was down."""
     two = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(two))

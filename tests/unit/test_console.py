@@ -99,7 +99,7 @@ class Page(HTMLParser):
         self.text += data
 
 
-def test_shows_the_state_and_reason_of_each_node():
+def test_console_shows_the_state_of_each_node_and_why_it_is_unhealthy():
     """The wording matches the command line, and healthy nodes are not blamed."""
     well = look(sound())
     assert ([one.view.state for one in well.regions["a"]], well.findings) == (
@@ -124,7 +124,7 @@ def test_shows_the_state_and_reason_of_each_node():
         assert why in tiles
 
 
-def test_counts_partitions_by_their_live_replicas():
+def test_console_counts_under_replicated_and_unavailable_partitions():
     views = sound()
     for name, unled, unserved in zip(list(views), (0, 256, 256), (0, 0, 256), strict=True):
         silent(views, name, code="down")

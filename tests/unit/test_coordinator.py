@@ -935,7 +935,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
 @pytest.mark.parametrize(("held", "refusal"), [(FIRST, KeyReused), (DELETED, KeyDeleted)])
 @pytest.mark.parametrize("is_sure", [True, False])
 @virtually
-async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_is_taken(
+async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_is_already_used(
     here, held, refusal, quorum, is_sure
 ):
     """They respond before the local commit, or a node without a lease queries them first."""

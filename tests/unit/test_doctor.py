@@ -399,7 +399,7 @@ def tables(settings):
     return {name: one for name, one in named if isinstance(one, dict)}
 
 
-def test_reports_a_node_without_the_identity_provider_settings():
+def test_doctor_reports_a_node_that_lacks_the_identity_provider_settings():
     """Regression: users got 401 on every third request, and the doctor found nothing."""
     told = {"a1": tables(WHOLE), "a2": tables(WHOLE), "a3": tables(SETTINGS)}
     (one,) = settings_findings(told)
@@ -425,7 +425,7 @@ def test_reports_a_node_without_the_identity_provider_settings():
         ("z1 z2", 3, None),
     ],
 )
-def test_reports_a_zone_that_holds_a_majority_of_copies(zones, copies, shared):
+def test_doctor_reports_a_zone_that_has_a_majority_of_the_replicas(zones, copies, shared):
     nodes = [
         replace(SETTINGS.node[0], id=f"a{number}", zone=zone)
         for number, zone in enumerate(zones.split(), 1)
@@ -503,7 +503,7 @@ def test_problems_of_a_non_member_do_not_degrade_the_cluster():
     assert state(views) is ClusterState.UNREACHABLE
 
 
-def test_reports_a_dead_member_that_is_missing_from_the_cluster_file():
+def test_doctor_reports_a_dead_member_that_is_missing_from_the_cluster_file():
     views = sound()
     says(views, "a1", "a2", members=[MemberView("a4", "dead")])
     assert findings(views) == [

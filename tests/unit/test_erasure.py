@@ -103,7 +103,7 @@ class Node:
         return "".join(sorted({key[:1].decode() for key, value in pairs if trace in value}))
 
 
-async def test_erasure_removes_the_records_digest_from_the_merkle_trees():
+async def test_erasure_removes_the_digest_of_the_erased_record_from_the_merkle_trees():
     """A leaf with one record is a hash of its checksum, so it could reveal the content."""
     node, deleted = Node(), Tombstone(NOW_MS, ERASED.purge_at_ms)
     records = Record(SECRET), Record(SECRET, deleted)
@@ -195,7 +195,7 @@ async def test_clock_jump_does_not_end_a_recovery_window():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_range_stays_marked_for_erasure_if_it_is_marked_again_or_its_rewrite_crashes():
+async def test_range_stays_marked_for_erasure_if_marked_during_a_rewrite_or_the_rewrite_crashes():
     node = Node()
     residue = node.replica.residue
     residue.mark(HINT_PREFIX)
@@ -214,7 +214,7 @@ async def test_range_stays_marked_for_erasure_if_it_is_marked_again_or_its_rewri
     assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS
 
 
-async def test_all_data_is_marked_for_erasure_rewrite_if_an_older_release_ran_in_between():
+async def test_all_data_is_scheduled_for_rewriting_if_an_older_release_ran_since_the_last_start():
     node = Node()
     await node.replica.durable()
     node.start(2)

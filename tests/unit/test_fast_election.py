@@ -83,7 +83,7 @@ async def test_conflict_on_one_key_does_not_fail_the_rest_of_its_batch(contested
 
 
 @virtually
-async def test_keyed_create_votes_and_writes_in_separate_rounds_if_a_peer_runs_an_older_release():
+async def test_keyed_create_needs_separate_vote_and_write_rounds_if_a_peer_is_on_an_older_release():
     region = Region(A1)
     region.wire.outdated = {A3}
     stored, _, _ = await region.create(2, sloppy=True, keyed=True)

@@ -196,7 +196,7 @@ def test_every_finding_renders_a_symptom_and_advice(code):
             assert message.advice or code in ("begun", "repaired")
 
 
-def test_merges_the_same_finding_of_many_nodes():
+def test_same_finding_on_many_nodes_is_merged_into_one():
     """Findings of a few nodes are listed separately, unless they are otherwise identical."""
     lacking = [
         make_finding("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)
@@ -217,7 +217,7 @@ def test_merges_the_same_finding_of_many_nodes():
     )
 
 
-def test_does_not_merge_different_findings():
+def test_different_findings_are_not_merged():
     """Findings stay separate if their codes or severities differ, or they cover several nodes."""
     apart = [make_finding("links", "a1", name, ports=[1], hosts=["h"]) for name in NAMES[1:9]]
     clocks = [
@@ -228,7 +228,7 @@ def test_does_not_merge_different_findings():
     assert group_findings(mixed) == mixed
 
 
-def test_describes_an_unknown_finding_from_another_release():
+def test_unknown_finding_from_another_release_gets_a_generic_description():
     """Its code may be unknown to this release, or it may have different values."""
     newer = Finding("tides", Severity.WARNING, ["a1"], {"height_m": 3})
     assert describe(newer).symptom == "reports tides (height_m=3)"
@@ -237,7 +237,7 @@ def test_describes_an_unknown_finding_from_another_release():
     )
 
 
-def test_commands_in_advice_name_the_selected_cluster():
+def test_suggested_commands_include_the_option_that_selects_the_cluster():
     """Commands that already name a cluster, and commands of other programs, are left unchanged."""
     said = describe(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.advice
@@ -308,7 +308,7 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
         assert [together.nodes for together in group_findings([one, other])] == [["a1", "a2"]]
 
 
-def test_warns_before_the_operator_file_expires(tmp_path):
+def test_warning_is_shown_before_the_certificate_in_the_operator_file_expires(tmp_path):
     """No node can report this, so the command checks the file itself."""
     settings, hosts = plan("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
     create(tmp_path / "prod", settings, hosts, "cd" * 32)

@@ -153,7 +153,7 @@ def test_large_batch_is_hashed_in_chunks(monkeypatch):
     assert waiting == [1, 2, 0, 1, 2]
 
 
-def test_child_nodes_split_their_parents_leaf_range_evenly():
+def test_children_of_a_merkle_node_divide_its_leaf_range_evenly():
     for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, MERKLE_LEAF_COUNT):
         span = Span(3, width)
         children = span.children()

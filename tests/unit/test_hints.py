@@ -107,7 +107,7 @@ def test_paging_returns_each_hint_once_in_order(tails, limit):
 
 
 @pytest.mark.parametrize("loss", ["expired", "corrupt"])
-def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
+def test_hint_is_dropped_and_its_pending_repair_is_stored_in_one_atomic_write(loss):
     """Rule 3: a crash between the two writes would lose the hint without a trace."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -141,7 +141,7 @@ def test_pending_repair_survives_restarts_until_completed():
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
 
-def test_finishing_a_repair_keeps_a_pending_repair_that_was_recorded_after_it_started():
+def test_repair_request_stays_pending_if_it_was_made_after_the_finished_repair_started():
     """Completing the older repair must not delete the row of the newer one."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
@@ -169,7 +169,7 @@ def test_delivered_hint_leaves_no_pending_repair():
     assert (disk.debts(), disk.store.delivered_count) == ([], 1)
 
 
-def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
+def test_unreadable_hint_is_skipped_and_schedules_one_repair():
     """A corrupt block must not crash the node or block other hints, at startup or later."""
     disk = Disk()
     for tail in (0, 1, 40_000):
@@ -207,7 +207,7 @@ def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
     assert disk.store.targets_with_hint(document(1)) == []
 
 
-def test_updating_an_unreadable_hint_fails_and_records_a_pending_repair():
+def test_updating_an_unreadable_hint_fails_and_schedules_a_repair():
     """The write continues, and anti-entropy later repairs the target."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -290,7 +290,7 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
-def test_range_of_hint_keys_maps_to_a_range_of_ids_that_includes_all_those_hints(
+def test_id_range_computed_for_a_range_of_hint_keys_covers_every_hint_in_it(
     target, first, last, tail
 ):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]
@@ -310,7 +310,7 @@ def test_range_of_hint_keys_maps_to_a_range_of_ids_that_includes_all_those_hints
     )
 
 
-def test_dropped_hint_records_a_pending_repair_only_if_this_node_owns_the_partition():
+def test_dropping_a_hint_schedules_a_repair_only_if_this_node_owns_the_partition():
     """Otherwise it has no data to repair from, and the repair would stay pending forever.
 
     The loss is still counted.

@@ -57,7 +57,7 @@ THREE = [parse_host_spec(f"a{number}=10.0.0.{number}") for number in (1, 2, 3)]
         ("a1=node1.example.", HostSpec("a1", "node1.example", "0.0.0.0")),
     ],
 )
-def test_parses_host_specs(typed, place):
+def test_valid_host_specs_are_parsed(typed, place):
     assert parse_host_spec(typed) == place
 
 
@@ -264,7 +264,7 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
         (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
     ],
 )
-def test_commands_that_manage_processes_advise_systemd_for_a_remote_cluster(
+def test_process_management_commands_suggest_systemd_if_the_cluster_is_remote(
     prod, capsys, typed, says
 ):
     """A command that cannot work remotely says what to run. ``--cluster`` may appear anywhere."""

@@ -341,7 +341,9 @@ def test_staged_changes_are_combined_into_one_plan():
 
 
 @pytest.mark.parametrize(("copies", "enough"), [(1, 0), (2, 1), (3, 2), (4, 3), (5, 3), (7, 4)])
-def test_live_replicas_needed_for_a_rebuild_depend_on_the_replication_factor(copies, enough):
+def test_number_of_live_replicas_needed_for_a_rebuild_depends_on_the_replication_factor(
+    copies, enough
+):
     changes = Changes()
     owners = [A1, *(NodeId(f"x{number}") for number in range(1, copies))]
     changes.changes._rings = rings_with({"a": [tuple(owners)], "b": [(B1,)]})

@@ -130,7 +130,7 @@ def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
         '"content","ttl_seconds"\n"Größe, in m","60",\n"zwei","",\n',
     ],
 )
-def test_reads_csv_as_spreadsheets_write_it(content):
+def test_loader_reads_csv_files_exported_by_spreadsheets(content):
     found = [one for one in _read(content, "a.csv") if not isinstance(one, Skipped)]
     assert [(one.content, one.ttl_seconds) for one in found] == [
         ("Größe, in m", 60),
@@ -210,7 +210,7 @@ def test_percent_comments_are_not_mistaken_for_fortune_file_separators(name, con
         ("a.csv", "```csv\ncontent\na\n```\n", "a.csv: the file has a Markdown code fence"),
     ],
 )
-def test_ambiguous_format_is_rejected_with_the_option_to_pass(name, content, said):
+def test_error_for_an_ambiguous_format_says_which_option_to_use(name, content, said):
     """The loader never guesses that a file is one document, or that a text is a column name."""
     assert said in _reason(_read(content, name))
 
@@ -429,7 +429,7 @@ class TestKeyValueDumps:
         assert (item.content, item.idempotency_key) == ("C major", derive_key(b"C major", 5))
 
     @pytest.mark.parametrize(("ttl", "why"), [(1_800_000_000, "Unix time"), (-1, "whole number")])
-    def test_negative_ttl_or_unix_timestamp_as_ttl_is_rejected(self, name, ttl, why):
+    def test_ttl_is_rejected_if_it_is_negative_or_looks_like_a_unix_timestamp(self, name, ttl, why):
         reason = _reason(_read(_dump(name, "key value ttl", ("k", "v", ttl)), name, column="value"))
         assert ": ttl is " in reason
         assert why in reason

@@ -102,7 +102,7 @@ def test_ignores_a_corrupt_pid_file(var, content):
     assert _pid(var) is None
 
 
-def test_node_is_found_by_its_database_lock_but_a_hard_linked_copy_has_no_node(
+def test_running_node_is_found_by_its_database_lock_except_in_a_hard_linked_copy(
     var, started, tmp_path
 ):
     """``VAR/run`` is missing. A ``cp -al`` copy shares the lock file, but is safe to remove."""
@@ -116,7 +116,9 @@ def test_node_is_found_by_its_database_lock_but_a_hard_linked_copy_has_no_node(
 
 @pytest.mark.parametrize("original", ["removed", "moved"])
 @pytest.mark.parametrize("copy", [shutil.copy, os.link])
-def test_detects_a_database_restored_under_a_running_node(var, started, tmp_path, copy, original):
+def test_database_restore_is_detected_if_the_node_is_still_running(
+    var, started, tmp_path, copy, original
+):
     """A copy made of hard links (``cp -al``) shares the lock, but not the files created later."""
     directory, backup = var.node_directory("a1"), tmp_path / "backup"
     lock = LOCKED.format(str(directory / "LOCK"))
@@ -141,7 +143,7 @@ def test_node_running_in_another_container_is_not_reported_as_stopped(var, monke
         processes.find(var, "a1")
 
 
-def test_recognises_a_supervisor_running_under_an_emulator(var, started, monkeypatch):
+def test_supervisor_is_recognised_when_it_runs_under_an_emulator(var, started, monkeypatch):
     """In a container for another CPU architecture, the command line starts with the emulator."""
     lock = LOCKED.format(str(var.supervisor_lock_file))
     pid = _sleeper(started, ["cluster.local.supervisor"], lock)

@@ -212,7 +212,7 @@ def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
         assert find_invalid_batch(BytesIO(torn)) == (synced_bytes, False, True)
 
 
-def test_lost_sector_is_detected_as_followed_by_later_commits_if_it_is_not_in_the_last_one():
+def test_log_check_finds_the_valid_commits_that_follow_a_lost_sector():
     synced = log_ending_at(100)
     log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
     for sector in range(3):

@@ -67,7 +67,7 @@ records = st.binary(max_size=3)
 
 
 @given(st.lists(st.tuples(st.sampled_from(TARGETS), records, st.floats(0, 9)), max_size=12))
-def test_records_for_one_target_in_one_loop_iteration_are_sent_in_order_in_one_request(sent):
+def test_records_queued_together_for_one_target_are_sent_in_order_in_one_request(sent):
     """Direct writes and hints use separate requests, as the receiver treats them differently."""
     sending = Sending()
     for target, record, deadline_s in sent:

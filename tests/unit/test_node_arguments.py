@@ -57,7 +57,9 @@ NODE_COMMANDS = [
 
 
 @pytest.mark.parametrize("command", NODE_COMMANDS)
-def test_node_commands_reject_the_load_balancer(capsys, local, command):
+def test_commands_that_expect_a_node_reject_the_load_balancer_as_an_argument(
+    capsys, local, command
+):
     error = stele(capsys, *command.split(), "--var", local, exit_code=2)[1]
     assert "edge is the load balancer, not a node" in error
 
@@ -70,7 +72,7 @@ def test_load_balancer_is_rejected_as_a_node_argument_for_a_remote_cluster(capsy
     assert "edge is the load balancer, not a node" in error
 
 
-def test_stop_and_logs_accept_the_load_balancer_of_a_local_cluster(capsys, local):
+def test_stop_command_and_logs_command_accept_the_load_balancer_of_a_local_cluster(capsys, local):
     assert "edge: not running" in stele(capsys, "stop", "edge", "--var", local)[0]
     assert "edge has no log" in stele(capsys, "logs", "edge", "--var", local, exit_code=1)[1]
 

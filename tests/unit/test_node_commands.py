@@ -161,7 +161,7 @@ def stopping(idle, monkeypatch):
     return idle
 
 
-def test_interrupted_restart_names_the_nodes_left_stopped(stopping):
+def test_interrupted_restart_command_lists_the_nodes_that_are_still_stopped(stopping):
     """Otherwise a node would stay down unnoticed."""
     with pytest.raises(Interrupted, match="`stele start a1` to start"):
         nodes.restart(Invocation(stopping.root), ["a1"])

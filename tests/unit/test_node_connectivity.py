@@ -79,7 +79,7 @@ def test_secure_node_is_reached_over_tls(node):
     assert not api.is_secure(replace(node))
 
 
-def test_detects_a_different_node_at_the_expected_address(node):
+def test_wrong_node_at_the_expected_address_is_detected(node):
     """A drain of a1 must not reach a2."""
     with (
         listener(contexts("a2").ops_server_context) as port,
@@ -112,7 +112,7 @@ def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why
     assert remedy in str(unreachable_error([node], barred.value))
 
 
-def test_reports_a_non_tls_cluster_file_used_with_tls_nodes(node):
+def test_error_suggests_a_fix_if_the_nodes_use_tls_but_the_cluster_file_does_not(node):
     """After ``stele cluster new --from var``, commands that still use VAR reach TLS nodes."""
     with (
         listener(None, Secure) as port,
@@ -178,7 +178,7 @@ def test_only_responsive_nodes_of_this_cluster_are_used(other):
     assert nodes == {"http://127.0.0.1:8201": "b1", "http://127.0.0.1:8202": "b2"}
 
 
-def test_error_names_the_other_cluster_when_only_its_nodes_respond(other):
+def test_error_includes_both_cluster_ids_if_only_nodes_of_another_cluster_respond(other):
     """Otherwise a forgotten cluster on the same ports would look like a broken cluster."""
     var = directory(1)
     other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.settings().node}

@@ -166,7 +166,7 @@ async def test_tombstones_are_purged_once_all_replicas_agree():
 
 
 @virtually
-async def test_purge_records_the_newest_delete_time_across_buckets():
+async def test_purge_stores_the_newest_delete_time_of_all_purged_buckets():
     """Older copies may be of purged documents. The newest delete may have the lowest id."""
     net = Net()
     for node in net.nodes.values():

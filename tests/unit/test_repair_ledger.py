@@ -110,14 +110,14 @@ def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
         ("b", [P]),
     ],
 )
-def test_rejects_malformed_queries(replica, region, row):
+def test_malformed_repair_status_query_is_rejected(replica, region, row):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     with pytest.raises((TypeError, ValueError), match=r"."):
         ledger.repair_status(region, [row])
     assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 
-def test_repair_counts_only_for_requests_made_before_it_started(replica):
+def test_repair_satisfies_only_the_requests_made_before_it_started(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)

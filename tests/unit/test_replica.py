@@ -338,7 +338,7 @@ def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_fi
     assert (conflict.kept_fingerprint, conflict.lost_fingerprint) == (b"f" * 8, b"g" * 8)
 
 
-def test_overloaded_replica_rejects_writes_and_records_a_pending_repair_for_a_refused_hint(life):
+def test_overloaded_replica_rejects_writes_and_schedules_a_repair_for_each_rejected_hint(life):
     """The queue of writes to the disk is bounded, and callers are told when it is full.
 
     A rejected hint writes one row per target and partition.

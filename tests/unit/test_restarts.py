@@ -227,7 +227,7 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
         assert all(replica.records.find_bucket_in_index(one) is None for one in ids[:5])
 
 
-async def test_unreadable_end_of_the_outbox_schedules_a_repair_of_all_partitions():
+async def test_all_partitions_are_scheduled_for_repair_if_the_end_of_the_outbox_is_unreadable():
     """There is no way to tell which writes it contained."""
     disk, clock = MemoryDisk(), LoopClock()
     replica = started(disk, clock)

@@ -309,7 +309,7 @@ async def test_close_flushes_buffered_data_first(host):
 
 
 @on_both_loops
-async def test_supports_half_closed_connections(host):
+async def test_half_closed_connection_still_delivers_the_response(host):
     client, server = await _connect(host, keeps_open=True)
     client.transport.write(b"question")
     assert client.transport.can_write_eof()

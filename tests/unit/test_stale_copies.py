@@ -219,7 +219,7 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
 
 
 @given(vouched=st.booleans(), knows=st.booleans())
-def test_purged_tombstone_is_kept_longer_only_if_a_replica_still_has_the_live_document(
+def test_removal_of_a_tombstone_is_postponed_only_if_a_replica_still_has_the_live_document(
     vouched, knows
 ):
     """That replica must learn of the delete. Other late copies must not extend the retention."""

@@ -88,7 +88,7 @@ class Disk:
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_removes_exactly_the_expired_and_purged_records(seed):
+async def test_sweep_removes_exactly_the_expired_and_purged_records(seed):
     disk = Disk(seed)
     await disk.purge()
     expired, purged = disk.over[Family.EXPIRING], disk.over[Family.DELETED]

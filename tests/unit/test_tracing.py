@@ -211,7 +211,7 @@ def test_spans_of_a_document_are_collected_from_all_responding_nodes():
     assert shown(asyncio.run(view.trace("0" * 31 + "9"))).traces == []
 
 
-def test_lists_the_newest_or_the_slowest_traces():
+def test_trace_list_is_ordered_by_start_time_or_by_duration_as_requested():
     """The list is local to the process, because it must not query all nodes every second."""
     tracer = new_tracer()[0]
     for number, duration_us in enumerate([30, 10, 20]):
@@ -391,7 +391,7 @@ async def test_without_an_endpoint_nothing_is_exported():
         assert tracer.export is None
 
 
-async def test_missing_otel_library_error_names_the_install_command(monkeypatch):
+async def test_error_for_a_missing_otel_library_includes_the_install_command(monkeypatch):
     """The error is raised at startup, not at the first trace."""
     monkeypatch.setitem(__import__("sys").modules, "opentelemetry.sdk.resources", None)
     settings = TraceSettings(otlp_endpoint="http://127.0.0.1:1")

@@ -199,7 +199,7 @@ async def test_nodes_of_a_small_cluster_send_watermarks_directly():
     assert [peer for peer, _, _ in cluster.clocks] == named(3, "b")[1:]
 
 
-async def test_watermark_report_from_another_region_is_not_counted_for_a_local_member():
+async def test_watermark_report_from_another_region_does_not_advance_the_local_region_watermark():
     """Its bitmap refers to the members of another layout."""
     cluster = Cluster(a=SMALL_CLUSTER_NODES_MAX, b=3)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 500)

@@ -35,7 +35,9 @@ _HINTED = partial(
 _EMPTY = (
     test_rebalancing_safety.test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty
 )
-_ELECTED = test_rebalancing_safety.test_adding_a_replica_does_not_let_two_creates_win_the_same_key
+_ELECTED = (
+    test_rebalancing_safety.test_only_one_conflicting_create_succeeds_while_a_replica_is_added
+)
 _OLD = test_rebalancing.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
 
 

@@ -34,7 +34,7 @@ _CUT_OFF = test_lifecycle.test_isolated_replica_purges_nothing
 _KNOWS_MORE = test_leases.test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk
 _MISSED_AN_INCARNATION = test_leases.test_old_disk_copy_is_detected_through_a_gossiped_incarnation
 _PUSHED = test_lifecycle.test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document
-_DAMAGED = test_antientropy.test_document_deleted_while_corrupt_is_eventually_purged
+_DAMAGED = test_antientropy.test_corrupt_document_is_eventually_purged_after_it_is_deleted
 
 
 @ablation("I6: ", first_failing(test_lifecycle.test_purge_waits_for_a_down_node))

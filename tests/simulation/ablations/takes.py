@@ -18,7 +18,7 @@ from tests.simulation.histories import random_history
 
 _TWO_WINNERS = "I34: |'won'"
 _RESTORED = (
-    test_takes.test_document_cannot_be_taken_again_after_a_replica_is_rebuilt_from_a_stale_peer
+    test_takes.test_second_take_request_fails_even_if_a_replica_was_rebuilt_from_a_stale_peer
 )
 _REBUILT = partial(_RESTORED, 0, loss="disk")
 
@@ -38,7 +38,7 @@ def reservations_not_exclusive(patch):
 
 @ablation(
     "'unknown'|I34: ",
-    _played(test_takes.test_only_one_take_wins_even_if_restarting_replicas_lose_a_reservation),
+    _played(test_takes.test_only_one_take_request_succeeds_even_if_a_restart_loses_its_reservation),
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
@@ -51,7 +51,9 @@ def votes_without_a_reservation(patch):
     Reservations,
     "consume",
     "'unknown' == 'won'",
-    _played(test_takes.test_take_returns_the_document_even_if_a_tombstone_arrives_mid_take),
+    _played(
+        test_takes.test_take_request_returns_the_document_even_if_a_tombstone_arrives_while_it_runs
+    ),
 )
 def vote_requires_the_first_tombstone(self, original, document_id, token, tombstone, done):
     """An owner votes only if CONSUME itself brings its first tombstone."""
@@ -61,7 +63,7 @@ def vote_requires_the_first_tombstone(self, original, document_id, token, tombst
 
 @ablation(
     _TWO_WINNERS,
-    _played(test_takes.test_replica_that_missed_a_take_does_not_return_the_document_again),
+    _played(test_takes.test_replica_that_missed_a_take_request_does_not_return_the_document_again),
 )
 def one_vote_wins(patch):
     """A take wins with the first replica's vote instead of a majority."""
@@ -72,7 +74,7 @@ def one_vote_wins(patch):
     take,
     "electorates_of",
     _TWO_WINNERS,
-    _played(test_takes.test_take_fails_while_a_region_is_cut_off_until_it_is_declared_gone),
+    _played(test_takes.test_take_request_fails_until_an_unreachable_region_is_declared_gone),
 )
 def takes_in_one_region(original, context, document_id):
     """A take needs a majority in its own region only."""
@@ -84,9 +86,7 @@ def takes_in_one_region(original, context, document_id):
     take,
     "electorates_of",
     _TWO_WINNERS,
-    _played(
-        test_takes.test_take_fails_on_both_sides_of_a_two_against_two_partition_during_rebalancing
-    ),
+    _played(test_takes.test_take_request_fails_if_the_network_splits_in_half_during_rebalancing),
 )
 def no_extra_vote_while_owners_change(original, context, document_id):
     """Two of the four holders of a moving partition are a majority."""
@@ -97,7 +97,9 @@ def no_extra_vote_while_owners_change(original, context, document_id):
     Reservations,
     "reserve",
     _TWO_WINNERS,
-    _played(test_takes.test_replicas_reject_a_take_from_a_coordinator_with_an_outdated_layout),
+    _played(
+        test_takes.test_replicas_reject_a_take_request_if_its_coordinator_has_an_outdated_layout
+    ),
 )
 def outdated_layouts_accepted(self, original, document_id, token, _, *rest):
     """A coordinator in another region may count votes by any earlier layout."""
@@ -122,7 +124,7 @@ def probation_ends_without_repairs(self, partition, after):
 
 @ablation(
     _TWO_WINNERS,
-    _played(test_takes.test_disk_loss_during_a_take_does_not_let_a_second_take_succeed),
+    _played(test_takes.test_second_take_request_fails_even_if_a_disk_is_lost_during_the_first),
 )
 def probation_shorter_than_a_take(patch):
     """Repairs count towards ending probation even if a take may still be in flight."""
@@ -133,7 +135,9 @@ def probation_shorter_than_a_take(patch):
     _TakeAttempt,
     "_release_reservations",
     "'unavailable'",
-    _played(test_takes.test_taking_an_absent_expired_or_deleted_document_changes_nothing),
+    _played(
+        test_takes.test_take_request_changes_nothing_if_the_document_is_absent_expired_or_deleted
+    ),
 )
 def reservations_not_released(self):
     """An abandoned take keeps its reservations until they expire."""
@@ -143,7 +147,7 @@ def reservations_not_released(self):
     client,
     "request_in_turn",
     "'deleted' == 'unknown'",
-    _played(test_takes.test_take_with_a_lost_response_reports_an_unknown_outcome),
+    _played(test_takes.test_take_request_has_an_unknown_outcome_if_its_response_is_lost),
 )
 async def lost_responses_forgotten(original, *arguments):
     """A document service reports the last attempt's result, ignoring earlier lost responses."""

@@ -45,7 +45,11 @@ from kvnode.config.commands import LocalCommandStyle, stele_program
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
-from kvnode.views.pasting import RemoteCommandStyle, adapt_commands, host_of
+from kvnode.views.pasting import (
+    RemoteCommandStyle,
+    host_part_of_node_id,
+    rewrite_commands_for_cluster,
+)
 
 # Every command imports this module and few write files, so the writers are imported on demand.
 # ruff: noqa: PLC0415
@@ -90,7 +94,7 @@ class ClusterDirectory:
             return ()
 
     def add_cluster_option_to_commands(self, sentence: str) -> str:
-        return adapt_commands(sentence, self)
+        return rewrite_commands_for_cluster(sentence, self)
 
     @property
     def is_remote(self) -> bool:
@@ -356,7 +360,9 @@ def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSetti
     selected: dict[str, NodeSettings] = {}
     for name in names:
         matches = (
-            [name] if name in nodes else [node_id for node_id in nodes if host_of(node_id) == name]
+            [name]
+            if name in nodes
+            else [node_id for node_id in nodes if host_part_of_node_id(node_id) == name]
         )
         if not matches and name == EDGE:
             raise UsageError(

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from docservice.process import Process
-from kvnode.admin.actions import routes
+from kvnode.admin.actions import admin_routes
 from kvnode.admin.console.pages import Console
 from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import MetricCollector
@@ -262,7 +262,7 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
             host=node.listen_host,
             ports=(node.own.http_port, node.own.ops_port),
             checks=partial(run_checks, node),
-            routes=routes(node, given.settings),
+            routes=admin_routes(node, given.settings),
             home=home,
             drain=node.background.drain.mark_stopping,
             stop=node.request_stop,

@@ -21,8 +21,8 @@ from cluster.errors import interruptible
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES, format_list
-from kvnode.views.layout import LayoutView, describe_phase, replicas_moved
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
+from kvnode.views.layout import LayoutView, count_moved_replicas, describe_phase
 from kvnode.views.nodes import JobView
 
 _POLL_INTERVAL_S: Final = 0.2
@@ -64,7 +64,7 @@ def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     summary.
     """
     nodes = settings.region_nodes(region)
-    if len(nodes) <= LARGE_CLUSTER_NODES:
+    if len(nodes) <= LARGE_CLUSTER_THRESHOLD:
         return list(Responses(nodes, routes.layout).received.values())
     views = Responses(nodes, api.get("/admin/layout?brief", LayoutView)).received
     best_node = newest_view(list(views.values())).node
@@ -92,7 +92,7 @@ def follow_layout_change(
         if view.own_layout.is_stable and view.own_layout.epoch > after:
             return None
         total = max(view.moves_total for view in views)
-        return f"region {region}: {describe_phase(view)}", replicas_moved(views), total
+        return f"region {region}: {describe_phase(view)}", count_moved_replicas(views), total
 
     _show_progress(console, "`stele layout --watch` shows the progress", poll_progress)
     return current_layout(settings, region)

@@ -15,7 +15,7 @@ from kvnode.views.nodes import (
     OwnersView,
     Quota,
     Readiness,
-    RecoveredView,
+    RecoveredDocumentView,
     RegionsView,
     RingView,
     Token,
@@ -66,9 +66,9 @@ def owners(document_id: str, tenant: str) -> Request[OwnersView]:
     return get(_tenant_path(tenant, "owners", document_id), OwnersView)
 
 
-def recover(document_id: str, tenant: str, user: str) -> Request[RecoveredView]:
+def recover(document_id: str, tenant: str, user: str) -> Request[RecoveredDocumentView]:
     """Build the request to recover a deleted document. ``user`` is recorded in the log."""
-    return post(_tenant_path(tenant, "recover", document_id), RecoveredView, {"by": user})
+    return post(_tenant_path(tenant, "recover", document_id), RecoveredDocumentView, {"by": user})
 
 
 def _tenant_path(tenant: str, *path: str) -> str:

@@ -261,8 +261,8 @@ class Comparison:
         """
         for tree in trees:
             for family, first in (
-                (EXPIRING, tree.first_expiring_bucket),
-                (DELETED, tree.first_deleted_bucket),
+                (EXPIRING, tree.first_unexpired_ttl_bucket),
+                (DELETED, tree.first_unpurged_tombstone_bucket),
             ):
                 bucket = tree.partition, family
                 self._first_current_bucket[bucket] = max(first, self._first_current_bucket[bucket])
@@ -297,7 +297,7 @@ class Comparison:
                     owners[tree.partition].append((node, tree))
         for partition, candidates in owners.items():
             node, tree = candidates[partition % len(candidates)]
-            width = len(tree.leaves) // _DIGEST_BYTES
+            width = len(tree.leaf_digests) // _DIGEST_BYTES
             ranges = [TreeRange(partition, LASTING, partition * width, width)]
             ranges += [
                 tree_range
@@ -396,8 +396,8 @@ class Comparison:
 
     def _range_digests(self, tree: Tree) -> dict[TreeRange, int]:
         """Return a digest for each non-empty leaf and current time bucket of a Merkle tree."""
-        width = len(tree.leaves) // _DIGEST_BYTES
-        digests = struct.unpack(f">{width}Q", tree.leaves)
+        width = len(tree.leaf_digests) // _DIGEST_BYTES
+        digests = struct.unpack(f">{width}Q", tree.leaf_digests)
         leaves = enumerate(digests, tree.partition * width)
         ranges = {
             TreeRange(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest
@@ -425,13 +425,17 @@ class Comparison:
         while start < len(differing_ids):
             ids = differing_ids[start : start + IDS_PER_REQUEST_MAX]
             response = await self.nodes.query(node, RecordsRequest([*ids], alive_ms, VERSION), Rows)
-            ids = ids[: len(ids) - response.skipped]
+            ids = ids[: len(ids) - response.skipped_id_count]
             start += len(ids)
-            absent.update(response.absent)
-            self.lost_ids.update(response.lost)
+            absent.update(response.absent_ids)
+            self.lost_ids.update(response.lost_ids)
             for row in response.rows:
                 self._add_record(row)
-            resolved = {*response.absent, *response.lost, *(row.id for row in response.rows)}
+            resolved = {
+                *response.absent_ids,
+                *response.lost_ids,
+                *(row.id for row in response.rows),
+            }
             self.undetermined_partitions |= {
                 self._partition_of(document_id)
                 for document_id in ids

@@ -25,7 +25,13 @@ from cluster.admin.api import NoResponse, Rejected
 from cluster.admin.fanout import Responses
 from cluster.backup.restoring import RestoreError
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.backup import BackupInfo, BackupRequest, Batch, RestoreResult, merge_entries
+from kvnode.views.backup import (
+    BackupInfo,
+    BackupRequest,
+    RestoreBatch,
+    RestoreResult,
+    merge_access_entries,
+)
 
 _BACKUP_API_PATH: Final = "/admin/backup"
 #: Nodes pause between pages, so a response may be slow, especially under load.
@@ -50,7 +56,9 @@ class Nodes(AbstractContextManager["Nodes"]):
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
         responses = Responses(settings.node, fetch_backup_info)
-        access = merge_entries(*(info.access_entries for info in responses.received.values()))
+        access = merge_access_entries(
+            *(info.access_entries for info in responses.received.values())
+        )
         reports = responses.received.values()
         #: The cluster's description. Its clock decides what has expired and is removed from the
         #: backup, so one node's wrong clock must not count.
@@ -83,7 +91,7 @@ class Nodes(AbstractContextManager["Nodes"]):
         now_s = time.monotonic()
         return [name for name in self._nodes if self._skip_until_s.get(name, 0.0) <= now_s]
 
-    async def restore(self, node: str, batch: Batch) -> RestoreResult:
+    async def restore(self, node: str, batch: RestoreBatch) -> RestoreResult:
         """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
         try:
             body_bytes = await self._post(node, "/admin/restore", msgspec.json.encode(batch))

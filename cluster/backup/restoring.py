@@ -24,7 +24,7 @@ from cluster.backup.manifest import deletion_coverage_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
-from kvnode.views.backup import LINES_PER_BATCH_MAX, Batch, Line, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreBatch, RestoreResult
 
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
 _BATCH_BYTES: Final = 256 * 1024
@@ -36,7 +36,7 @@ _AVOID_FAILED_NODE_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.5
 
 #: Sends a batch to a node. If there is no response, all its lines count as missed.
-BatchSender = Callable[[str, Batch], Awaitable[RestoreResult]]
+BatchSender = Callable[[str, RestoreBatch], Awaitable[RestoreResult]]
 
 
 class RestoreError(Exception):
@@ -80,7 +80,7 @@ def _partition_of_line(line: Line, partitions: int) -> int:
 
 def batches(
     items: Iterable[RestoreItem], owners: Sequence[Sequence[str]]
-) -> Iterator[tuple[Sequence[str], Batch]]:
+) -> Iterator[tuple[Sequence[str], RestoreBatch]]:
     """Group consecutive documents that have the same replicas into batches.
 
     Args:
@@ -98,13 +98,13 @@ def batches(
             line = line.with_base64_content(line.data)
         is_full = len(lines) == LINES_PER_BATCH_MAX or length + size > _BATCH_BYTES
         if lines and (is_full or batch_key != last):
-            yield last[0], Batch(lines, last[1])
+            yield last[0], RestoreBatch(lines, last[1])
             lines, length = [], 0
         last = batch_key
         lines.append(line)
         length += size
     if lines:
-        yield last[0], Batch(lines, last[1])
+        yield last[0], RestoreBatch(lines, last[1])
 
 
 @dataclass
@@ -139,7 +139,7 @@ class Restorer:
                 self._deliver_batch, batches(phase, self.owners), concurrency
             )
 
-    async def _deliver_batch(self, routed_batch: tuple[Sequence[str], Batch]) -> None:
+    async def _deliver_batch(self, routed_batch: tuple[Sequence[str], RestoreBatch]) -> None:
         """Send a batch to a replica, and retry on the others until the whole batch is stored."""
         owners, batch = routed_batch
         while True:

@@ -50,7 +50,7 @@ from kvnode.views.backup import (
     TREES_PER_REQUEST_MAX,
     V1_CONTENT_BYTES_MAX,
     BackupInfo,
-    merge_entries,
+    merge_access_entries,
 )
 
 #: The number of groups that are read concurrently.
@@ -96,7 +96,7 @@ async def take_backup(
     async with _locked(storage):
         before = _read_or_create_manifest(storage, nodes.cluster_info)
         before = replace(
-            before, access=merge_entries(before.access, nodes.cluster_info.access_entries)
+            before, access=merge_access_entries(before.access, nodes.cluster_info.access_entries)
         )
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)

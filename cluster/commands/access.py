@@ -34,7 +34,7 @@ from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)
@@ -90,7 +90,7 @@ def find_usable_nodes(
         raise UsageError(
             f"{var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
         )
-    sample = settings.node[:: -(-len(settings.node) // LARGE_CLUSTER_NODES)]
+    sample = settings.node[:: -(-len(settings.node) // LARGE_CLUSTER_THRESHOLD)]
     responding = Responses(sample, lambda node, _: readiness(node, _PROBE_TIMEOUT_S)).received
     ready = [name for name, probe in responding.items() if probe.ready]
     nodes = [node for node in sample if node.id in (ready or responding)]

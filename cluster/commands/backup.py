@@ -32,8 +32,8 @@ from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptibl
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.backup import backup_entry
-from kvnode.views.formatting import format_time, size
+from kvnode.views.backup import encode_backup_time_entry
+from kvnode.views.formatting import format_size, format_time
 
 #: The target that means standard output.
 _STDOUT_TARGET: Final = "-"
@@ -89,7 +89,7 @@ def backup(
     layer = result.layer
     if layer.is_complete:
         # Record the backup in the cluster, so that `stele doctor` can warn when it is old.
-        request = routes.restore_access([backup_entry(layer.complete_to_ms)])
+        request = routes.restore_access([encode_backup_time_entry(layer.complete_to_ms)])
         try:
             fanout.first_response(settings.node, request)
         except (api.Rejected, fanout.Unreachable) as error:
@@ -171,7 +171,8 @@ def _print_result(call: Invocation, result: RunResult, target: str, started_s: f
     }
     rate = result.line_count / seconds
     lines = [
-        f"{result.line_count:,} changes, {size(result.size_bytes)}, {seconds:.1f} s, {rate:,.0f}/s",
+        f"{result.line_count:,} changes, {format_size(result.size_bytes)}, "
+        f"{seconds:.1f} s, {rate:,.0f}/s",
         f"{target} has {manifest.documents:,} documents",
     ]
     if not layer.doubtful:

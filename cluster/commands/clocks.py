@@ -10,7 +10,7 @@ import typer
 from cluster.admin import api
 from cluster.admin.fanout import Responses
 from cluster.commands.options import Invocation
-from kvnode.views.formatting import duration, format_time
+from kvnode.views.formatting import format_duration, format_time
 from kvnode.views.nodes import ClockView
 
 
@@ -52,6 +52,6 @@ def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
         return view.problem
     if not view.jump_s:
         return "ok"
-    jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {duration(abs(view.jump_s))}"
-    when = "now" if is_confirmed else f"in {duration(view.seconds_until_confirmed)}"
+    jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {format_duration(abs(view.jump_s))}"
+    when = "now" if is_confirmed else f"in {format_duration(view.seconds_until_confirmed)}"
     return f"{jump}; confirmed {when}"

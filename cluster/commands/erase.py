@@ -15,7 +15,7 @@ from cluster.errors import UsageError
 from cluster.terminal import printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
-from kvnode.views.formatting import size
+from kvnode.views.formatting import format_size
 
 _POLL_INTERVAL_S: Final = 0.2
 #: The time that a node may need for the delete and for its peers' responses.
@@ -146,7 +146,7 @@ def _format_receipt(receipt: Receipt, pending: Sequence[str]) -> list[Printable]
             node.region,
             node.state,
             node.completed_at or "",
-            size(node.rewritten_bytes) if node.completed_at else "",
+            format_size(node.rewritten_bytes) if node.completed_at else "",
             ", ".join(node.removed_from),
         )
         for node in receipt.nodes

@@ -43,7 +43,7 @@ from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_program
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.views.formatting import LARGE_CLUSTER_NODES, format_list
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 
@@ -171,7 +171,7 @@ def _describe_new_cluster(
     """
     pairs = list(zip(files, hosts, strict=True))
     # For a large cluster, show one host as an example. `-o json` lists them all.
-    more = len(pairs) - 1 if len(pairs) > LARGE_CLUSTER_NODES else 0
+    more = len(pairs) - 1 if len(pairs) > LARGE_CLUSTER_THRESHOLD else 0
     pairs = pairs[: len(pairs) - more]
     entries = [
         (str(directory / CA_KEY_FILE), "signs certificates; keep it secret, and back it up"),

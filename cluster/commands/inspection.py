@@ -35,7 +35,7 @@ from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import describe, group_findings, make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_NODES, format_list, format_time
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list, format_time
 from kvnode.views.nodes import OwnersView, RegionRing, RingView
 from kvnode.views.poller import Poller
 from kvnode.views.traces import TracesView, merge_traces
@@ -137,8 +137,10 @@ def show_owners(
     check_document_id(document)
     replicas_view = first_response(call.settings.node, routes.owners(document, tenant))
     owners = [replica for replica in replicas_view.replicas if replica.node in replicas_view.owners]
-    are_equal = all(replica.answered and replica.record == owners[0].record for replica in owners)
-    doubtful = any(replica.doubt or replica.damaged for replica in owners)
+    are_equal = all(
+        replica.has_responded and replica.record == owners[0].record for replica in owners
+    )
+    doubtful = any(replica.not_serving_reason or replica.is_corrupt for replica in owners)
     call.finish(
         replicas_view, *_format_replicas(replicas_view), exit_code=doubtful or not are_equal
     )
@@ -150,7 +152,7 @@ def _format_replicas(replicas_view: OwnersView) -> list[Printable]:
     )
     where = f"\n{replicas_view.id} is in partition {replicas_view.partition}; times are UTC"
     where += stored_id_note
-    return [tables.replicas(replicas_view), where]
+    return [tables.replicas_table(replicas_view), where]
 
 
 def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
@@ -159,8 +161,8 @@ def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
     Exits with code 1 if a node does not respond.
     """
     responses = Responses(call.settings.node, routes.hints)
-    limit = LARGE_CLUSTER_NODES * len(responses.received) if show_all else tables.ROWS_MAX
-    table = tables.hints(responses.received, limit)
+    limit = LARGE_CLUSTER_THRESHOLD * len(responses.received) if show_all else tables.ROWS_MAX
+    table = tables.hints_table(responses.received, limit)
     findings = [
         make_finding("silent", name, why=str(reason)) for name, reason in responses.errors.items()
     ]
@@ -197,7 +199,7 @@ def list_traces(
     empty_message = "no request was traced yet; send a traceparent header to have a request traced"
     call.finish(
         {"traces": traces[:limit], "silent": list(responses.errors)},
-        tables.traces(traces[:limit]) if traces else empty_message,
+        tables.traces_table(traces[:limit]) if traces else empty_message,
         exit_code=bool(responses.errors),
     )
 
@@ -247,7 +249,7 @@ def show_trace(
     for trace in reversed(result.traces):
         at_ms = trace.started_us // 1000
         head = f"{trace.name}, trace {trace.trace_id}, {format_time(at_ms)} UTC"
-        output += [head, tables.spans(trace), ""]
+        output += [head, tables.spans_table(trace), ""]
     if owners:
         lines: list[Text | str] = [event_line(event["node"], event) for event in events]
         output += [*lines, *[""] * bool(events), *_format_replicas(owners)]

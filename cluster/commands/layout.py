@@ -28,21 +28,21 @@ from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import WEIGHT_MAX, ClusterSettings, NodeSettings
 from kvnode.views.doctor import LAYOUT_STUCK_AFTER_S
-from kvnode.views.formatting import duration, format_list
+from kvnode.views.formatting import format_duration, format_list
 from kvnode.views.layout import (
     LayoutView,
-    MemberShare,
+    MemberPartitionCounts,
     PlanView,
     StagedChanges,
+    count_moved_replicas,
     describe_phase,
-    replicas_moved,
     uneven_load_note,
-    zone_warning,
+    zone_loss_warning,
 )
 from kvnode.views.nodes import JobView
 
 _WATCH_INTERVAL_S: Final = 1.0
-_Share = TypeVar("_Share", bound=MemberShare)
+_Share = TypeVar("_Share", bound=MemberPartitionCounts)
 
 RegionOption = Annotated[
     str | None,
@@ -172,9 +172,9 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
     view = send_admin_request(
         _node_with_staged_change(call.settings, region), "layout/plan", PlanView
     )
-    extra_columns: dict[str, Callable[[Sequence[MemberShare]], str]] = {
-        "gains": lambda group: f"{sum(member.gained for member in group):,}",
-        "loses": lambda group: f"{sum(member.lost for member in group):,}",
+    extra_columns: dict[str, Callable[[Sequence[MemberPartitionCounts]], str]] = {
+        "gains": lambda group: f"{sum(member.partitions_gained for member in group):,}",
+        "loses": lambda group: f"{sum(member.partitions_lost for member in group):,}",
         "share": lambda group: (
             f"{sum(member.partitions_after for member in group) / view.partitions:.0%}"
         ),
@@ -255,8 +255,8 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
     print_lifecycle_result(call)
 
 
-def _warn_about_zones(call: Invocation, members: Sequence[MemberShare]) -> None:
-    if warning := zone_warning(members, call.settings.replication.copies):
+def _warn_about_zones(call: Invocation, members: Sequence[MemberPartitionCounts]) -> None:
+    if warning := zone_loss_warning(members, call.settings.replication.copies):
         print_stderr(warning)
 
 
@@ -271,7 +271,7 @@ def _follow_change(call: Invocation, region: str, epoch: int, *, wait: bool) -> 
     if call.is_json:
         print_json(view)
         return
-    call.report(f"the layout change finished in {duration(time.monotonic() - started_s)}")
+    call.report(f"the layout change finished in {format_duration(time.monotonic() - started_s)}")
     _print_layout(call, view, [])
 
 
@@ -356,12 +356,14 @@ def _print_layout(
     call.console.print(_partition_share_table(own.members, view.region, {}, show_all=show_all))
     call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_phase(view)}")
     if not own.is_stable:
-        call.report(f"{replicas_moved(views)} of {view.moves_total} replicas have been moved")
+        call.report(f"{count_moved_replicas(views)} of {view.moves_total} replicas have been moved")
     if view.pending_handover:
         call.report(f"{view.node} has yet to hand over {', '.join(view.pending_handover)}")
     if view.stalled_s >= LAYOUT_STUCK_AFTER_S:
         doctor = call.var.command("stele doctor")
-        print_stderr(f"no progress for {duration(view.stalled_s)}; run {doctor} for the reason")
+        print_stderr(
+            f"no progress for {format_duration(view.stalled_s)}; run {doctor} for the reason"
+        )
     for node_view in views:
         if node_view.node == view.initiating_node and (staged := node_view.staged):
             phrases = [f"{node.id} joins in zone {node.zone}" for node in staged.add]
@@ -411,5 +413,5 @@ def _describe_joins_and_leaves(members: Sequence[_Share]) -> str:
 
 
 def _describe_plan(view: PlanView) -> str:
-    steps = "one step" if view.steps == 1 else f"{view.steps} steps"
-    return f"{view.moves} replicas of {view.partitions} partitions in {steps}"
+    steps = "one step" if view.step_count == 1 else f"{view.step_count} steps"
+    return f"{view.replica_move_count} replicas of {view.partitions} partitions in {steps}"

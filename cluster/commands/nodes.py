@@ -21,7 +21,7 @@ from cluster.hosts.files import read_identity
 from cluster.local import balancer, launch, survey
 from cluster.local.startup import StartingProcess
 from kvnode.topology.settings import ClusterSettings, host_and_port
-from kvnode.views.cluster import EdgeView, NodeState, NodeView
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
 
 
 def up(
@@ -73,7 +73,7 @@ def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
     )
 
 
-def describe_endpoints(settings: ClusterSettings, edge: EdgeView | None) -> list[Printable]:
+def describe_endpoints(settings: ClusterSettings, edge: LoadBalancerView | None) -> list[Printable]:
     """Return the URLs of a started cluster, and example commands to paste."""
     output: list[Printable] = []
     first, last = http_api_url(settings.node[0]), http_api_url(settings.node[-1])

@@ -23,7 +23,7 @@ from kvnode.config.ports import PORT_MAX
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
 # Tables need rich, which takes longer to import than `stele get` takes to run.
 # ruff: noqa: PLC0415
@@ -230,8 +230,8 @@ ShowAllOption = Annotated[
     bool,
     typer.Option(
         "--all",
-        help=f"List every node. By default, a cluster of more than {LARGE_CLUSTER_NODES} nodes is "
-        "summarised.",
+        help=f"List every node. By default, a cluster of more than {LARGE_CLUSTER_THRESHOLD} "
+        "nodes is summarised.",
     ),
 ]
 RegionsOption = Annotated[

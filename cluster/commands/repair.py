@@ -164,8 +164,8 @@ def drain(
 def _describe_drain(job: JobView) -> str:
     if job.undelivered_writes:
         return f"({job.undelivered_writes:,} writes to hand over)"
-    if job.clients:
-        return f"(requests still come from {format_list(job.clients)})"
+    if job.active_client_addresses:
+        return f"(requests still come from {format_list(job.active_client_addresses)})"
     return f"(last client request {job.since_last_request_s:.0f} s ago)"
 
 

@@ -36,7 +36,7 @@ from cluster.loading.files import Source
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import Unreadable
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.backup import ENTRIES_PER_REQUEST_MAX, BackupInfo, Entry, RestoreResult
+from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, BackupInfo, Entry, RestoreResult
 
 #: Standard input or output.
 STANDARD_STREAM: Final = Path("-")
@@ -206,8 +206,8 @@ def _restore_revocations_and_quotas(
                 "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
             )
         return True
-    for start in range(0, len(access), ENTRIES_PER_REQUEST_MAX):
-        entries = access[start : start + ENTRIES_PER_REQUEST_MAX]
+    for start in range(0, len(access), ACCESS_ENTRIES_PER_REQUEST_MAX):
+        entries = access[start : start + ACCESS_ENTRIES_PER_REQUEST_MAX]
         try:
             first_response(settings.node, routes.restore_access(entries))
         except (Rejected, Unreachable) as error:

@@ -35,7 +35,7 @@ from cluster.local.survey import members_missing_from_file
 from cluster.terminal import create_console, live_display, print_json, watch
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views import tables
-from kvnode.views.cluster import EdgeView, NodeState, NodeView, region_pairs
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, region_pairs
 from kvnode.views.doctor import (
     ClusterState,
     cluster_state,
@@ -45,7 +45,12 @@ from kvnode.views.doctor import (
 )
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, group_findings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES, duration, format_list, size
+from kvnode.views.formatting import (
+    LARGE_CLUSTER_THRESHOLD,
+    format_duration,
+    format_list,
+    format_size,
+)
 from kvnode.views.nodes import NodeStatus
 
 _WATCH_INTERVAL_S: Final = 1.0
@@ -66,7 +71,7 @@ class HealthSnapshot(NamedTuple):
     """A snapshot of the cluster's health."""
 
     views: Sequence[NodeView]
-    edge: EdgeView | None
+    edge: LoadBalancerView | None
     findings: Sequence[Finding]
     #: Nodes that the filter options may have excluded.
     configured_node_ids: Container[str] = ()
@@ -220,7 +225,7 @@ def format_status(
     if behind := [
         pair for pair in pairs if pair.is_behind or len(pairs) <= _SHOWN_REGION_PAIRS_MAX
     ]:
-        output += ["", tables.regions(behind)]
+        output += ["", tables.replication_lag_table(behind)]
     if edge := snapshot.edge:
         activity = describe(edge.problem).symptom if edge.problem else "sends requests to"
         output.append(
@@ -248,7 +253,7 @@ def _node_table(
 
     def uptime_cell(group: Sequence[NodeView]) -> str:
         ages_s = [view.process.age_s() for view in group if view.process]
-        return duration(min(ages_s)) if ages_s else placeholder * (len(group) == 1)
+        return format_duration(min(ages_s)) if ages_s else placeholder * (len(group) == 1)
 
     return node_table(
         views,
@@ -270,11 +275,13 @@ def _node_table(
                 )
             ),
             "disk free": status_cell(
-                lambda statuses: size(min(status.storage.disk_free_bytes for status in statuses))
+                lambda statuses: format_size(
+                    min(status.storage.disk_free_bytes for status in statuses)
+                )
             ),
             # In a large cluster, only a few nodes were queried for their healthy members.
             "members": single_node_cell(
-                lambda view: _members_cell(view, len(views) <= LARGE_CLUSTER_NODES)
+                lambda view: _members_cell(view, len(views) <= LARGE_CLUSTER_THRESHOLD)
             ),
         },
         show_all=show_all,

@@ -27,7 +27,7 @@ from cluster.terminal import print_text, printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import Finding, Severity, describe, group_findings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.pasting import CommandStyle, wrap_text
 
 _LAST_COLUMN_WIDTH_MIN: Final = 24
@@ -143,7 +143,7 @@ def node_table(
         text_columns: The headings of the left-aligned columns. All others hold numbers.
     """
     numbers = ["nodes", *(name for name in columns if name not in text_columns)]
-    if show_all or len(items) <= LARGE_CLUSTER_NODES:
+    if show_all or len(items) <= LARGE_CLUSTER_THRESHOLD:
         head, optional_columns = ["node", "zone"], [*optional_columns, "zone"]
         groups = [([locate(item)[0], locate(item)[2]], [item]) for item in items]
     else:

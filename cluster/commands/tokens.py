@@ -125,12 +125,12 @@ def _print_access(call: Invocation, access: AccessView) -> None:
     """Print the issued tokens, revocations and quotas."""
     issued = [
         (
-            *(token.name, ", ".join(token.allow), token.tenant or "-"),
+            *(token.name, ", ".join(token.scopes), token.tenant or "-"),
             *(token.issued_at[:10], token.expires_at[:10]),
         )
         for token in access.issued
     ]
-    revoked = [(revocation.name, revocation.until) for revocation in access.revoked]
+    revoked = [(revocation.name, revocation.issued_until) for revocation in access.revoked]
     quotas = [
         (tenant, *(f"{rate:,.0f}" if rate else "-" for rate in astuple(quota)))
         for tenant, quota in access.quotas.items()

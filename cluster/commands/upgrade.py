@@ -9,7 +9,7 @@ from cluster.admin.fanout import Responses, Unreachable, first_response
 from cluster.commands.options import Invocation
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
 #: In a large cluster the node first connects to every member.
 _TIMEOUT_S: Final = 45.0
@@ -22,7 +22,7 @@ def status(call: Invocation) -> None:
     listed_nodes = [
         node
         for node in view.nodes
-        if len(view.nodes) <= LARGE_CLUSTER_NODES or node.state != "ready"
+        if len(view.nodes) <= LARGE_CLUSTER_THRESHOLD or node.state != "ready"
     ]
     width = max((len(node.id) for node in listed_nodes), default=0)
     lines = [f"{node.id:{width}}  {_STATE_LABELS[node.state]}" for node in listed_nodes]

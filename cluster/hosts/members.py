@@ -35,10 +35,10 @@ from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node, override_settings
 from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.layout import LayoutView, PlanView, StagedChanges
 from kvnode.views.nodes import AccessView, Address, JobView
-from kvnode.views.pasting import host_of
+from kvnode.views.pasting import host_part_of_node_id
 
 #: The first member retries its connection to a new node at least every 2 s.
 _CONNECT_TIMEOUT_S: Final = 15.0
@@ -51,7 +51,9 @@ def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> H
     If the cluster file already has the host, its existing nodes are used. Otherwise new nodes are
     planned.
     """
-    known = tuple(node for node in settings.node if spec.name in (node.id, host_of(node.id)))
+    known = tuple(
+        node for node in settings.node if spec.name in (node.id, host_part_of_node_id(node.id))
+    )
     if known and all(spec.host in ("", node.host) for node in known):
         return Host(spec.name, known, spec.listen)
     return plan_new_host(settings, spec, per_host)
@@ -256,7 +258,7 @@ def _changed_settings(
     If the nodes disagree with each other, their most common value is used.
     """
     try:
-        reports = Responses(responding[:LARGE_CLUSTER_NODES], routes.settings).received.values()
+        reports = Responses(responding[:LARGE_CLUSTER_THRESHOLD], routes.settings).received.values()
     except Unreachable:
         # Nodes of older releases do not report their settings.
         return

@@ -21,7 +21,7 @@ from kvnode.config.commands import quote_path
 from kvnode.config.ports import load_balancer_listeners
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings, host_and_port
-from kvnode.views.cluster import EdgeView, NodeState
+from kvnode.views.cluster import LoadBalancerView, NodeState
 from kvnode.views.findings import make_finding
 from kvnode.views.nodes import Readiness
 
@@ -109,7 +109,7 @@ def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]
     ]
 
 
-def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> EdgeView | None:
+def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> LoadBalancerView | None:
     """Return the load balancer's state, or None if it is disabled or was never started."""
     if not settings.edge.port:
         return None
@@ -117,15 +117,17 @@ def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> EdgeView | No
     if process is None:
         if not var.edge_config_file.exists():
             return None
-        return EdgeView(url, NodeState.DOWN, problem=make_finding("down", EDGE))
+        return LoadBalancerView(url, NodeState.DOWN, problem=make_finding("down", EDGE))
     try:
         rotation = nodes_in_rotation(settings)
     except NoResponse as error:
         trouble = make_finding("hangs", EDGE, why=str(error), log=quote_path(var.log_file(EDGE)))
-        return EdgeView(url, NodeState.UNRESPONSIVE, process, problem=trouble)
+        return LoadBalancerView(url, NodeState.UNRESPONSIVE, process, problem=trouble)
     if not rotation:
-        return EdgeView(url, NodeState.NOT_READY, process, problem=make_finding("edge-idle", EDGE))
-    return EdgeView(url, NodeState.READY, process, rotation)
+        return LoadBalancerView(
+            url, NodeState.NOT_READY, process, problem=make_finding("edge-idle", EDGE)
+        )
+    return LoadBalancerView(url, NodeState.READY, process, rotation)
 
 
 def nodes_in_rotation(settings: ClusterSettings) -> list[str]:

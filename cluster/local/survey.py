@@ -26,10 +26,16 @@ from cluster.local import processes
 from cluster.local.processes import ProcessInaccessible
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
-from kvnode.views.cluster import EdgeView, NodeState, NodeView, gone_regions, view_from_status
-from kvnode.views.doctor import Owners, diagnose
+from kvnode.views.cluster import (
+    LoadBalancerView,
+    NodeState,
+    NodeView,
+    gone_regions,
+    node_view_from_status,
+)
+from kvnode.views.doctor import ReplicasByPartition, diagnose
 from kvnode.views.findings import Finding, Severity, describe, make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
 
 _STATUS_TIMEOUT_S: Final = 2.0
@@ -45,7 +51,7 @@ def query_nodes(
             node per region does.
     """
     reasons: list[NoResponse] = []
-    brief = len(nodes) > LARGE_CLUSTER_NODES and not full
+    brief = len(nodes) > LARGE_CLUSTER_THRESHOLD and not full
     request = partial(node_status, brief=brief)
     views = map_in_threads(lambda node: _query_node(var, node, request, reasons), nodes)
     if any(isinstance(reason, WrongCluster) for reason in reasons) and len(reasons) == len(nodes):
@@ -103,7 +109,7 @@ def _query_node(
         return NodeView(
             node, NodeState.NOT_READY, status, make_finding("removed", node.id), process
         )
-    return view_from_status(node, status, process)
+    return node_view_from_status(node, status, process)
 
 
 def _refine_with_peer_reports(
@@ -164,7 +170,7 @@ def collect_findings(
     var: ClusterDirectory,
     settings: ClusterSettings,
     views: Sequence[NodeView],
-    edge: EdgeView | None = None,
+    edge: LoadBalancerView | None = None,
     extra_findings: Sequence[Finding] = (),
 ) -> list[Finding]:
     """Return all diagnosed problems, worst first.
@@ -181,7 +187,9 @@ def collect_findings(
     )
 
 
-def _replicas_by_region(settings: ClusterSettings, views: Sequence[NodeView]) -> dict[str, Owners]:
+def _replicas_by_region(
+    settings: ClusterSettings, views: Sequence[NodeView]
+) -> dict[str, ReplicasByPartition]:
     try:
         rings = list(Responses(_nodes_with_newest_ring(views), routes.ring).received.values())
     except Unreachable:
@@ -195,7 +203,7 @@ def newest_ring(region: str, rings: Sequence[RingView]) -> RegionRing:
     return max(candidates, key=lambda candidate: (candidate[1], candidate[0].epoch))[0]
 
 
-def _edge_findings(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator[Finding]:
+def _edge_findings(edge: LoadBalancerView | None, views: Sequence[NodeView]) -> Iterator[Finding]:
     if edge is None:
         return
     ready = [view.node.id for view in views if view.state is NodeState.READY]

@@ -66,7 +66,9 @@ class RedisMetrics(Collector):
         }
         if not any(totals.values()):
             return other
-        errors = sum(count.outcomes.get(code, 0) for count in counts for code in _SERVER_ERRORS)
+        errors = sum(
+            count.count_by_outcome.get(code, 0) for count in counts for code in _SERVER_ERRORS
+        )
         return Traffic(
             requests=other.requests + sum(totals.values()),
             creates=other.creates + totals["creates"],
@@ -95,7 +97,7 @@ class RedisMetrics(Collector):
             {
                 (command, outcome): times
                 for command, count in used.items()
-                for outcome, times in count.outcomes.items()
+                for outcome, times in count.count_by_outcome.items()
             },
             by=("command", "outcome"),
         )

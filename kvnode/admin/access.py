@@ -28,7 +28,7 @@ from kvnode.views.nodes import (
 )
 
 #: Denotes the default tenant, whose name is empty, in URLs. It is not a valid tenant name.
-DEFAULT_TENANT: Final = "_default"
+DEFAULT_TENANT_ALIAS: Final = "_default"
 _DAY_S: Final = 86_400
 _TOKEN_LIFETIME_DAYS_MAX: Final = TOKEN_LIFETIME_MAX_S // _DAY_S
 
@@ -37,9 +37,9 @@ class _TokenRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The body of ``POST /admin/tokens``."""
 
     name: str
-    allow: frozenset[Scope]
+    scopes: frozenset[Scope] = msgspec.field(name="allow")
     tenant: str = ""
-    days: float = 90
+    lifetime_days: float = msgspec.field(default=90, name="days")
 
 
 class _QuotaRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -67,12 +67,12 @@ def access_routes(node: Node) -> Sequence[Route]:
         Route("GET", "tokens", partial(access_view, node)),
         Route("DELETE", "tokens/{name}", partial(revoke_tokens, node)),
         Route("POST", "tenants/{name}", partial(set_quota, node), _QuotaRequest),
-        Route("POST", "nodes/{node}/address", partial(set_address, node), Address),
-        Route("POST", "access", partial(restore_entries, node), list[Entry]),
+        Route("POST", "nodes/{node}/address", partial(set_node_address, node), Address),
+        Route("POST", "access", partial(restore_access_entries, node), list[Entry]),
     ]
 
 
-def _require_secure(node: Node) -> None:
+def _require_secure_cluster(node: Node) -> None:
     if not node.settings.secure:
         raise Refused(
             "this cluster has no authentication, so it has no tokens or tenants; "
@@ -99,22 +99,22 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
 
 def issue_token(node: Node, request: _TokenRequest) -> Token:
     """Sign a new bearer token, and record that it was issued. Raises Malformed or Refused."""
-    _require_secure(node)
+    _require_secure_cluster(node)
     now_s = node.access_sync.now_s
-    if not 0 < request.days <= _TOKEN_LIFETIME_DAYS_MAX:
+    if not 0 < request.lifetime_days <= _TOKEN_LIFETIME_DAYS_MAX:
         raise Malformed(
-            f"invalid token lifetime of {request.days:g} days; use a positive number up to "
-            f"{_TOKEN_LIFETIME_DAYS_MAX}"
+            f"invalid token lifetime of {request.lifetime_days:g} days; use a positive number up "
+            f"to {_TOKEN_LIFETIME_DAYS_MAX}"
         )
     issued_s = node.access.next_issue_time_s(request.name, now_s)
-    expires_s = now_s + request.days * _DAY_S
+    expires_s = now_s + request.lifetime_days * _DAY_S
     if issued_s > now_s + CLOCK_SKEW_S:
         raise Refused(
             f"the tokens named {request.name} were revoked by a node whose clock is ahead, so a "
             f"new token would not be valid until {_iso_time(issued_s)}; use another name, or "
             "correct the clocks"
         )
-    grant = Grant(request.name, request.tenant, request.allow, issued_s, int(expires_s))
+    grant = Grant(request.name, request.tenant, request.scopes, issued_s, int(expires_s))
     try:
         token = node.signer.sign(grant)
     except ValueError as error:
@@ -135,12 +135,12 @@ async def revoke_tokens(node: Node, name: str) -> AccessView:
 
     Raises Malformed if the name is invalid, and Refused if the cluster is not secure.
     """
-    _require_secure(node)
+    _require_secure_cluster(node)
     try:
         node.access_sync.revoke(name)
     except ValueError as error:
         raise Malformed(str(error)) from error
-    return await _commit_change(node, "token.revoked", name=name)
+    return await _commit_and_log_change(node, "token.revoked", name=name)
 
 
 async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessView:
@@ -148,31 +148,35 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessVie
 
     Raises Malformed if the tenant name is invalid, and Refused if the cluster is not secure.
     """
-    _require_secure(node)
+    _require_secure_cluster(node)
     quota = Quota(**msgspec.structs.asdict(limits))
-    name = "" if tenant == DEFAULT_TENANT else tenant
+    name = "" if tenant == DEFAULT_TENANT_ALIAS else tenant
     if name and not is_valid_name(name):
         raise Malformed(f"{tenant!r} is not a valid tenant name; {NAME_RULE}")
     node.access_sync.set_quota(name, quota)
-    return await _commit_change(node, "tenant.quota", tenant=name, **msgspec.structs.asdict(quota))
+    return await _commit_and_log_change(
+        node, "tenant.quota", tenant=name, **msgspec.structs.asdict(quota)
+    )
 
 
-async def set_address(node: Node, moved: str, address: Address) -> AccessView:
+async def set_node_address(node: Node, moved: str, address: Address) -> AccessView:
     """Record the address of the node with the id ``moved``, which was added or has moved.
 
     Raises Refused if that node is unknown, or if the cluster is not secure.
     """
-    _require_secure(node)
+    _require_secure_cluster(node)
     expected = [added.id for added in node.layout_changes.staged_changes.add]
     if moved not in node.rings.region_of and moved not in expected:
         raise Refused(
             f"there is no node {moved!r}; the nodes are {', '.join(node.rings.region_of)}"
         )
     node.access_sync.set_address(moved, address)
-    return await _commit_change(node, "node.moved", moved=moved, **msgspec.structs.asdict(address))
+    return await _commit_and_log_change(
+        node, "node.moved", moved=moved, **msgspec.structs.asdict(address)
+    )
 
 
-async def _commit_change(node: Node, event: str, **fields: object) -> AccessView:
+async def _commit_and_log_change(node: Node, event: str, **fields: object) -> AccessView:
     """Wait until a token, quota or address change is on disk, then log it as ``event``.
 
     Returns the node's current tokens, quotas and addresses.
@@ -182,7 +186,7 @@ async def _commit_change(node: Node, event: str, **fields: object) -> AccessView
     return access_view(node)
 
 
-async def restore_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
+async def restore_access_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
     """Import token and quota entries from a backup, and return how many were new.
 
     A cluster without authentication stores the entries too, because it may enable authentication
@@ -202,7 +206,7 @@ def access_view(node: Node) -> AccessView:
 
     Raises Refused if the cluster is not secure.
     """
-    _require_secure(node)
+    _require_secure_cluster(node)
     registry = node.access
     return AccessView(
         [
@@ -220,7 +224,7 @@ def access_view(node: Node) -> AccessView:
             Revocation(name, _iso_time(until_s))
             for name, until_s in sorted(registry.revocation_cutoffs_s.items())
         ],
-        {name or DEFAULT_TENANT: quota for name, quota in sorted(registry.quotas.items())},
+        {name or DEFAULT_TENANT_ALIAS: quota for name, quota in sorted(registry.quotas.items())},
         dict(sorted(registry.addresses.items())),
     )
 

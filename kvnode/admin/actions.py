@@ -12,7 +12,7 @@ from kvnode.errors import Refused
 from kvnode.node import Node
 from kvnode.services.jobs import Job
 from kvnode.topology.settings import ClusterSettings, host_and_port
-from kvnode.views.backup import Batch
+from kvnode.views.backup import RestoreBatch
 from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import CommitRequest, StagedChanges
 from kvnode.views.nodes import (
@@ -20,7 +20,7 @@ from kvnode.views.nodes import (
 )
 
 
-def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
+def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
     """Return all routes of a node's admin API.
 
     ``from_cluster_file`` holds the settings exactly as written in the cluster file. The node's
@@ -28,51 +28,55 @@ def routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
     """
     background, changes = node.background, node.layout_changes
 
-    def report(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
+    def report_route(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
         return Route("GET", path, partial(build, node), supports_brief_response=brief)
 
     return [
-        report("status", reports.status, brief=True),
-        report("members", reports.members, brief=True),
-        report("layout", reports.layout, brief=True),
-        report("ring", reports.ring),
-        report("regions", reports.regions),
-        report("hints", reports.hints),
-        report("lifecycle", reports.lifecycle),
-        report("quarantine", reports.quarantine),
-        report("conflicts", reports.conflicts),
-        report("backup", reports.backup),
+        report_route("status", reports.report_status, brief=True),
+        report_route("members", reports.report_members, brief=True),
+        report_route("layout", reports.report_layout, brief=True),
+        report_route("ring", reports.report_ring),
+        report_route("regions", reports.report_regions),
+        report_route("hints", reports.report_hints),
+        report_route("lifecycle", reports.report_lifecycle),
+        report_route("quarantine", reports.report_quarantine),
+        report_route("conflicts", reports.report_key_conflicts),
+        report_route("backup", reports.report_backup_info),
         Route("GET", "settings", lambda: {"tables": from_cluster_file.tables}),
-        Route("GET", "owners/{document_id}", partial(reports.owners, node, "")),
-        Route("GET", "tenants/{tenant}/owners/{document_id}", partial(reports.owners, node)),
+        Route("GET", "owners/{document_id}", partial(reports.report_document_replicas, node, "")),
+        Route(
+            "GET",
+            "tenants/{tenant}/owners/{document_id}",
+            partial(reports.report_document_replicas, node),
+        ),
         Route("POST", "recover/{document_id}", partial(recover, node, ""), bytes, True),
         Route(
             "POST", "tenants/{tenant}/recover/{document_id}", partial(recover, node), bytes, True
         ),
         Route("POST", "erase", partial(erase, node), EraseRequest, True),
         Route("POST", "backup", background.backup_reader.handle, bytes),
-        Route("POST", "restore", background.restorer.handle, Batch),
+        Route("POST", "restore", background.restorer.handle, RestoreBatch),
         Route("POST", "repair", background.antientropy.repair_now),
         Route("POST", "trust", background.ledger.unfence_all),
         Route("GET", "upgrade", node.upgrade.view),
         Route("POST", "upgrade/finalize", node.upgrade.finalize),
         Route("GET", "clock", node.clocks.view),
         Route("POST", "clock/confirm", node.clocks.confirm),
-        Route("POST", "nodes/{node}/drain", partial(drain, node)),
-        Route("DELETE", "nodes/{node}/drain", partial(drain, node, back=True)),
+        Route("POST", "nodes/{node}/drain", partial(drain_or_resume_node, node)),
+        Route("DELETE", "nodes/{node}/drain", partial(drain_or_resume_node, node, back=True)),
         Route("POST", "nodes/{node}/leave", changes.leave),
         Route("POST", "nodes/{node}/replace", changes.rebuild_node),
         Route("POST", "layout/stage", changes.stage, StagedChanges),
         Route("POST", "layout/plan", changes.plan),
         Route("POST", "layout/commit", changes.commit, CommitRequest),
         Route("POST", "layout/revert", changes.revert),
-        Route("POST", "gone/{region}", partial(declare_region, node, gone=True)),
-        Route("POST", "back/{region}", partial(declare_region, node, gone=False)),
+        Route("POST", "gone/{region}", partial(declare_region_gone_or_back, node, gone=True)),
+        Route("POST", "back/{region}", partial(declare_region_gone_or_back, node, gone=False)),
         *access_routes(node),
     ]
 
 
-def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
+def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | None:
     """Start draining this node, or put it back in service if ``back`` is set.
 
     Returns the job that tracks the drain, or None if ``back`` is set. Raises Refused if ``name`` is
@@ -95,7 +99,7 @@ def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
     )
 
 
-async def declare_region(node: Node, region: str, *, gone: bool) -> RegionsView:
+async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) -> RegionsView:
     """Record that an operator has declared a region lost (``gone=True``) or back in service.
 
     Returns the state of all regions once the change is on disk. Raises Refused if this node is not
@@ -103,4 +107,4 @@ async def declare_region(node: Node, region: str, *, gone: bool) -> RegionsView:
     """
     node.region_links.declare(region, gone=gone)
     await node.replica.durable()
-    return reports.regions(node)
+    return reports.report_regions(node)

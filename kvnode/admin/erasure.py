@@ -35,7 +35,7 @@ from kvnode.topology.ids import (
 )
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 
-_TIMEOUT_S: Final = 4.0
+_REQUEST_TIMEOUT_S: Final = 4.0
 _KEY_BYTES_MAX: Final = 255
 #: How long after its start an erasure can be polled.
 _POLLABLE_ERASURE_AGE_MAX_MS: Final = 86_400_000
@@ -46,7 +46,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
 
     Raises Malformed or Refused.
     """
-    document_id = _document_id(node, request)
+    document_id = _requested_document_id(node, request)
     stored_id = node.stored_id(document_id, request.tenant)
     guard, by = node.replica.clock_guard, operator or request.requested_by
     now_ms = guard.latest_possible_ms()
@@ -65,7 +65,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     try:
         node.replica.format.require_v2("erasure")
         if request.erased_at_ms is None:
-            deadline_s = node.clock.monotonic_s() + _TIMEOUT_S
+            deadline_s = node.clock.monotonic_s() + _REQUEST_TIMEOUT_S
             await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
             tenant_field = {"tenant": request.tenant} if request.tenant else {}
             node.log.info("erasure.requested", document=id_text, by=by, **tenant_field)
@@ -80,12 +80,12 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
         requested_by=by,
         erased_at=_iso_time(erased_ms),
         erased_at_ms=erased_ms,
-        nodes=[_receipt(node, name, outcome) for name, outcome in outcomes.items()],
+        nodes=[_build_node_receipt(node, name, outcome) for name, outcome in outcomes.items()],
         last_backup_at=_iso_time(backed_up_s * 1000) if backed_up_s else None,
     )
 
 
-def _document_id(node: Node, request: EraseRequest) -> DocumentId:
+def _requested_document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not node.settings.secure:
         raise Malformed("this cluster has no authentication, so it has no tenants; omit the tenant")
     if request.tenant and not is_valid_name(request.tenant):
@@ -106,7 +106,7 @@ async def _send_erase_to_all(
     node: Node, stored_id: bytes, tombstone: Tombstone
 ) -> dict[NodeId, Outcome]:
     fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
-    requester = Requester(node.transport, node.clock, _TIMEOUT_S)
+    requester = Requester(node.transport, node.clock, _REQUEST_TIMEOUT_S)
     outcomes = dict(await requester.send_all(node.all_peers(), Op.ERASE, fields))
     try:
         own = node.background.erase_requests.request(stored_id, tombstone)
@@ -116,7 +116,7 @@ async def _send_erase_to_all(
     return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
 
 
-def _receipt(node: Node, name: NodeId, outcome: Outcome) -> NodeReceipt:
+def _build_node_receipt(node: Node, name: NodeId, outcome: Outcome) -> NodeReceipt:
     region = node.rings.region_of.get(name, node.region)
     if isinstance(outcome, Lost):
         if node.replica.region_states.is_gone(region):

@@ -14,8 +14,8 @@ Rules
 3. A new reader first gets all events in memory. A reader that sends Last-Event-ID resumes after
    that event, and is told how many events it missed. When a reader has caught up, the server sends
    the comment line ``: live``. It then sends new events every POLL_INTERVAL_S.
-4. After HEARTBEAT_S without an event, the server sends a comment line, so that both sides can
-   detect a dead connection.
+4. After HEARTBEAT_INTERVAL_S without an event, the server sends a comment line, so that both sides
+   can detect a dead connection.
 
 Source: WHATWG HTML, section 9.2, "Server-sent events".
 """
@@ -29,9 +29,9 @@ from aiohttp import web
 
 EVENTS_KEPT: Final = 2_000
 POLL_INTERVAL_S: Final = 0.2
-HEARTBEAT_S: Final = 5.0
+HEARTBEAT_INTERVAL_S: Final = 5.0
 READER_STALL_TIMEOUT_S: Final = 10.0
-READERS_MAX: Final = 32
+EVENT_STREAMS_MAX: Final = 32
 _EVENTS_PER_WRITE: Final = 100
 EventWriter = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
@@ -135,7 +135,7 @@ class LogEventsEndpoint(SseEndpoint):
     """Serves ``GET /admin/events`` from an ``EventRing``."""
 
     def __init__(self, ring: EventRing) -> None:
-        super().__init__(self._stream_events, READERS_MAX, {"Cache-Control": "no-store"})
+        super().__init__(self._stream_events, EVENT_STREAMS_MAX, {"Cache-Control": "no-store"})
         self._ring = ring
         self._is_stopping = False
 
@@ -156,7 +156,7 @@ class LogEventsEndpoint(SseEndpoint):
                 if not events and heartbeat_in_s <= 0:
                     pending, heartbeat_in_s, heartbeat = (
                         pending + heartbeat,
-                        HEARTBEAT_S,
+                        HEARTBEAT_INTERVAL_S,
                         ": still here\n\n",
                     )
                 if pending:
@@ -164,7 +164,10 @@ class LogEventsEndpoint(SseEndpoint):
                         await response.write(pending.encode())
                     pending = ""
                 if events:
-                    position, heartbeat_in_s = events[-1].number, heartbeat_in_s and HEARTBEAT_S
+                    position, heartbeat_in_s = (
+                        events[-1].number,
+                        heartbeat_in_s and HEARTBEAT_INTERVAL_S,
+                    )
                 else:
                     await asyncio.sleep(POLL_INTERVAL_S)
                     heartbeat_in_s -= POLL_INTERVAL_S

@@ -21,10 +21,10 @@ from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, make_finding
 from kvnode.views.nodes import DrainState
-from kvnode.views.templates import Values
+from kvnode.views.templates import FindingValues
 
 #: The names of the checks that other modules look up.
-LAG_CHECK_NAME: Final = "lag"
+EVENT_LOOP_LAG_CHECK_NAME: Final = "lag"
 MEMBERSHIP_CHECK_NAME: Final = "membership"
 #: Event loop lag above this is reported, because it delays every request. The lag is an average
 #: over recent wake-ups, so a single short stall is not reported.
@@ -38,7 +38,7 @@ PURGE_STUCK_AFTER_S: Final = 300.0
 _REPAIR_OVERDUE_AFTER_ROUNDS: Final = 3
 _REPAIR_OVERDUE_MIN_S: Final = 60.0
 #: If gossip about a peer is this much newer than the lost connection, other nodes still reach it.
-_GOSSIP_MARGIN_S: Final = 1.0
+_GOSSIP_AFTER_DISCONNECT_MIN_S: Final = 1.0
 #: A shorter downtime of the whole cluster delays removals too little to report.
 _DOWNTIME_REPORT_MIN_S: Final = 3_600.0
 INSECURE_WARNING: Final = describe(make_finding("openness", "")).symptom
@@ -51,7 +51,7 @@ _CHECKS_ALLOWING_DEGRADED_SERVICE: Final = frozenset(
 _INFORMATIONAL_CHECKS: Final = frozenset(
     {"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"}
 )
-_DRAIN_REASONS: Final = {
+_UNREADY_REASON_BY_DRAIN_STATE: Final = {
     DrainState.SERVING: "",
     DrainState.DRAINING: "an operator is draining it",
     DrainState.DRAINED: "an operator has drained it",
@@ -91,29 +91,32 @@ def run_checks(node: Node) -> list[Check]:
     )
     is_gone = node.replica.region_states.is_own_region_gone
     unready = {
-        "draining": _DRAIN_REASONS[node.background.drain.state],
+        "draining": _UNREADY_REASON_BY_DRAIN_STATE[node.background.drain.state],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
         "time": node.replica.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
-        "peers": _startup_problem(node),
+        "peers": _waiting_for_peers_problem(node),
         "joining": f"{joining} partitions wait for a peer to confirm this disk" if joining else "",
         "fences": f"{fenced} partitions are being rebuilt" if fenced else "",
     }
     warnings = {
         "hellos": _handshake_problem(node),
-        "regions": _region_problem(node),
-        "layout": _layout_problem(node),
+        "regions": _unreachable_regions_problem(node),
+        "layout": _stuck_layout_change_problem(node),
     }
     return [
         *(Check(name, CheckSeverity.UNREADY, text) for name, text in unready.items()),
         *(Check(name, CheckSeverity.WARNING, text) for name, text in warnings.items()),
-        Check("links", CheckSeverity.NOTE, _link_problem(node)),
-        *(_check_result(node, name, results) for name, results in findings(node).items()),
+        Check("links", CheckSeverity.NOTE, _unreachable_peers_problem(node)),
+        *(
+            _build_check_result(node, name, results)
+            for name, results in findings_by_check(node).items()
+        ),
     ]
 
 
-def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
+def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
     """Build the result of the health check ``name`` from the problems that it found."""
     messages = [(finding.nodes == [node.own.id], describe(finding)) for finding in results]
     texts = [
@@ -124,7 +127,7 @@ def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
     return Check(name, severity, ", and ".join(texts), results)
 
 
-def findings(node: Node) -> dict[str, list[Finding]]:
+def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     """Return the problems that a node detects by itself, grouped by health check name."""
     own, replica, background = node.own.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
@@ -140,15 +143,17 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     guard = replica.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
-    jump = Values(jump_s=abs(jump_s), left_s=guard.seconds_until_confirmed)
+    jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_confirmed)
 
-    def finding_if(code: Code, applies: object, **values: Unpack[Values]) -> list[Finding]:
+    def finding_if(code: Code, applies: object, **values: Unpack[FindingValues]) -> list[Finding]:
         return [make_finding(code, own, **values)] if applies else []
 
     return {
         "disk": finding_if("disk", replica.disk_low),
         "copy": finding_if("copy", copied_ms, at_ms=copied_ms),
-        LAG_CHECK_NAME: finding_if(LAG_CHECK_NAME, lag_s > EVENT_LOOP_LAG_WARNING_S, lag_s=lag_s),
+        EVENT_LOOP_LAG_CHECK_NAME: finding_if(
+            EVENT_LOOP_LAG_CHECK_NAME, lag_s > EVENT_LOOP_LAG_WARNING_S, lag_s=lag_s
+        ),
         "provider": finding_if("provider", why, why=why),
         "openness": finding_if("openness", node.settings.insecure),
         "removals": finding_if("removals", contradicted, count=contradicted),
@@ -175,7 +180,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
         "certificate": (
             list(certificate_findings(own, certificates.warnings(now_s))) if certificates else []
         ),
-        "purge": list(_purge_findings(node)),
+        "purge": list(_blocked_purge_findings(node)),
         "damage": finding_if(damage, corrupt, count=corrupt, replaced=healed),
         "orphans": [
             *finding_if("orphans", orphans, count=orphans),
@@ -256,13 +261,13 @@ def _handshake_problem(node: Node) -> str:
     )
 
 
-def disconnected_s(node: Node, peer: NodeId) -> float:
+def seconds_since_disconnect(node: Node, peer: NodeId) -> float:
     """Return the seconds since this node lost its connection to a peer (0 = connected)."""
     since_ms = node.reachability.disconnected_since_ms.get(peer)
     return 0.0 if since_ms is None else (node.clock.wall_ms() - since_ms) / 1000
 
 
-def _link_problem(node: Node) -> str:
+def _unreachable_peers_problem(node: Node) -> str:
     """Describe the peers that this node cannot reach although other nodes can, or return ""."""
     if not node.layouts.is_member:
         return ""
@@ -271,10 +276,10 @@ def _link_problem(node: Node) -> str:
     apart = [
         peer
         for peer in node.peers
-        if disconnected_s(node, peer)
+        if seconds_since_disconnect(node, peer)
         >= max(
             DISCONNECTED_WARNING_S,
-            membership.seconds_since_activity(peer, now_s) + _GOSSIP_MARGIN_S,
+            membership.seconds_since_activity(peer, now_s) + _GOSSIP_AFTER_DISCONNECT_MIN_S,
         )
         and peer in membership.up
         and peer not in refused
@@ -282,14 +287,14 @@ def _link_problem(node: Node) -> str:
     return f"cannot reach {', '.join(apart)}, although other nodes can" if apart else ""
 
 
-def _startup_problem(node: Node) -> str:
+def _waiting_for_peers_problem(node: Node) -> str:
     if not node.layouts.is_member or node.has_reached_all_peers or node.uptime_s >= CONNECT_GRACE_S:
         return ""
     absent = [peer for peer in node.peers if not node.transport.connected(peer)]
     return f"waiting for {', '.join(absent)} to connect" if absent else ""
 
 
-def _region_problem(node: Node) -> str:
+def _unreachable_regions_problem(node: Node) -> str:
     region_states = node.replica.region_states
     others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
@@ -299,7 +304,7 @@ def _region_problem(node: Node) -> str:
     return f"cannot reach region {' or '.join(cut_off)}" if cut_off and is_past_startup else ""
 
 
-def _layout_problem(node: Node) -> str:
+def _stuck_layout_change_problem(node: Node) -> str:
     still_s = node.layout_changes.stalled_s
     if still_s < LAYOUT_STUCK_AFTER_S:
         return ""
@@ -323,11 +328,11 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
     if 2 * len(far) > len(guard.skews):
         apart_s = max(skew.min_offset_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
-        values = Values(apart_s=apart_s, others=sorted(far), most_s=most_s)
+        values = FindingValues(apart_s=apart_s, others=sorted(far), most_s=most_s)
         yield make_finding("clock", node.own.id, severity=severity, **values)
 
 
-def _purge_findings(node: Node) -> Iterator[Finding]:
+def _blocked_purge_findings(node: Node) -> Iterator[Finding]:
     """Report each node that has blocked tombstone purging for at least PURGE_STUCK_AFTER_S."""
     since_ms: dict[tuple[NodeId, str], int] = {}
     for veto in node.background.purge.vetoes.values():

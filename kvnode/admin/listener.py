@@ -52,7 +52,7 @@ from kvnode.admin.operators import (
     AuthError,
     OperatorAuthenticator,
 )
-from kvnode.admin.traces import TraceEndpoints, require_document_id
+from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise
 from kvnode.errors import Malformed, Refused
 from kvnode.native import NO_CORE_WARNING
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE, SecureServer
@@ -64,10 +64,10 @@ from kvnode.views.backup import REQUEST_BYTES_MAX
 from kvnode.views.nodes import DEGRADED_HEADER
 
 #: Paths under these prefixes require a trusted Host header (rule 1).
-_HOST_CHECKED_PREFIXES: Final = ("/admin/", "/ui")
+_PATH_PREFIXES_WITH_HOST_CHECK: Final = ("/admin/", "/ui")
 #: Host headers that name this machine.
-_LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
-_PORT_SUFFIX: Final = re.compile(r":\d{1,5}\Z")
+_LOOPBACK_HOST_PATTERN: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
+_PORT_SUFFIX_PATTERN: Final = re.compile(r":\d{1,5}\Z")
 #: The request key for the authenticated operator, in a secure cluster.
 OPERATOR_REQUEST_KEY: Final = web.RequestKey("operator", Grant)
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
@@ -86,13 +86,13 @@ CONNECTIONS_HARD_MAX: Final = 64
 _HEADER_LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
 #: An idle keep-alive connection is closed after this time.
 KEEPALIVE_TIMEOUT_S: Final = 75.0
-_TOO_MANY_CONNECTIONS: Final = (
+_TOO_MANY_CONNECTIONS_MESSAGE: Final = (
     b"too many connections to the operations port; close some, or retry later\n"
 )
 _OVERLOAD_RESPONSE: Final = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 2\r\nConnection: close\r\n"
     b"Content-Type: text/plain\r\nContent-Length: %d\r\n\r\n%b"
-    % (len(_TOO_MANY_CONNECTIONS), _TOO_MANY_CONNECTIONS)
+    % (len(_TOO_MANY_CONNECTIONS_MESSAGE), _TOO_MANY_CONNECTIONS_MESSAGE)
 )
 
 #: A route's result. A job is sent as its state with status 202, None as the node's readiness after
@@ -148,23 +148,23 @@ class AdminListener:
         self._server: asyncio.Server | SecureServer | None = None
         streams = LogEventsEndpoint(config.events)
         app = web.Application(
-            middlewares=[self._guard_request, self._authenticate],
+            middlewares=[self._validate_request, self._authenticate],
             client_max_size=REQUEST_BYTES_MAX,
         )
         app.on_shutdown.append(streams.stop)
         app.on_response_prepare.append(self._add_cluster_header)
         app.add_routes(
             [
-                web.get("/livez", self._livez),
-                web.get("/readyz", self._readyz),
-                web.get("/version", self._version),
-                web.get("/metrics", self._metrics),
-                web.get("/admin/jobs", self._jobs),
-                web.get("/admin/jobs/{id}", self._job),
-                web.delete("/admin/jobs/{id}", self._job),
+                web.get("/livez", self._serve_livez),
+                web.get("/readyz", self._serve_readyz),
+                web.get("/version", self._serve_version),
+                web.get("/metrics", self._serve_metrics),
+                web.get("/admin/jobs", self._serve_job_list),
+                web.get("/admin/jobs/{id}", self._serve_job),
+                web.delete("/admin/jobs/{id}", self._serve_job),
                 web.get("/admin/events", streams.serve),
-                web.get("/admin/traces", self._traces),
-                web.get("/admin/traces/{id}", self._trace),
+                web.get("/admin/traces", self._serve_trace_list),
+                web.get("/admin/traces/{id}", self._serve_trace),
             ]
         )
         for route in config.routes:
@@ -221,7 +221,7 @@ class AdminListener:
         assert create_protocol is not None, "a connection arrived before the server was set up"
         connections = create_protocol.connections
         if len(connections) >= CONNECTIONS_HARD_MAX:
-            return _RejectConnection()
+            return _ConnectionRejecter()
         idle = [
             connection for connection in connections if connection not in self._busy_connections
         ]
@@ -232,7 +232,7 @@ class AdminListener:
     # Middleware
 
     @web.middleware
-    async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _validate_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Reject a request if it is cross-site or is meant for another cluster.
 
         This middleware also converts the handler's exceptions into HTTP error responses.
@@ -278,7 +278,7 @@ class AdminListener:
         """
         operators = self._config.operators
         if operators is None:
-            why = self._host_error(request)
+            why = self._host_header_error(request)
             return _error_response(403, why) if why else await handler(request)
         if operators.is_public(request.path):
             return await handler(request)
@@ -297,29 +297,31 @@ class AdminListener:
             if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
                 raise web.HTTPSeeOther(SIGN_IN_PATH) from error
             return _error_response(error.status, str(error))
-        with _abort_when_revoked(request, authenticate):
+        with _disconnect_when_token_invalid(request, authenticate):
             return await handler(request)
 
-    def _host_error(self, request: web.Request) -> str:
+    def _host_header_error(self, request: web.Request) -> str:
         """Return why a request's Host header is not allowed, or "" if it is allowed."""
         hosts = self._config.allowed_hosts
-        if not request.path.startswith(_HOST_CHECKED_PREFIXES) or _LOOPBACK.fullmatch(request.host):
+        if not request.path.startswith(
+            _PATH_PREFIXES_WITH_HOST_CHECK
+        ) or _LOOPBACK_HOST_PATTERN.fullmatch(request.host):
             return ""
         if hosts is None:
             return "Host name not allowed. Use localhost or a loopback address."
-        name = _PORT_SUFFIX.sub("", request.host)
+        name = _PORT_SUFFIX_PATTERN.sub("", request.host)
         if name in hosts or is_ip_address(name.strip("[]")):
             return ""
         return "Host name not allowed. Use an IP address, or a host name from the cluster file."
 
     # Handlers
 
-    async def _livez(self, _: web.Request) -> web.Response:
+    async def _serve_livez(self, _: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
-    async def _readyz(self, request: web.Request) -> web.Response:
+    async def _serve_readyz(self, request: web.Request) -> web.Response:
         checks = self._config.checks()
-        body = _readiness(checks)
+        body = _readiness_report(checks)
         if "verbose" in request.query:
             body["checks"] = [
                 {"ok": not check.problem, **msgspec.to_builtins(check)} for check in checks
@@ -330,18 +332,18 @@ class AdminListener:
             return web.json_response(body, headers={DEGRADED_HEADER: "true"})
         return web.json_response(body, status=503)
 
-    async def _version(self, _: web.Request) -> web.Response:
-        return _versioned_response(
+    async def _serve_version(self, _: web.Request) -> web.Response:
+        return _json_response_with_version(
             {"compiled": not NO_CORE_WARNING, "without_core": NO_CORE_WARNING}
         )
 
-    async def _metrics(self, _: web.Request) -> web.Response:
+    async def _serve_metrics(self, _: web.Request) -> web.Response:
         body = generate_latest(self._config.registry)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
         arguments = [
-            require_document_id(text) if name == "document_id" else text
+            parse_document_id_or_raise(text) if name == "document_id" else text
             for name, text in request.match_info.items()
         ]
         if route.body_type is not None:
@@ -355,21 +357,21 @@ class AdminListener:
         if isinstance(answer, Awaitable):
             answer = await answer
         if answer is None:
-            return web.json_response(_readiness(self._config.checks()))
+            return web.json_response(_readiness_report(self._config.checks()))
         if isinstance(answer, Job):
             view, job = self._config.jobs.view(answer), f"/admin/jobs/{answer.id}"
             return web.json_response(view, status=202, headers={"Location": job})
         if isinstance(answer, bytes):
             return web.Response(body=answer)
         if route.method == "GET" and not arguments:
-            return _versioned_response(answer)
+            return _json_response_with_version(answer)
         return web.json_response(msgspec.to_builtins(answer))
 
-    async def _jobs(self, _: web.Request) -> web.Response:
+    async def _serve_job_list(self, _: web.Request) -> web.Response:
         jobs = self._config.jobs
         return web.json_response({"jobs": [jobs.view(job) for job in jobs.by_id.values()]})
 
-    async def _job(self, request: web.Request) -> web.Response:
+    async def _serve_job(self, request: web.Request) -> web.Response:
         """Return a job's state. A DELETE request cancels the job first."""
         jobs = self._config.jobs
         job = jobs.by_id.get(request.match_info["id"])
@@ -381,15 +383,15 @@ class AdminListener:
             jobs.cancel(job)
         return web.json_response(jobs.view(job))
 
-    async def _traces(self, request: web.Request) -> web.Response:
-        return _versioned_response(await self._config.traces.list_traces(request.query))
+    async def _serve_trace_list(self, request: web.Request) -> web.Response:
+        return _json_response_with_version(await self._config.traces.list_traces(request.query))
 
-    async def _trace(self, request: web.Request) -> web.Response:
+    async def _serve_trace(self, request: web.Request) -> web.Response:
         view = await self._config.traces.trace(request.match_info["id"])
-        return _versioned_response(view, status=200 if view.traces else 404)
+        return _json_response_with_version(view, status=200 if view.traces else 404)
 
 
-class _RejectConnection(asyncio.Protocol):
+class _ConnectionRejecter(asyncio.Protocol):
     """A protocol for connections above the limit. It sends a 503 and closes the connection."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -399,7 +401,9 @@ class _RejectConnection(asyncio.Protocol):
 
 
 @contextmanager
-def _abort_when_revoked(request: web.Request, authenticate: Callable[[], object]) -> Iterator[None]:
+def _disconnect_when_token_invalid(
+    request: web.Request, authenticate: Callable[[], object]
+) -> Iterator[None]:
     """Call ``authenticate`` periodically during a response, and disconnect if it fails.
 
     This closes an event stream whose token has expired or was revoked.
@@ -437,13 +441,15 @@ def _error_response(status: int, why: str) -> web.Response:
     return web.Response(status=status, text=f"{why}\n", headers=_ERROR_HEADERS.get(status))
 
 
-def _versioned_response(result: msgspec.Struct | dict[str, Any], status: int = 200) -> web.Response:
+def _json_response_with_version(
+    result: msgspec.Struct | dict[str, Any], status: int = 200
+) -> web.Response:
     """Build a JSON response that also contains this release's version."""
     body = {"version": version("stele"), **msgspec.to_builtins(result)}
     return web.json_response(body, status=status)
 
 
-def _readiness(checks: list[Check]) -> dict[str, Any]:
+def _readiness_report(checks: list[Check]) -> dict[str, Any]:
     reasons = failure_texts(checks, CheckSeverity.UNREADY)
     takes_part = not any(check.problem for check in checks if check.name == MEMBERSHIP_CHECK_NAME)
     return {

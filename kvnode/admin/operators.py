@@ -42,7 +42,7 @@ _PUBLIC_PATHS: Final = frozenset(
     {"/livez", "/readyz", SIGN_IN_PATH, "/ui/style.css", "/ui/icon.svg"}
 )
 #: Paths that a node's certificate grants.
-_NODE_CERTIFICATE_PATHS: Final = frozenset({"/ui/glance"})
+_PATHS_ALLOWED_FOR_NODES: Final = frozenset({"/ui/glance"})
 _METRICS_PATH: Final = "/metrics"
 #: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
 SESSION_COOKIE_NAME: Final = "__Host-stele-operator"
@@ -54,7 +54,7 @@ _CREDENTIALS_ADVICE: Final = (
     "Use an operator file (`stele --cluster FILE ...`), or send a token with the scope operate: "
     "Authorization: Bearer TOKEN."
 )
-_TOO_MANY_INVALID_TOKENS: Final = (
+_TOO_MANY_INVALID_TOKENS_MESSAGE: Final = (
     "Too many invalid tokens were sent recently. Retry in a second, or use an operator file."
 )
 
@@ -127,7 +127,7 @@ class OperatorAuthenticator:
             name = operator_revocation_name(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
                 raise AuthError(f"The operator file for {subject.name} was revoked.", 403)
-            if subject.kind == "operator" or path in _NODE_CERTIFICATE_PATHS:
+            if subject.kind == "operator" or path in _PATHS_ALLOWED_FOR_NODES:
                 now_s = self._now_s
                 return Grant(
                     subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_TOKEN_LIFETIME_S
@@ -152,7 +152,7 @@ class OperatorAuthenticator:
                 f"The token cannot be verified yet: {error}. Retry shortly.", 503
             ) from error
         except TooManyInvalidTokens:
-            raise AuthError(_TOO_MANY_INVALID_TOKENS, 429) from None
+            raise AuthError(_TOO_MANY_INVALID_TOKENS_MESSAGE, 429) from None
         if self._is_revoked(grant.name, grant.issued_s):
             raise AuthError("The token was revoked.")
         if Scope.OPERATE in grant.scopes:
@@ -175,7 +175,7 @@ class OperatorAuthenticator:
         Returns the cookie's value and its lifetime in seconds. Raises AuthError if the token is not
         valid for operators.
         """
-        return self._sign_short_lived(self.verify_token(token, address), SESSION_LIFETIME_S)
+        return self._sign_short_lived_token(self.verify_token(token, address), SESSION_LIFETIME_S)
 
     def token_for_documents(self, operator: Grant, tenant: str) -> str:
         """Issue a short-lived token with which the console accesses a tenant's documents.
@@ -186,9 +186,9 @@ class OperatorAuthenticator:
         if tenant and not is_valid_name(tenant):
             raise ValueError(f"{tenant!r} is not a valid tenant name; {NAME_RULE}")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
-        return self._sign_short_lived(grant, _REQUEST_TOKEN_LIFETIME_S)[0]
+        return self._sign_short_lived_token(grant, _REQUEST_TOKEN_LIFETIME_S)[0]
 
-    def _sign_short_lived(self, grant: Grant, lifetime_max_s: int) -> tuple[str, int]:
+    def _sign_short_lived_token(self, grant: Grant, lifetime_max_s: int) -> tuple[str, int]:
         """Issue a token with the permissions of ``grant``, valid for at most ``lifetime_max_s``.
 
         Returns the token and its actual lifetime in seconds.

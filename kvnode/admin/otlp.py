@@ -35,28 +35,28 @@ WARNING_INTERVAL_S: Final = 60.0
 #: The time limit for sending the remaining spans at shutdown.
 FLUSH_TIMEOUT_S: Final = 2.0
 _TRACES_URL_PATH: Final = "/v1/traces"
-_LIBRARY_MISSING: Final = (
+_LIBRARY_MISSING_MESSAGE: Final = (
     "trace.otlp_endpoint is set, but the OpenTelemetry library is not installed: "
     "run pip install '.[otel]' in a checkout of Stele, or clear the setting"
 )
 
 #: Sends a batch, blocking as long as necessary, and returns whether the collector accepted it.
-SendBatch = Callable[[Sequence[Span]], bool]
+BatchSender = Callable[[Sequence[Span]], bool]
 
 
 class OtlpExporter:
     """Queues finished spans, and sends them to an OpenTelemetry collector in batches."""
 
-    def __init__(self, send: SendBatch, *, queue_max: int, log: Log) -> None:
-        self._send = send
+    def __init__(self, send: BatchSender, *, queue_max: int, log: Log) -> None:
+        self._blocking_send = send
         self._queue_max = queue_max
         self._log = log
         self.queue: deque[Span] = deque()
         self._stopping = asyncio.Event()
-        self._task = asyncio.create_task(self._run(), name="otlp")
+        self._export_task = asyncio.create_task(self._export_until_stopped(), name="otlp")
         #: Whether a loss was logged, and no batch has arrived since.
-        self._is_loss_logged = False
-        self._loss_logged_at_s = -inf
+        self._is_export_failure_logged = False
+        self._export_failure_logged_at_s = -inf
         self.sent_count = 0
         self.overflow_count = 0
         self.lost_count = 0
@@ -71,10 +71,10 @@ class OtlpExporter:
     async def stop(self) -> None:
         """Flush the queue and stop. Spans that are not sent within FLUSH_TIMEOUT_S are lost."""
         self._stopping.set()
-        await asyncio.wait([self._task], timeout=FLUSH_TIMEOUT_S)
-        self._task.cancel()
+        await asyncio.wait([self._export_task], timeout=FLUSH_TIMEOUT_S)
+        self._export_task.cancel()
 
-    async def _run(self) -> None:
+    async def _export_until_stopped(self) -> None:
         while self.queue or not self._stopping.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(EXPORT_INTERVAL_S):
@@ -87,18 +87,21 @@ class OtlpExporter:
         loop = asyncio.get_running_loop()
         reason = "the collector"
         try:
-            arrived = await loop.run_in_executor(None, self._send, batch)
+            arrived = await loop.run_in_executor(None, self._blocking_send, batch)
         except Exception as error:  # noqa: BLE001 (the library may raise anything; see rule 2)
             arrived, reason = False, type(error).__name__
         if arrived:
             self.sent_count += len(batch)
-            if self._is_loss_logged:
-                self._is_loss_logged = False
+            if self._is_export_failure_logged:
+                self._is_export_failure_logged = False
                 self._log.info("trace.exported", spans=len(batch), lost=self.lost_count)
             return
         self.lost_count += len(batch)
-        if not self._is_loss_logged and loop.time() - self._loss_logged_at_s >= WARNING_INTERVAL_S:
-            self._is_loss_logged, self._loss_logged_at_s = True, loop.time()
+        if (
+            not self._is_export_failure_logged
+            and loop.time() - self._export_failure_logged_at_s >= WARNING_INTERVAL_S
+        ):
+            self._is_export_failure_logged, self._export_failure_logged_at_s = True, loop.time()
             self._log.warning("trace.dropped", spans=len(batch), reason=reason)
 
 
@@ -122,7 +125,7 @@ async def export_spans(
         await exporter.stop()
 
 
-def _create_sender(endpoint: str, node: str) -> SendBatch:
+def _create_sender(endpoint: str, node: str) -> BatchSender:
     try:
         from opentelemetry import trace  # noqa: PLC0415
         from opentelemetry.exporter.otlp.proto.http import Compression, trace_exporter  # noqa: PLC0415
@@ -130,7 +133,7 @@ def _create_sender(endpoint: str, node: str) -> SendBatch:
         from opentelemetry.sdk.trace import ReadableSpan  # noqa: PLC0415
         from opentelemetry.sdk.trace.export import SpanExportResult  # noqa: PLC0415
     except ImportError as error:
-        raise CannotStart(_LIBRARY_MISSING) from error
+        raise CannotStart(_LIBRARY_MISSING_MESSAGE) from error
     # The library would print to standard error, between the lines of the log. The event
     # ``trace.dropped`` reports its failures instead.
     logging.getLogger("opentelemetry").addHandler(logging.NullHandler())
@@ -146,7 +149,7 @@ def _create_sender(endpoint: str, node: str) -> SendBatch:
         msg = f"cannot configure the trace exporter: {error}; check OTEL_EXPORTER_OTLP_*"
         raise CannotStart(msg) from error
 
-    def context(span: Span, span_id: bytes) -> trace.SpanContext:
+    def to_span_context(span: Span, span_id: bytes) -> trace.SpanContext:
         return trace.SpanContext(
             int.from_bytes(span.trace_id, "big"),
             int.from_bytes(span_id, "big"),
@@ -158,8 +161,8 @@ def _create_sender(endpoint: str, node: str) -> SendBatch:
         status = trace.StatusCode.ERROR if span.error else trace.StatusCode.UNSET
         return ReadableSpan(
             span.name,
-            context(span, span.span_id),
-            parent=context(span, span.parent_id) if span.parent_id else None,
+            to_span_context(span, span.span_id),
+            parent=to_span_context(span, span.parent_id) if span.parent_id else None,
             resource=resource,
             attributes=dict(span.attributes),
             kind=trace.SpanKind[span.kind.upper()],

@@ -22,12 +22,12 @@ from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
 from kvnode.views.backup import Line, RecordsRequest, Rows
 from kvnode.views.nodes import (
-    RecoveredView,
+    RecoveredDocumentView,
 )
 
 _RECOVERY_TIMEOUT_S: Final = 5.0
 #: The prefix of a recovered document's idempotency key. Clients' keys cannot contain NUL.
-_RECOVERY_KEY_PREFIX: Final = "\0recovered "
+_RECOVERY_IDEMPOTENCY_KEY_PREFIX: Final = "\0recovered "
 
 
 class _RecoveryRequest(msgspec.Struct):
@@ -39,7 +39,7 @@ class _RecoveryRequest(msgspec.Struct):
 
 async def recover(
     node: Node, tenant: str, document_id: DocumentId, body: bytes, operator: str
-) -> RecoveredView:
+) -> RecoveredDocumentView:
     """Create a new document with the content of a deleted one. Raises Malformed or Refused.
 
     ``document_id`` and the returned id are the ids that clients see, not the tenant-specific ids
@@ -52,7 +52,7 @@ async def recover(
         node, node.stored_id(document_id, tenant), id_text, now_ms
     )
     cluster_id = bytes.fromhex(node.settings.cluster_id)
-    new_id = uuid8_of_key(cluster_id, tenant, f"{_RECOVERY_KEY_PREFIX}{id_text}")
+    new_id = uuid8_of_key(cluster_id, tenant, f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}")
     new_id_text = format_document_id(new_id)
     # The fingerprint is needed only to cover attributes.
     fingerprint = original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES)
@@ -76,7 +76,7 @@ async def recover(
     node.log.info(
         "document.recovered", document=new_id_text, deleted=id_text, by=by, **tenant_field
     )
-    return RecoveredView(id=new_id_text, deleted_id=id_text)
+    return RecoveredDocumentView(id=new_id_text, deleted_id=id_text)
 
 
 async def _fetch_deleted_content(
@@ -86,7 +86,7 @@ async def _fetch_deleted_content(
     rows = await node.background.backup_reader.query(RecordsRequest([stored_id]))
     assert isinstance(rows, Rows)
     if not rows.rows:
-        why = "never existed, or was deleted and purged" if rows.absent else "is unknown"
+        why = "never existed, or was deleted and purged" if rows.absent_ids else "is unknown"
         raise Refused(f"{id_text} {why}: no responding replica has a record of it")
     record = decode(*line_to_record(msgspec.json.decode(rows.rows[0].line, type=Line)))
     if record.tombstone is not None and record.tombstone.erased:

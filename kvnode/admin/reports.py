@@ -40,11 +40,15 @@ from kvnode.views.layout import LayoutView, to_region_layout
 _LIST_ENTRIES_MAX: Final = 100
 
 
-def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
+def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     """Report the node's readiness, findings, members, hints, layout and storage."""
     in_region = (node.own, *node.rings.layouts[node.region].members)
     settings_by_id = {member.node_id: member for member in in_region}
-    checks, region_view, records = health.run_checks(node), regions(node), node.replica.records
+    checks, region_view, records = (
+        health.run_checks(node),
+        report_regions(node),
+        node.replica.records,
+    )
     reasons = health.failure_texts(checks, health.CheckSeverity.UNREADY)
     problems = {check.name: check.problem for check in checks}
     refused = health.failed_handshakes(node)
@@ -63,16 +67,16 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         handshake_failures={peer: refusal.reason for peer, refusal in refused.items()},
         handshake_failure_codes={peer: refusal.code.value for peer, refusal in refused.items()},
         reconnecting_replaced_hosts=node.access_sync.reconnecting_replaced_hosts,
-        event_loop_lag_warning=problems[health.LAG_CHECK_NAME],
+        event_loop_lag_warning=problems[health.EVENT_LOOP_LAG_CHECK_NAME],
         identity_provider_warning=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
         fenced_partitions=[*node.background.ledger.fenced_partitions()],
         disconnected_s_by_peer={
-            peer: round(health.disconnected_s(node, peer), 3)
+            peer: round(health.seconds_since_disconnect(node, peer), 3)
             for peer in node.all_peers()
             if not node.transport.connected(peer)
         },
-        ring=nodes.RingShare(
+        ring=nodes.RingSummary(
             epoch=node.placement.ring.epoch,
             partitions=node.placement.ring.partitions,
             owned_partitions=len(node.rings.partitions_of(node.own.node_id)),
@@ -82,8 +86,8 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             for member in node.gossip.membership.members()
             if not brief or not node.is_up(member.node)
         ],
-        hints=hints(node).targets,
-        layout=layout(node, brief=brief),
+        hints=report_hints(node).targets,
+        layout=report_layout(node, brief=brief),
         regions={
             region: replace(link, connected=[]) if brief else link
             for region, link in region_view.regions.items()
@@ -110,7 +114,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     )
 
 
-def hints(node: Node) -> nodes.HintsView:
+def report_hints(node: Node) -> nodes.HintsView:
     """Report the writes that this node stores for hinted handoff, by target node, with totals."""
     store, now_ms = node.replica.hints, node.clock.wall_ms()
     return nodes.HintsView(
@@ -131,7 +135,7 @@ def hints(node: Node) -> nodes.HintsView:
     )
 
 
-def lifecycle(node: Node) -> nodes.LifecycleView:
+def report_lifecycle(node: Node) -> nodes.LifecycleView:
     """Report the state of expiry, purging, anti-entropy repair and scrubbing."""
     forest, background = node.replica.records.forest, node.background
     totals, scrub, vetoes = background.antientropy.totals, background.scrub, background.purge.vetoes
@@ -182,7 +186,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
     )
 
 
-def quarantine(node: Node) -> nodes.QuarantineView:
+def report_quarantine(node: Node) -> nodes.QuarantineView:
     """Report the node's quarantine, which holds stale copies of possibly deleted documents."""
     store = node.replica.quarantine
     return nodes.QuarantineView(
@@ -199,7 +203,7 @@ def quarantine(node: Node) -> nodes.QuarantineView:
     )
 
 
-def backup(node: Node) -> BackupInfo:
+def report_backup_info(node: Node) -> BackupInfo:
     """Report the cluster parameters that a backup needs."""
     is_gone = node.replica.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
@@ -226,7 +230,7 @@ def backup(node: Node) -> BackupInfo:
     )
 
 
-def conflicts(node: Node) -> dict[str, Any]:
+def report_key_conflicts(node: Node) -> dict[str, Any]:
     """Report the cases in which clients used one idempotency key for different contents.
 
     The response has the number of such conflicts that this node has recorded, and a list of the
@@ -239,7 +243,7 @@ def conflicts(node: Node) -> dict[str, Any]:
     }
 
 
-def ring(node: Node) -> nodes.RingView:
+def report_ring(node: Node) -> nodes.RingView:
     """Report the assignment of partitions to nodes in every region."""
     others = {region: _region_ring(node, region) for region in node.rings.by_region}
     own = others.pop(node.region)
@@ -257,7 +261,7 @@ def _region_ring(node: Node, region: str) -> nodes.RegionRing:
         partitions=region_ring.partitions,
         copies=region_ring.copies,
         nodes=[
-            nodes.NodeShare(
+            nodes.RingMember(
                 id=member.id,
                 zone=member.zone,
                 weight=member.weight,
@@ -271,7 +275,7 @@ def _region_ring(node: Node, region: str) -> nodes.RegionRing:
     )
 
 
-def members(node: Node, *, brief: bool = False) -> dict[str, Any]:
+def report_members(node: Node, *, brief: bool = False) -> dict[str, Any]:
     """Report all members of the cluster, starting with this node's region."""
     gossiped = {member.node: member for member in node.gossip.membership.members()}
     all_members = [member for layout in node.rings.layouts.values() for member in layout.members]
@@ -295,7 +299,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         address=f"{member.host}:{member.rpc_port}",
         connected=node.own.node_id == name or node.transport.connected(name),
         state="alive" if node.is_up(name) else "unreachable",
-        disconnected_s=round(health.disconnected_s(node, name), 3),
+        disconnected_s=round(health.seconds_since_disconnect(node, name), 3),
         clock_ahead_s=None if skew is None else round(skew.ahead_s, 4),
         clock_error_s=None if skew is None else round(skew.error_s, 4),
     )
@@ -313,14 +317,16 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
     )
 
 
-async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.OwnersView:
+async def report_document_replicas(
+    node: Node, tenant: str, document_id: DocumentId
+) -> nodes.OwnersView:
     """Report what every node stores for a document, without the content.
 
     The document's replicas are listed first, starting with those in this region. For a tenant's
     document, the result also has ``stored_id``, the internal id that appears in the nodes' logs.
     """
     if tenant:
-        view = await owners(node, "", node.stored_id(document_id, tenant))
+        view = await report_document_replicas(node, "", node.stored_id(document_id, tenant))
         return replace(view, id=format_document_id(document_id), stored_id=view.id)
     partition = partition_of(document_id, node.rings.partitions)
     local = node.rings.owners_in_region(node.region, partition)
@@ -350,17 +356,17 @@ def _replica_view(name: NodeId, region: str, response: Outcome | Inspection) -> 
     except ValueError as error:
         held = Lost(f"invalid response: {error}", "", sent=True)
     if isinstance(held, Lost):
-        return nodes.ReplicaView(name, region, answered=False, reason=held.code)
+        return nodes.ReplicaView(name, region, has_responded=False, failure_reason=held.code)
     return nodes.ReplicaView(
         name,
         region,
-        answered=True,
-        owner=held.owner,
-        doubt=held.not_serving_reason,
+        has_responded=True,
+        is_owner=held.owner,
+        not_serving_reason=held.not_serving_reason,
         record=_record_view(held.record),
-        damaged=held.is_record_unreadable,
-        hints_for=[*held.hints_for],
-        quarantined=held.quarantined,
+        is_corrupt=held.is_record_unreadable,
+        hint_targets=[*held.hints_for],
+        quarantine_state=held.quarantined,
     )
 
 
@@ -374,24 +380,24 @@ def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
         checksum=None if held.checksum is None else held.checksum.hex(),
         size_bytes=held.size_bytes,
         deleted_at_ms=held.deleted_at_ms,
-        delete_at_ms=held.purge_or_expire_at_ms,
+        purge_or_expire_at_ms=held.purge_or_expire_at_ms,
     )
 
 
-def regions(node: Node) -> nodes.RegionsView:
+def report_regions(node: Node) -> nodes.RegionsView:
     """Report the replication state with each other region, and the regions declared lost."""
     region_states = node.replica.region_states
     others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     return nodes.RegionsView(
         region=node.region,
-        regions={region: _region_view(node, region) for region in others},
+        regions={region: _region_link_view(node, region) for region in others},
         gone_regions=region_states.gone_regions,
         revision_by_region=dict(sorted(region_states.state_counters.items())),
         outdated_nodes=[*node.region_links.outdated_nodes],
     )
 
 
-def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
+def _region_link_view(node: Node, region: str) -> nodes.RegionLinkView:
     outbox, shipping = node.replica.outbox, node.background.shipping_by_region[region]
     watermark_ms, now_ms = node.watermarks.region_watermark_ms(region), node.clock.wall_ms()
     region_nodes = node.rings.nodes_of(region)
@@ -411,7 +417,7 @@ def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
     )
 
 
-def layout(node: Node, *, brief: bool = False) -> LayoutView:
+def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
     """Report the layout of each region, and the progress of a layout change in this region."""
     layouts, transfer, layout_changes = node.layouts, node.background.transfer, node.layout_changes
     done, total = transfer.progress()

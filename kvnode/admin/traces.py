@@ -32,9 +32,9 @@ from kvnode.views.traces import SpanView, TracesView, TraceView
 
 #: The timeout for peers when a node queries them on an operator's behalf.
 PEER_TIMEOUT_S: Final = 2.0
-_LIMIT_MAX: Final = 500
-_LIMIT_DEFAULT: Final = 50
-_TRACE_ID = re.compile(r"[0-9a-f]{32}")
+_LISTED_TRACES_MAX: Final = 500
+_LISTED_TRACES_DEFAULT: Final = 50
+_TRACE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 
 
 class TraceEndpoints(msgspec.Struct):
@@ -51,15 +51,17 @@ class TraceEndpoints(msgspec.Struct):
         for name in query:
             if name not in ("order", "limit", "document"):
                 raise Malformed("unknown query parameter; use order, limit or document")
-        order, limit = query.get("order", "newest"), query.get("limit", str(_LIMIT_DEFAULT))
+        order, limit = query.get("order", "newest"), query.get("limit", str(_LISTED_TRACES_DEFAULT))
         if order not in ("newest", "slowest"):
             raise Malformed("the query parameter order must be newest or slowest")
-        if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LIMIT_MAX):
-            raise Malformed(f"the query parameter limit must be a number from 1 to {_LIMIT_MAX}")
+        if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LISTED_TRACES_MAX):
+            raise Malformed(
+                f"the query parameter limit must be a number from 1 to {_LISTED_TRACES_MAX}"
+            )
         unresponsive: list[NodeId] = []
         if "document" in query:
             matches, unresponsive = await self._document_traces(
-                require_document_id(query["document"])
+                parse_document_id_or_raise(query["document"])
             )
             traces = [trace_view(spans, with_spans=True) for spans in matches]
         else:
@@ -71,7 +73,7 @@ class TraceEndpoints(msgspec.Struct):
 
     async def trace(self, text: str) -> TracesView:
         """Collect one trace from all nodes. Raises Malformed if the trace id is invalid."""
-        trace_id = bytes.fromhex(text) if _TRACE_ID.fullmatch(text) else None
+        trace_id = bytes.fromhex(text) if _TRACE_ID_PATTERN.fullmatch(text) else None
         if trace_id is None:
             raise Malformed("a trace id must have 32 hexadecimal digits, in lower case")
         spans, unresponsive = await self._collect_spans(self.peers(), [[trace_id], b""])
@@ -118,7 +120,7 @@ class TraceEndpoints(msgspec.Struct):
         ), unresponsive
 
 
-def require_document_id(text: str) -> DocumentId:
+def parse_document_id_or_raise(text: str) -> DocumentId:
     """Parse a document id. Raises Malformed if the text is not a UUID with hyphens."""
     document_id = parse_document_id(text)
     if document_id is None:

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import duration, size
+from kvnode.views.formatting import format_duration, format_size
 
 _LINE_WIDTH: Final = 96
 #: From this value on, the comments also give seconds and bytes in a larger unit.
@@ -331,5 +331,11 @@ def _format_in_larger_unit(key: str, value: object) -> str:
     """
     if not isinstance(value, int | float) or value < _LARGER_UNIT_THRESHOLD:
         return ""
-    hint = size(value) if "bytes" in key else duration(value) if key.endswith("_s") else ""
+    hint = (
+        format_size(value)
+        if "bytes" in key
+        else format_duration(value)
+        if key.endswith("_s")
+        else ""
+    )
     return f" ({hint})" if hint else ""

@@ -41,7 +41,7 @@ from kvnode.storage.keys import ACCESS_CONTROL_PREFIX, scan_prefix
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import BACKUP_TIME_KEY, ENTRIES_PER_REQUEST_MAX
+from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, BACKUP_TIME_KEY
 from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -53,7 +53,7 @@ ADDRESSES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
 TRACKED_TOKEN_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
-ENTRIES_PER_PAGE: Final = ENTRIES_PER_REQUEST_MAX
+ENTRIES_PER_PAGE: Final = ACCESS_ENTRIES_PER_REQUEST_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
 _REVOCATION_KIND: Final = b"t"

@@ -46,7 +46,7 @@ from kvnode.rpc.operations import (
 from kvnode.rpc.rejections import Refusal
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
 from kvnode.security.listener import TLS_FIRST_BYTE, TLS_MISMATCH_REASON
-from kvnode.views.rejections import Rejection, classify
+from kvnode.views.rejections import Rejection, classify_rejection
 
 #: A frame is sent before the end of the tick once this many bytes are queued. This is well below
 #: the frame size limit.
@@ -460,7 +460,7 @@ class Connection(asyncio.Protocol):
         text = message[1] if len(message) > 1 and isinstance(message[1], str) else "no reason given"
         reason = "".join(filter(str.isprintable, text))[:_REASON_LENGTH_MAX]
         code = message[2] if len(message) > 2 else None
-        self.refusal = self.refusal or Refusal(reason, classify(reason, code))
+        self.refusal = self.refusal or Refusal(reason, classify_rejection(reason, code))
         self.close(f"refused by peer: {self.refusal.reason}")
 
     def _reject_protocol_error(self, refusal: Refusal) -> None:

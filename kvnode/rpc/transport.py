@@ -56,7 +56,12 @@ from kvnode.security.listener import (
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion
-from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, Rejection, classify
+from kvnode.views.rejections import (
+    NAME_IN_USE_SUFFIX,
+    UNKNOWN_NODE_SUFFIX,
+    Rejection,
+    classify_rejection,
+)
 
 DIAL_TIMEOUT_S: Final = 2.0
 #: The idle time before TCP keepalives start. Firewalls drop connections that are idle for a few
@@ -201,7 +206,7 @@ class Transport:
                 [[Op.REFUSED, TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH]]
             ),
             on_refused=lambda address, reason: self._record_rejection(
-                "", Refusal(f"{reason} ({address})", classify(reason))
+                "", Refusal(f"{reason} ({address})", classify_rejection(reason))
             ),
             handshakes_max=self._unauthenticated_max(),
         )
@@ -630,7 +635,7 @@ class Transport:
             if not isinstance(error, OSError | TimeoutError | UnicodeError):
                 raise
             if reason := permanent_failure_reason(error):
-                self._record_rejection(node, Refusal(reason, classify(reason)))
+                self._record_rejection(node, Refusal(reason, classify_rejection(reason)))
             return False
         await closed_event.wait()
         return True

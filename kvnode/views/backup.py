@@ -26,7 +26,7 @@ TREES_PER_REQUEST_MAX: Final = 64
 #: The limit on ids per request for records.
 IDS_PER_REQUEST_MAX: Final = 128
 #: The limit on token and quota entries per restore request.
-ENTRIES_PER_REQUEST_MAX: Final = 1_000
+ACCESS_ENTRIES_PER_REQUEST_MAX: Final = 1_000
 #: The limit on lines per restore batch.
 LINES_PER_BATCH_MAX: Final = 256
 #: The size limit of a request body on the operations port. It fits a batch with one document of the
@@ -128,7 +128,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
 
 
-def merge_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
+def merge_access_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
     """Merge lists of token and quota entries, keeping the greatest value for each key.
 
     Returns None if every list is None.
@@ -159,7 +159,7 @@ class TreesRequest(msgspec.Struct, tag="trees", frozen=True):
 
     partitions: Annotated[list[int], msgspec.Meta(max_length=TREES_PER_REQUEST_MAX)]
     #: Whether to include the leaves' digests, which make up most of a response.
-    leaves: bool
+    include_leaves: bool = msgspec.field(name="leaves")
 
 
 class Tree(msgspec.Struct, frozen=True, array_like=True):
@@ -173,13 +173,13 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
     #: Whether the node holds hints for this partition.
     has_hints: bool
     #: The digest of each leaf, 8 bytes each.
-    leaves: bytes = b""
+    leaf_digests: bytes = b""
     #: The family, number and digest of each bucket whose time has not passed.
     buckets: list[tuple[int, int, int]] = []
     #: The first time bucket of documents with a TTL whose time has not passed.
-    first_expiring_bucket: int = 0
+    first_unexpired_ttl_bucket: int = 0
     #: The first time bucket of tombstones whose purge time has not passed.
-    first_deleted_bucket: int = 0
+    first_unpurged_tombstone_bucket: int = 0
 
 
 class Trees(msgspec.Struct, frozen=True):
@@ -216,7 +216,7 @@ class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
     #: The backup has these documents as live at this time (0 = unknown).
     known_live_at_ms: int = msgspec.field(default=0, name="alive_ms")
     #: The newest record version that the sender understands. From 2 on it also understands
-    #: ``Rows.skipped``.
+    #: ``Rows.skipped_id_count``.
     record_version: int = 1
 
 
@@ -239,19 +239,19 @@ class Rows(msgspec.Struct, frozen=True):
 
     rows: list[Row]
     #: Ids that a majority of replicas in each region reported as unknown, and that no replica has.
-    absent: list[bytes] = []
+    absent_ids: list[bytes] = msgspec.field(default_factory=list, name="absent")
     #: Ids that no replica has either, but that cannot have been deleted: no tombstone was purged
     #: since ``RecordsRequest.known_live_at_ms``.
-    lost: list[bytes] = []
+    lost_ids: list[bytes] = msgspec.field(default_factory=list, name="lost")
     #: The next request's position: the remaining ranges, and the target and id to continue after.
     remaining_ranges: list[TreeRange] = msgspec.field(default_factory=list, name="places")
     target: str = ""
     after: bytes = b""
     #: How many of the last ids of ``RecordsRequest`` were over the byte limit. Request them again.
-    skipped: int = 0
+    skipped_id_count: int = msgspec.field(default=0, name="skipped")
 
 
-def backup_entry(complete_to_ms: int) -> Entry:
+def encode_backup_time_entry(complete_to_ms: int) -> Entry:
     """Encode the time of the latest backup as a key-value pair, for the nodes to store.
 
     That backup contains all writes made before the Unix time ``complete_to_ms``.
@@ -262,7 +262,7 @@ def backup_entry(complete_to_ms: int) -> Entry:
 # The request and response of ``stele restore``. Both are JSON.
 
 
-class Batch(msgspec.Struct, frozen=True):
+class RestoreBatch(msgspec.Struct, frozen=True):
     """Body of ``POST /admin/restore``: documents to restore, sent to one of their replicas."""
 
     lines: list[Line]

@@ -3,8 +3,8 @@
 Each finding has a code, for which the catalog gives the severity, symptom, advice and cause.
 
 Codes are public and never change. To add a finding, add its code to ``Code`` and its entry to
-``SECTIONS``, declare any new value in ``kvnode.views.templates.Values``, and run
-``make reference`` to update docs/troubleshooting.md.
+``FINDING_TYPES_BY_HEADING``, declare any new value in ``kvnode.views.templates.FindingValues``, and
+run ``make reference`` to update docs/troubleshooting.md.
 """
 
 from collections.abc import Mapping
@@ -14,14 +14,14 @@ from kvnode.views.rejections import remedy
 from kvnode.views.templates import (
     FindingType,
     Severity,
-    arguments,
-    count,
-    first,
-    number,
-    period,
-    ports,
-    text,
-    utc,
+    first_value,
+    format_arguments,
+    format_counts,
+    format_durations,
+    format_numbers,
+    format_ports,
+    format_utc_times,
+    format_values,
 )
 
 Code = Literal[
@@ -39,7 +39,7 @@ Code = Literal[
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
-SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
+FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
     "A node's process, seen from outside": {
         "down": FindingType(
             Severity.CRITICAL,
@@ -52,19 +52,19 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "taken": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"is down, and {text(v['why'])}",
+            symptom=lambda v: f"is down, and {format_values(v['why'])}",
             advice="stop the other cluster, or give one of the two different ports",
             cause="A node of another cluster listens on this node's port.",
         ),
         "hangs": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"is running but does not respond ({text(v['why'])})",
-            advice=lambda v: f"check its log with `tail {text(v['log'])}`",
+            symptom=lambda v: f"is running but does not respond ({format_values(v['why'])})",
+            advice=lambda v: f"check its log with `tail {format_values(v['log'])}`",
             cause="The process is paused, overloaded or blocked on its disk.",
         ),
         "silent": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"does not respond ({text(v['why'])})",
+            symptom=lambda v: f"does not respond ({format_values(v['why'])})",
             advice=lambda v: (
                 f"start it with `stele start {v['nodes']}`, or run `stele restart {v['nodes']}` if "
                 "it hangs"
@@ -73,29 +73,32 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "barred": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"cannot be queried: {text(v['why'])}",
-            advice=lambda v: remedy(first(v["why"])),
+            symptom=lambda v: f"cannot be queried: {format_values(v['why'])}",
+            advice=lambda v: remedy(first_value(v["why"])),
             cause="The node and your operator file do not trust each other.",
         ),
         "moved": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"cannot be reached: {text(v['why'])}",
+            symptom=lambda v: f"cannot be reached: {format_values(v['why'])}",
             advice=lambda v: f"announce its current address with `stele replace {v['node']}=HOST`",
             cause="A different node listens at the address in your cluster file.",
         ),
         "swallowed": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"accepts connections on {ports(v['port'])} but does not respond",
+            symptom=lambda v: (
+                f"accepts connections on {format_ports(v['port'])} but does not respond"
+            ),
             advice=lambda v: (
-                f"check for an MTU problem (`ping -M do -s 1472 {text(v['host'])}` must get "
-                f"replies); otherwise the node hangs, so run `stele restart {v['nodes']}`"
+                f"check for an MTU problem (`ping -M do -s 1472 {format_values(v['host'])}` must "
+                f"get replies); otherwise the node hangs, so run `stele restart {v['nodes']}`"
             ),
             cause="The network drops large packets, or the process hangs.",
         ),
         "unreachable": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"cannot be reached: no response from {text(v['host'])} on {ports(v['port'])}"
+                f"cannot be reached: no response from {format_values(v['host'])} on "
+                f"{format_ports(v['port'])}"
             ),
             advice="check that the host is up and that no firewall blocks the port",
             cause="The connection attempt timed out.",
@@ -103,14 +106,14 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "unknown-host": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"cannot be reached: the host name {text(v['host'])} does not resolve"
+                f"cannot be reached: the host name {format_values(v['host'])} does not resolve"
             ),
             advice="add the name to DNS or /etc/hosts",
             cause="The name lookup failed on the machine that runs `stele`.",
         ),
         "no-route": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"cannot be reached: no route to {text(v['host'])}",
+            symptom=lambda v: f"cannot be reached: no route to {format_values(v['host'])}",
             advice="check that the host is up, and check the network",
             cause="The host is off, or its network is unreachable.",
         ),
@@ -126,16 +129,17 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "heard": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"cannot be reached from here, but is connected to {text(v['others'])}"
+                f"cannot be reached from here, but is connected to {format_values(v['others'])}"
             ),
             advice=lambda v: (
-                f"check the network and firewalls between this machine and {text(v['host'])}"
+                "check the network and firewalls between this machine and "
+                f"{format_values(v['host'])}"
             ),
             cause="The node runs, but its operations port is blocked for you.",
         ),
         "not-ready": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"is not ready: {text(v['reasons'])}",
+            symptom=lambda v: f"is not ready: {format_values(v['reasons'])}",
             advice="it recovers by itself once enough other nodes are up and can reach it",
             cause="A readiness check fails, so load balancers avoid the node.",
             advice_by_kind={
@@ -170,8 +174,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "outside": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"is not a member of region {text(v['region'])}: it has not joined yet, or it has "
-                "left"
+                f"is not a member of region {format_values(v['region'])}: it has not joined yet, "
+                "or it has left"
             ),
             advice=lambda v: (
                 "`stele layout` shows whether it is staged to join; if it has left, stop it and "
@@ -187,7 +191,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "edge-skips": FindingType(
             Severity.WARNING,
-            symptom=lambda v: f"sends no requests to ready nodes: {text(v['others'])}",
+            symptom=lambda v: f"sends no requests to ready nodes: {format_values(v['others'])}",
             advice="if this persists, check the network between the load balancer and these nodes",
             cause=(
                 "The load balancer's health checks do not reach the nodes, or have not caught up "
@@ -205,7 +209,9 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "commits": FindingType(
             Severity.WARNING,
-            symptom=lambda v: f"has a slow disk: each write takes {number(v['commit_s'], '.1f')} s",
+            symptom=lambda v: (
+                f"has a slow disk: each write takes {format_numbers(v['commit_s'], '.1f')} s"
+            ),
             advice="check the disk's health, and what else uses the disk",
             cause="fsync is slow because the disk is failing or busy.",
             degrades_cluster=False,
@@ -213,14 +219,14 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "lag": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"responds slowly: its event loop lags by {number(v['lag_s'], '.1f')} s"
+                f"responds slowly: its event loop lags by {format_numbers(v['lag_s'], '.1f')} s"
             ),
             advice="check its load with `stele top`, and what else runs on its machine",
             cause="The node is short of CPU time.",
         ),
         "connections": FindingType(
             Severity.WARNING,
-            symptom=lambda v: text(v["why"]),
+            symptom=lambda v: format_values(v["why"]),
             advice=(
                 "make clients reuse their connections, raise `connections_max` under [http] in the "
                 "cluster file, or add nodes"
@@ -229,7 +235,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "memory": FindingType(
             Severity.WARNING,
-            symptom=lambda v: text(v["why"]),
+            symptom=lambda v: format_values(v["why"]),
             advice=(
                 "check its load with `stele top`; make clients send fewer operations at once, or "
                 "give the node more memory"
@@ -238,7 +244,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "certificate": FindingType(
             Severity.WARNING,
-            symptom=lambda v: text(v["why"]),
+            symptom=lambda v: format_values(v["why"]),
             advice=lambda v: f"renew it with `stele renew {v['nodes']}`; no restart is needed",
             cause="A certificate expires soon, has expired (critical), or cannot be loaded.",
             advice_by_kind={
@@ -255,7 +261,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "provider": FindingType(
             Severity.WARNING,
-            symptom=lambda v: text(v["why"]),
+            symptom=lambda v: format_values(v["why"]),
             advice="check that this host can reach the identity provider; the node keeps retrying",
             cause="The node cannot fetch the keys at `auth.jwks`.",
         ),
@@ -273,11 +279,12 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "clock": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has a clock that is {number(v['apart_s'], '.1f')} s off from {text(v['others'])}"
+                f"has a clock that is {format_numbers(v['apart_s'], '.1f')} s off from "
+                f"{format_values(v['others'])}"
             ),
             advice=lambda v: (
                 "correct the clock and check that NTP is running; expiry and purging need clocks "
-                f"that agree within {number(v['most_s'], 'g')} s"
+                f"that agree within {format_numbers(v['most_s'], 'g')} s"
             ),
             cause=(
                 "Clock skew. Beyond `lifecycle.clock_skew_max_s` the finding is critical, and the "
@@ -287,8 +294,9 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "clock-ahead": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has a clock that jumped ahead by {period(v['jump_s'])}: documents expire by the "
-                f"new time, but none is removed early for another {period(v['left_s'])}"
+                f"has a clock that jumped ahead by {format_durations(v['jump_s'])}: documents "
+                "expire by the new time, but none is removed early for another "
+                f"{format_durations(v['left_s'])}"
             ),
             advice=(
                 "if the new time is wrong, correct the clocks before then; if it is right, wait or "
@@ -299,8 +307,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "clock-back": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"has a clock that jumped back by {period(v['jump_s'])}: it rejects documents with "
-                f"a TTL for another {period(v['left_s'])}"
+                f"has a clock that jumped back by {format_durations(v['jump_s'])}: it rejects "
+                f"documents with a TTL for another {format_durations(v['left_s'])}"
             ),
             advice=(
                 "if the new time is wrong, correct the clocks; if it is right, run `stele clocks "
@@ -311,8 +319,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "downtime": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"was down for {period(v['jump_s'])} according to its clock: documents that "
-                f"expired meanwhile stay on disk for another {period(v['left_s'])}"
+                f"was down for {format_durations(v['jump_s'])} according to its clock: documents "
+                f"that expired meanwhile stay on disk for another {format_durations(v['left_s'])}"
             ),
             advice="check the date; if it is right, wait or run `stele clocks --confirm`",
             cause="The whole cluster was off, and a node cannot tell that from a clock jump.",
@@ -320,9 +328,9 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "copy": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"runs on copied data files (detected at {utc(v['at_ms'])}), and no peer can "
-                "confirm that they are current; an old copy lacks later creates and still serves "
-                "documents that were deleted later"
+                f"runs on copied data files (detected at {format_utc_times(v['at_ms'])}), and no "
+                "peer can confirm that they are current; an old copy lacks later creates and "
+                "still serves documents that were deleted later"
             ),
             advice=lambda v: (
                 "if you have newer files, put them back; if you have a newer backup, `stele "
@@ -334,7 +342,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "damage": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"found {count(v['count'], 'corrupt record')} and repaired all of them"
+                f"found {format_counts(v['count'], 'corrupt record')} and repaired all of them"
             ),
             advice="check the disk's health",
             cause="Records failed their checksum, and were fetched again from other replicas.",
@@ -343,8 +351,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "damage-left": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"found {count(v['count'], 'corrupt record')} and has repaired only "
-                f"{number(v['replaced'], ',')}"
+                f"found {format_counts(v['count'], 'corrupt record')} and has repaired only "
+                f"{format_numbers(v['replaced'], ',')}"
             ),
             advice="start all other replicas and wait",
             cause=(
@@ -356,7 +364,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "removals": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"purged {count(v['count'], 'document')} that another node still holds as live"
+                f"purged {format_counts(v['count'], 'document')} that another node still holds as "
+                "live"
             ),
             advice=(
                 "keep the logs (the `purge.contradicted` events have the ids) and report this as a "
@@ -367,8 +376,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "orphans": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has quarantined stale copies of {count(v['count'], 'document')} that no replica "
-                "knows"
+                f"has quarantined stale copies of {format_counts(v['count'], 'document')} that no "
+                "replica knows"
             ),
             advice=(
                 "clients cannot see these copies; check whether an old backup was restored; "
@@ -380,8 +389,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "quarantine": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"has quarantined stale copies of {count(v['count'], 'document')} while it checks "
-                "whether they were deleted"
+                f"has quarantined stale copies of {format_counts(v['count'], 'document')} while it "
+                "checks whether they were deleted"
             ),
             advice="keep all replicas up and wait",
             cause="Old copies arrived, and not every replica has responded about them yet.",
@@ -389,8 +398,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "conflicts": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"saw {count(v['count'], 'key')} with two different contents; the later content "
-                "was discarded"
+                f"saw {format_counts(v['count'], 'key')} with two different contents; the later "
+                "content was discarded"
             ),
             advice=(
                 "/admin/conflicts on the node's operations port lists them; clients must use a new "
@@ -401,8 +410,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "comparisons": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has not completed anti-entropy repair with {text(v['others'])} for "
-                f"{period(v['for_s'])}"
+                f"has not completed anti-entropy repair with {format_values(v['others'])} for "
+                f"{format_durations(v['for_s'])}"
             ),
             advice=lambda v: f"check that these nodes are up, then run `stele repair {v['nodes']}`",
             cause="Anti-entropy rounds keep failing, or are too slow for the amount of data.",
@@ -411,8 +420,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "purge": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has blocked the purge of deleted documents for {period(v['for_s'])} "
-                f"({text(v['kind'])})"
+                f"has blocked the purge of deleted documents for {format_durations(v['for_s'])} "
+                f"({format_values(v['kind'])})"
             ),
             advice="check that it is up and can reach the other nodes, or replace it",
             cause=(
@@ -442,7 +451,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "warning": FindingType(
             Severity.WARNING,
-            symptom=lambda v: text(v["why"]),
+            symptom=lambda v: format_values(v["why"]),
             advice="check its log for details; newer releases also give advice",
             cause=(
                 "The node runs an older release, which reports warnings without a code, or only "
@@ -454,8 +463,10 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
     "Problems that show only across nodes": {
         "hellos": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"cannot connect to {text(v['others'])}: {text(v['why'])}",
-            advice=lambda v: remedy(first(v["why"]), first(v.get("rejection", ""))),
+            symptom=lambda v: (
+                f"cannot connect to {format_values(v['others'])}: {format_values(v['why'])}"
+            ),
+            advice=lambda v: remedy(first_value(v["why"]), first_value(v.get("rejection", ""))),
             cause=(
                 "The handshake fails because secrets, cluster files, certificates or releases "
                 "differ."
@@ -464,21 +475,24 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "returned": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"was replaced, but its former host {text(v['host'])} is trying to rejoin and is "
-                "being rejected"
+                f"was replaced, but its former host {format_values(v['host'])} is trying to rejoin "
+                "and is being rejected"
             ),
             advice=lambda v: (
-                f"disable the old host with `ssh {text(v['host'])} systemctl disable --now stele`"
+                f"disable the old host with `ssh {format_values(v['host'])} systemctl disable "
+                "--now stele`"
             ),
             cause="A host that was replaced has started again.",
             degrades_cluster=False,
         ),
         "links": FindingType(
             Severity.WARNING,
-            symptom=lambda v: f"are running but cannot reach each other on {ports(v['ports'])}",
+            symptom=lambda v: (
+                f"are running but cannot reach each other on {format_ports(v['ports'])}"
+            ),
             advice=lambda v: (
-                f"check the network and firewalls between {text(v['hosts'])}; the nodes then catch "
-                "up by themselves"
+                f"check the network and firewalls between {format_values(v['hosts'])}; the nodes "
+                "then catch up by themselves"
             ),
             cause="A network partition, or a firewall that blocks the RPC port.",
             describes_nodes_as_group=True,
@@ -486,17 +500,20 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "links-of": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"cannot reach {text(v['others'])} on {ports(v['ports'])}, although all are running"
+                f"cannot reach {format_values(v['others'])} on {format_ports(v['ports'])}, "
+                "although all are running"
             ),
             advice=lambda v: (
-                f"check the network and firewalls between {text(v['hosts'])}; the nodes then catch "
-                "up by themselves"
+                f"check the network and firewalls between {format_values(v['hosts'])}; the nodes "
+                "then catch up by themselves"
             ),
             cause="A network partition separates some nodes from the rest.",
         ),
         "suspected": FindingType(
             Severity.NOTE,
-            symptom=lambda v: f"is considered failed or unreachable by {text(v['others'])}",
+            symptom=lambda v: (
+                f"is considered failed or unreachable by {format_values(v['others'])}"
+            ),
             advice=lambda v: (
                 f"if this persists, check that {v['node']} is running and that these nodes can "
                 "reach it"
@@ -510,26 +527,28 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "hints": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"is missing {count(v['count'], 'write')} that other nodes hold as hints"
+                f"is missing {format_counts(v['count'], 'write')} that other nodes hold as hints"
             ),
             advice=lambda v: (
                 "the hints are delivered automatically once it is up, has free disk space and can "
-                f"reach {text(v['others'])}"
+                f"reach {format_values(v['others'])}"
             ),
             cause="Hinted handoff: the node was unavailable when these writes arrived.",
         ),
         "owed": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"dropped hints for {text(v['others'])}, and must repair "
-                f"{count(v['count'], 'partition')} instead"
+                f"dropped hints for {format_values(v['others'])}, and must repair "
+                f"{format_counts(v['count'], 'partition')} instead"
             ),
             advice="wait: the repair runs once all of these nodes are up",
             cause="Hints exceeded `hints.window_s` or a size limit. No data is lost.",
         ),
         "rebuild": FindingType(
             Severity.WARNING,
-            symptom=lambda v: f"is rebuilding {count(v['count'], 'partition')} from its peers",
+            symptom=lambda v: (
+                f"is rebuilding {format_counts(v['count'], 'partition')} from its peers"
+            ),
             advice="keep its peers up and wait; they serve these partitions meanwhile",
             cause=(
                 "The node's disk was empty, corrupt or out of date, so its partitions are fenced."
@@ -540,11 +559,12 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             Severity.CRITICAL,
             symptom=lambda v: (
                 "cannot be reached, and may hold the only good copy of "
-                f"{count(v['count'], 'partition')}: all other replicas are fenced"
+                f"{format_counts(v['count'], 'partition')}: all other replicas are fenced"
             ),
             advice=lambda v: (
                 f"run `stele start {v['nodes']}`; if that is impossible, `stele trust "
-                f"{text(v['fullest'])}` continues without the data that only these nodes had"
+                f"{format_values(v['fullest'])}` continues without the data that only these nodes "
+                "had"
             ),
             cause="The replicas that are up wait to be rebuilt from a replica that is down.",
             describes_nodes_as_group=True,
@@ -552,25 +572,29 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "copies-doubted": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"hold all replicas of {count(v['count'], 'partition')}, and all are fenced, so "
-                "none can be rebuilt from another"
+                f"hold all replicas of {format_counts(v['count'], 'partition')}, and all are "
+                "fenced, so none can be rebuilt from another"
             ),
             advice=lambda v: (
-                f"choose the node with the most complete data: `stele trust {text(v['fullest'])}`"
+                "choose the node with the most complete data: `stele trust "
+                f"{format_values(v['fullest'])}`"
             ),
             cause="Every replica has lost its data, or cannot confirm that its data is current.",
             describes_nodes_as_group=True,
         ),
         "settings": FindingType(
             Severity.WARNING,
-            symptom=lambda v: f"has different settings than {text(v['others'])}: {text(v['keys'])}",
+            symptom=lambda v: (
+                f"has different settings than {format_values(v['others'])}: "
+                f"{format_values(v['keys'])}"
+            ),
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
             cause="The cluster file was edited on some hosts only, or a node was not restarted.",
             degrades_cluster=False,
         ),
         "backup": FindingType(
             Severity.NOTE,
-            symptom=lambda v: f"were last fully backed up {period(v['for_s'])} ago",
+            symptom=lambda v: f"were last fully backed up {format_durations(v['for_s'])} ago",
             advice="take a backup with `stele backup DIRECTORY`",
             cause="No backup has completed for 26 hours.",
         ),
@@ -584,45 +608,50 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
     "Regions and layout changes": {
         "region-silent": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"cannot be reached from here: no response from {text(v['names'])}",
+            symptom=lambda v: (
+                f"cannot be reached from here: no response from {format_values(v['names'])}"
+            ),
             advice="check that its hosts are up, and check the network and firewalls on the way",
             cause="The region is down, or unreachable from the machine that runs `stele`.",
         ),
         "region-lost": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"cannot be reached from here: no response from {text(v['names'])}; "
-                f"{text(v['others'])} lost contact at {utc(v['since_ms'])}"
+                f"cannot be reached from here: no response from {format_values(v['names'])}; "
+                f"{format_values(v['others'])} lost contact at {format_utc_times(v['since_ms'])}"
             ),
             advice=lambda v: (
                 "check that its hosts are up, and check the network and firewalls on the way; if "
-                f"the region is permanently lost, `stele region gone {text(v['region'])}` lets the "
-                "others continue without it"
+                f"the region is permanently lost, `stele region gone {format_values(v['region'])}` "
+                "lets the others continue without it"
             ),
             cause="The region is down, or cut off from both you and the other regions.",
         ),
         "region-cut-off": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has had no connection to region {text(v['region'])} since {utc(v['since_ms'])}; "
-                f"it has queued {count(v['count'], 'write')} for that region, and tombstones "
-                "cannot be purged"
+                f"has had no connection to region {format_values(v['region'])} since "
+                f"{format_utc_times(v['since_ms'])}; it has queued "
+                f"{format_counts(v['count'], 'write')} for that region, and tombstones cannot be "
+                "purged"
             ),
             advice=lambda v: (
-                f"check that region {text(v['region'])} is up, and check the network and firewalls "
-                f"between the regions ({ports(v['ports'])}); both then catch up by themselves"
+                f"check that region {format_values(v['region'])} is up, and check the network and "
+                f"firewalls between the regions ({format_ports(v['ports'])}); both then catch up "
+                "by themselves"
             ),
             cause="A network partition between regions.",
         ),
         "region-behind": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"is missing the writes that {text(v['slowest'])} accepted in the last "
-                f"{period(v['lag_s'])}: replication from region {text(v['region'])} has stalled"
+                f"is missing the writes that {format_values(v['slowest'])} accepted in the last "
+                f"{format_durations(v['lag_s'])}: replication from region "
+                f"{format_values(v['region'])} has stalled"
             ),
             advice=lambda v: (
-                f"start or replace {text(v['slowest'])}; if it is running, check its log and its "
-                "network"
+                f"start or replace {format_values(v['slowest'])}; if it is running, check its log "
+                "and its network"
             ),
             cause=(
                 "Replication lag. A region's watermark cannot advance while one of its nodes is "
@@ -633,12 +662,13 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "region-log": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has an outbox for region {text(v['region'])} that is "
-                f"{number(v['fullness'], '.0%')} full"
+                f"has an outbox for region {format_values(v['region'])} that is "
+                f"{format_numbers(v['fullness'], '.0%')} full"
             ),
             advice=lambda v: (
-                f"restore region {text(v['region'])}; at 100% the oldest writes are dropped and "
-                "their partitions are repaired instead, which is slower but loses no data"
+                f"restore region {format_values(v['region'])}; at 100% the oldest writes are "
+                "dropped and their partitions are repaired instead, which is slower but loses no "
+                "data"
             ),
             cause="Writes for an unreachable region are approaching `regions.outbox_bytes_max`.",
             degrades_cluster=False,
@@ -646,8 +676,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "region-owed": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"has a pending repair of {count(v['count'], 'partition')} with region "
-                f"{text(v['region'])}"
+                f"has a pending repair of {format_counts(v['count'], 'partition')} with region "
+                f"{format_values(v['region'])}"
             ),
             advice="wait: the repair runs once all replicas are up",
             cause="An outbox overflowed, or a disk was lost with unsent writes.",
@@ -656,8 +686,8 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             Severity.CRITICAL,
             symptom="have declared each other gone, so no node serves requests",
             advice=lambda v: (
-                f"run `stele region back {text(v['region'])}`, then the same for the other "
-                "regions; `stele doctor` then names the node to rebuild from"
+                f"run `stele region back {format_values(v['region'])}`, then the same for the "
+                "other regions; `stele doctor` then names the node to rebuild from"
             ),
             cause="`stele region gone` was run on both sides of a network partition.",
             describes_nodes_as_group=True,
@@ -665,20 +695,24 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "region-gone-unheard": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"was declared gone, but {text(v['names'])} may not know that yet, so purging is "
-                "blocked"
+                f"was declared gone, but {format_values(v['names'])} may not know that yet, so "
+                "purging is blocked"
             ),
-            advice=lambda v: f"start {text(v['names'])}, or repair the network to these nodes",
+            advice=lambda v: (
+                f"start {format_values(v['names'])}, or repair the network to these nodes"
+            ),
             cause="Some nodes were unreachable when `stele region gone` ran.",
             degrades_cluster=False,
         ),
         "region-gone-runs": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"was declared gone, so its running nodes serve no requests: {text(v['names'])}"
+                "was declared gone, so its running nodes serve no requests: "
+                f"{format_values(v['names'])}"
             ),
             advice=lambda v: (
-                f"rebuild it from another region with `stele region back {text(v['region'])}`"
+                "rebuild it from another region with `stele region back "
+                f"{format_values(v['region'])}`"
             ),
             cause="A region that was declared gone is running again.",
         ),
@@ -687,16 +721,16 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom="was declared gone: the other regions do not wait for it",
             advice=lambda v: (
                 "if it is permanently lost, remove it from the cluster file with `stele forget "
-                f"{arguments(v['names'])}`; run `stele region back {text(v['region'])}` once it "
-                "has nodes again"
+                f"{format_arguments(v['names'])}`; run `stele region back "
+                f"{format_values(v['region'])}` once it has nodes again"
             ),
             cause="An operator ran `stele region gone`.",
         ),
         "layout": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"is rebalancing, with {text(v['left'])} of {count(v['count'], 'replica')} left to "
-                f"move: {text(v['phase'])}"
+                f"is rebalancing, with {format_values(v['left'])} of "
+                f"{format_counts(v['count'], 'replica')} left to move: {format_values(v['phase'])}"
             ),
             advice="no action is needed; `stele layout --watch` shows the progress",
             cause="Nodes are joining or leaving, or weights have changed.",
@@ -704,19 +738,22 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "zones": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"has nodes only in zones {text(v['zones'])}, so {number(v['count'], ',')} of the "
-                f"{number(v['copies'], ',')} copies of each document share a zone, and an outage "
-                "of that zone leaves no majority"
+                f"has nodes only in zones {format_values(v['zones'])}, so "
+                f"{format_numbers(v['count'], ',')} of the {format_numbers(v['copies'], ',')} "
+                "copies of each document share a zone, and an outage of that zone leaves no "
+                "majority"
             ),
             advice="add a node in another zone; `stele layout` lists the zones",
             cause="The region has fewer zones than copies.",
         ),
         "layout-waits": FindingType(
             Severity.WARNING,
-            symptom=lambda v: f"cannot continue its layout change without {text(v['names'])}",
+            symptom=lambda v: (
+                f"cannot continue its layout change without {format_values(v['names'])}"
+            ),
             advice=lambda v: (
-                f"run `stele start {arguments(v['names'])}`, or `stele replace "
-                f"{arguments(v['names'])}` if the disk is lost"
+                f"run `stele start {format_arguments(v['names'])}`, or `stele replace "
+                f"{format_arguments(v['names'])}` if the disk is lost"
             ),
             cause="A layout change needs every member of the region, and a member is down.",
             degrades_cluster=False,
@@ -724,12 +761,12 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "layout-stuck": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has made no progress with its layout change for {period(v['for_s'])}: "
-                f"{text(v['slowest'])} has {text(v['left'])} left"
+                f"has made no progress with its layout change for {format_durations(v['for_s'])}: "
+                f"{format_values(v['slowest'])} has {format_values(v['left'])} left"
             ),
             advice=lambda v: (
-                f"start all peers of {text(v['slowest'])}; if a region is permanently lost, "
-                "declare that with `stele region gone`"
+                f"start all peers of {format_values(v['slowest'])}; if a region is permanently "
+                "lost, declare that with `stele region gone`"
             ),
             cause="A node cannot hand over its data or its hints.",
         ),
@@ -737,15 +774,16 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
     "Results of `stele repair`": {
         "begun": FindingType(
             Severity.NOTE,
-            symptom=lambda v: f"started {count(v['count'], 'partition comparison')}",
+            symptom=lambda v: f"started {format_counts(v['count'], 'partition comparison')}",
             advice="",
             cause="`stele repair` returned without waiting for the repair.",
         ),
         "repaired": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                f"compared {count(v['count'], 'partition replica')} with its peers; sent "
-                f"{count(v['pushed'], 'document')}, fetched {number(v['pulled'], ',')}"
+                f"compared {format_counts(v['count'], 'partition replica')} with its peers; sent "
+                f"{format_counts(v['pushed'], 'document')}, fetched "
+                f"{format_numbers(v['pulled'], ',')}"
             ),
             advice="",
             cause="`stele repair` has finished.",
@@ -762,7 +800,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "no-database": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"has no database in {text(v['directory'])}",
+            symptom=lambda v: f"has no database in {format_values(v['directory'])}",
             advice=lambda v: (
                 "mount the disk again or restore a copy; otherwise rebuild the node from its "
                 f"peers with `stele replace {v['nodes']}`"
@@ -771,11 +809,11 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "no-databases": FindingType(
             Severity.CRITICAL,
-            symptom=lambda v: f"have no database in {text(v['directory'])}",
+            symptom=lambda v: f"have no database in {format_values(v['directory'])}",
             advice=lambda v: (
                 "mount the disks again or restore copies; otherwise create a cluster with `stele "
-                f"up --var NEW --like {text(v['root'])}` and fill it with `stele restore BACKUP "
-                "--var NEW`"
+                f"up --var NEW --like {format_values(v['root'])}` and fill it with `stele restore "
+                "BACKUP --var NEW`"
             ),
             cause="The data directories of all nodes are missing.",
             describes_nodes_as_group=True,
@@ -784,7 +822,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             Severity.WARNING,
             symptom=lambda v: (
                 "set its database aside because a power cut left one write unfinished; the rest "
-                f"is intact in {text(v['directory'])}"
+                f"is intact in {format_values(v['directory'])}"
             ),
             advice=(
                 "run `stele recover` to take the database back and start the cluster; it may hold "
@@ -795,7 +833,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         ),
         "aside": FindingType(
             Severity.NOTE,
-            symptom=lambda v: f"has an old database in {text(v['directory'])}",
+            symptom=lambda v: f"has an old database in {format_values(v['directory'])}",
             advice="delete it once all nodes are healthy",
             cause=(
                 "The node was replaced, or its database was corrupt. Stele never deletes such a "
@@ -806,5 +844,5 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
 }
 
 CATALOG: Final[Mapping[str, FindingType]] = {
-    code: entry for section in SECTIONS.values() for code, entry in section.items()
+    code: entry for section in FINDING_TYPES_BY_HEADING.values() for code, entry in section.items()
 }

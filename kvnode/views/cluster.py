@@ -71,7 +71,7 @@ class NodeView(msgspec.Struct, frozen=True):
         return [make_finding("warning", self.node.id, why=why) for why in self.status.warnings]
 
 
-def view_from_status(
+def node_view_from_status(
     node: NodeSettings, status: NodeStatus, process: LocalProcess | None = None
 ) -> NodeView:
     """Build the view of a node that has responded with its status."""
@@ -91,7 +91,7 @@ def view_from_status(
     return NodeView(node, state, status, trouble, process)
 
 
-class EdgeView(msgspec.Struct, frozen=True):
+class LoadBalancerView(msgspec.Struct, frozen=True):
     """The state of a local cluster's load balancer."""
 
     url: str

@@ -31,7 +31,7 @@ from kvnode.topology.settings import ClusterSettings
 from kvnode.views.catalog import Code
 from kvnode.views.cluster import (
     REPLICATION_LAG_WARNING_S,
-    EdgeView,
+    LoadBalancerView,
     NodeState,
     NodeView,
     RegionPair,
@@ -40,12 +40,12 @@ from kvnode.views.cluster import (
 )
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_count
-from kvnode.views.layout import LayoutView, max_copies_per_zone, replicas_moved
+from kvnode.views.layout import LayoutView, count_moved_replicas, max_copies_per_zone
 from kvnode.views.nodes import NodeStatus
-from kvnode.views.rejections import classify
+from kvnode.views.rejections import classify_rejection
 
 #: The replicas of each partition of a region.
-Owners = Sequence[Sequence[str]]
+ReplicasByPartition = Sequence[Sequence[str]]
 #: For each node, the peers from which it is disconnected, as reported by either side.
 _DisconnectedPeers = Mapping[str, frozenset[str]]
 #: The response to ``GET /admin/settings``: the tables of a node's cluster file, by name.
@@ -56,11 +56,11 @@ _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
 DISCONNECTED_WARNING_S: Final = 3.0
 #: An outbox for another region is reported once this share of it is used.
-_OUTBOX_WARNING_SHARE: Final = 0.5
+_OUTBOX_FULLNESS_WARNING: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_AFTER_S: Final = 300.0
 #: Tables of the cluster file that may differ between machines.
-_MACHINE_SPECIFIC_TABLES: Final = frozenset({"storage", "http", "trace", "log", "edge"})
+_MACHINE_SPECIFIC_SETTINGS_TABLES: Final = frozenset({"storage", "http", "trace", "log", "edge"})
 #: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
 #: ``jwks`` may also be a URL, which must be the same everywhere.
 _PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
@@ -74,7 +74,7 @@ class ClusterState(Enum):
     UNREACHABLE = 3
 
 
-def cluster_state(views: Sequence[NodeView], edge: EdgeView | None = None) -> ClusterState:
+def cluster_state(views: Sequence[NodeView], edge: LoadBalancerView | None = None) -> ClusterState:
     """Derive the overall state of a cluster from its members' findings and its load balancer.
 
     Scripts depend on the state, so its meaning is stable across releases. The state is based only
@@ -90,7 +90,7 @@ def cluster_state(views: Sequence[NodeView], edge: EdgeView | None = None) -> Cl
     return ClusterState.DEGRADED
 
 
-def _has_member_problem(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
+def _has_degraded_member(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
     outside = {view.node.id for view in views if view.state is NodeState.NOT_MEMBER}
     return any(
         finding.degrades_cluster and not outside.issuperset(finding.nodes) for finding in findings
@@ -100,7 +100,7 @@ def _has_member_problem(views: Sequence[NodeView], findings: Sequence[Finding]) 
 def diagnose(
     settings: ClusterSettings,
     views: Sequence[NodeView],
-    owners: Mapping[str, Owners] | None = None,
+    owners: Mapping[str, ReplicasByPartition] | None = None,
     extra_findings: Sequence[Finding] = (),
 ) -> list[Finding]:
     """Return all problems and notices of a cluster, most severe first.
@@ -109,7 +109,7 @@ def diagnose(
         owners: The replicas of each partition, by region. May be None if no node is fenced.
         extra_findings: Findings from other sources, to include in the result.
     """
-    fenced = list(_fencing_findings(owners or {}, views))
+    fenced = list(_fenced_partition_findings(owners or {}, views))
     stuck = {name for finding in fenced for name in finding.nodes}
     returned = {
         item: None
@@ -182,7 +182,7 @@ def _suspected_peer_findings(
     ``others`` holds the findings collected so far. If they already show that the cluster is
     degraded, the nodes in ``views`` are skipped. Nodes that were not queried are always reported.
     """
-    queried, is_explained = {view.node.id for view in views}, _has_member_problem(views, others)
+    queried, is_explained = {view.node.id for view in views}, _has_degraded_member(views, others)
     suspecting: dict[str, list[str]] = {}
     for view in views:
         for peer in suspected_peers(view):
@@ -218,8 +218,8 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
     yield from distinct.values()
 
 
-def _fencing_findings(
-    owners_by_region: Mapping[str, Owners], views: Sequence[NodeView]
+def _fenced_partition_findings(
+    owners_by_region: Mapping[str, ReplicasByPartition], views: Sequence[NodeView]
 ) -> Iterator[Finding]:
     """Report fenced partitions, which a node does not serve until it has rebuilt its copy.
 
@@ -312,7 +312,9 @@ def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         codes = view.status.handshake_failure_codes if view.status else {}
         for peer, reason in view.status.handshake_failures.items() if view.status else ():
             first, second = sorted((view.node.id, peer))
-            pairs.setdefault((first, second), (reason, classify(reason, codes.get(peer)).value))
+            pairs.setdefault(
+                (first, second), (reason, classify_rejection(reason, codes.get(peer)).value)
+            )
     while pairs:
         ((suspect, _),) = Counter(node for pair in pairs for node in pair).most_common(1)
         involved = [pair for pair in pairs if suspect in pair]
@@ -322,7 +324,7 @@ def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         pairs = {pair: why for pair, why in pairs.items() if pair not in involved}
 
 
-def _disconnected_peers(status: NodeStatus) -> dict[str, float]:
+def _disconnected_seconds_by_peer(status: NodeStatus) -> dict[str, float]:
     """Map each peer that a node is disconnected from to the seconds since the disconnection."""
     if status.disconnected_s_by_peer is not UNSET:
         return status.disconnected_s_by_peer
@@ -330,7 +332,7 @@ def _disconnected_peers(status: NodeStatus) -> dict[str, float]:
     return {member.id: inf for member in status.members if not member.connected}
 
 
-def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
+def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers:
     """Map each running node to the running peers that it cannot reach.
 
     If two regions are completely cut off from each other, the links between them are omitted,
@@ -349,11 +351,11 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
             if status.disconnected_s_by_peer is not UNSET
             else [member.id for member in status.members]
         )
-        running.update(name for name in known if name not in _disconnected_peers(status))
+        running.update(name for name in known if name not in _disconnected_seconds_by_peer(status))
     cut = disconnected_regions(views)
     disconnected: dict[str, set[str]] = {}
     for name, status in statuses.items():
-        for peer, for_s in _disconnected_peers(status).items():
+        for peer, for_s in _disconnected_seconds_by_peer(status).items():
             regions = frozenset((status.region, region_of.get(peer, status.region)))
             if (
                 peer in running
@@ -372,7 +374,7 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _DisconnectedPeers:
 def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report network partitions, with one finding for all nodes that lost the same peers."""
     unready = {view.node.id for view in views if view.state is NodeState.NOT_READY}
-    for group, peers in _disconnected_groups(_disconnected_nodes(views)):
+    for group, peers in _disconnected_group_pairs(_disconnected_peers_by_node(views)):
         involved = dict.fromkeys((*group, *peers))
         nodes = [view.node for view in views if view.node.id in involved]
         is_mutual = group == peers or len(involved) == 2
@@ -386,7 +388,9 @@ def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         )
 
 
-def _disconnected_groups(disconnected: _DisconnectedPeers) -> Iterator[tuple[list[str], list[str]]]:
+def _disconnected_group_pairs(
+    disconnected: _DisconnectedPeers,
+) -> Iterator[tuple[list[str], list[str]]]:
     """Yield pairs of node groups, where no node of one group can reach a node of the other.
 
     If the nodes within one group cannot reach each other, the pair contains that group twice.
@@ -472,7 +476,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
             yield make_finding(
                 "region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s
             )
-        if pair.outbox_fullness >= _OUTBOX_WARNING_SHARE:
+        if pair.outbox_fullness >= _OUTBOX_FULLNESS_WARNING:
             yield make_finding(
                 "region-log", source, region=pair.target, fullness=pair.outbox_fullness
             )
@@ -544,7 +548,7 @@ def _layout_change_finding(
     return make_finding(
         "layout",
         about,
-        left=newest.moves_total - replicas_moved(current),
+        left=newest.moves_total - count_moved_replicas(current),
         count=newest.moves_total,
         phase=newest.own_layout.phase_description,
         others=list(newest.wait_reason_by_node),
@@ -556,7 +560,7 @@ def _layout_change_finding(
 
 def settings_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[Finding]:
     """Yield one finding for each node whose settings differ from the majority's."""
-    flattened = {name: _comparable_settings(tables) for name, tables in tables_by_node.items()}
+    flattened = {name: _settings_that_must_match(tables) for name, tables in tables_by_node.items()}
     shared = (
         set[tuple[str, str]].intersection(*map(set, flattened.values())) if flattened else set()
     )
@@ -572,12 +576,12 @@ def settings_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[
         yield make_finding("settings", name, others=others, keys=keys)
 
 
-def _comparable_settings(tables: SettingsTables) -> dict[tuple[str, str], str]:
+def _settings_that_must_match(tables: SettingsTables) -> dict[tuple[str, str], str]:
     """Return the settings that must be equal on all nodes, keyed by TOML table and key."""
     values = {
         (table, key): repr(value)
         for table, settings in tables.items()
-        if table not in _MACHINE_SPECIFIC_TABLES
+        if table not in _MACHINE_SPECIFIC_SETTINGS_TABLES
         for key, value in settings.items()
     }
     for name in _PATH_SETTINGS.intersection(values):

@@ -14,8 +14,15 @@ import msgspec
 
 from kvnode.views.catalog import CATALOG, Code
 from kvnode.views.formatting import LISTED_NAMES_MAX, format_list
-from kvnode.views.pasting import CommandStyle, adapt_commands
-from kvnode.views.templates import Context, Severity, Template, Values, as_list, first
+from kvnode.views.pasting import CommandStyle, rewrite_commands_for_cluster
+from kvnode.views.templates import (
+    FindingValues,
+    Severity,
+    Template,
+    TemplateContext,
+    as_list,
+    first_value,
+)
 
 __all__ = ["Finding", "Message", "Severity", "describe", "group_findings", "make_finding"]
 
@@ -31,7 +38,7 @@ class Finding(msgspec.Struct, frozen=True):
     severity: Severity
     #: What the finding is about: node ids, or names such as ``region b`` and ``edge``.
     nodes: list[str]
-    #: The details that the message needs (``kvnode.views.templates.Values``).
+    #: The details that the message needs (``kvnode.views.templates.FindingValues``).
     values: dict[str, Any] = {}
 
     @property
@@ -67,7 +74,7 @@ class Message(NamedTuple):
 
 
 def make_finding(
-    code: Code, *nodes: str, severity: Severity | None = None, **values: Unpack[Values]
+    code: Code, *nodes: str, severity: Severity | None = None, **values: Unpack[FindingValues]
 ) -> Finding:
     """Create a finding about some nodes. The severity defaults to that in the catalog."""
     return Finding(code, severity or CATALOG[code].severity, list(nodes), dict(values))
@@ -123,21 +130,27 @@ def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
     address the default cluster.
     """
     try:
-        message = _render(finding)
+        message = _render_message(finding)
     except (LookupError, TypeError, ValueError):
         # A node of another release sent an unknown code, or different values.
         values = ", ".join(f"{name}={value}" for name, value in finding.values.items())
         advice = "use a newer release of stele to see the details"
         message = Message(format_list(finding.nodes), f"reports {finding.code} ({values})", advice)
-    return message._replace(advice=adapt_commands(message.advice, style)) if style else message
+    return (
+        message._replace(advice=rewrite_commands_for_cluster(message.advice, style))
+        if style
+        else message
+    )
 
 
-def _render(finding: Finding) -> Message:
+def _render_message(finding: Finding) -> Message:
     nodes, entry = finding.nodes, CATALOG[finding.code]
     applies_to_each_node = len(nodes) > 1 and not entry.describes_nodes_as_group
     named = nodes if len(nodes) <= _NODES_IN_COMMAND_MAX else nodes[:1]
-    context = cast("Context", {"nodes": " ".join(named), "node": nodes[0], **finding.values})
-    kind = first(context.get("kind", ""))
+    context = cast(
+        "TemplateContext", {"nodes": " ".join(named), "node": nodes[0], **finding.values}
+    )
+    kind = first_value(context.get("kind", ""))
     advice = _fill_template(entry.advice_by_kind.get(kind, entry.advice), context)
     mentioned = advice.replace("`", " ").replace("=", " ").split()
     if applies_to_each_node and nodes[0] in mentioned and nodes[-1] not in mentioned:
@@ -146,5 +159,5 @@ def _render(finding: Finding) -> Message:
     return Message(format_list(nodes), symptom, advice, applies_to_each_node)
 
 
-def _fill_template(template: Template, context: Context) -> str:
+def _fill_template(template: Template, context: TemplateContext) -> str:
     return template if isinstance(template, str) else template(context)

@@ -8,7 +8,7 @@ from typing import Final
 LISTED_NAMES_MAX: Final = 5
 _SHORTENED_LIST_LENGTH: Final = 3
 #: Larger clusters are summarised, and only some of their nodes are queried about all members.
-LARGE_CLUSTER_NODES: Final = 30
+LARGE_CLUSTER_THRESHOLD: Final = 30
 
 
 def format_list(names: Sequence[str]) -> str:
@@ -24,7 +24,7 @@ def format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
-def duration(duration_s: float) -> str:
+def format_duration(duration_s: float) -> str:
     """Format a duration, such as ``90 s`` or ``3 h``.
 
     The unit is the largest one that gives a number of at least 2, or else seconds.
@@ -35,7 +35,7 @@ def duration(duration_s: float) -> str:
     return f"{duration_s:.0f} s"
 
 
-def size(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Format a size in the largest unit that fits, such as ``12 MiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size_bytes < 1024:

@@ -28,7 +28,7 @@ PHASE_DESCRIPTIONS: Final[Mapping[Phase, str]] = {
 }
 
 
-class MemberShare(msgspec.Struct, frozen=True):
+class MemberPartitionCounts(msgspec.Struct, frozen=True):
     """How many partitions one node stores now, and after the layout change."""
 
     id: str
@@ -39,8 +39,8 @@ class MemberShare(msgspec.Struct, frozen=True):
     joining: bool = False
     leaving: bool = False
     #: The numbers of partitions that the node would gain and lose in a planned change.
-    gained: int = 0
-    lost: int = 0
+    partitions_gained: int = msgspec.field(default=0, name="gained")
+    partitions_lost: int = msgspec.field(default=0, name="lost")
 
 
 class RegionLayout(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
     phase_description: str = msgspec.field(name="in_words")
     #: Replicas that are yet to be moved.
     moves_left: int
-    members: list[MemberShare]
+    members: list[MemberPartitionCounts]
 
     @property
     def is_stable(self) -> bool:
@@ -136,10 +136,10 @@ class PlanView(msgspec.Struct, frozen=True):
     #: The epoch of the layout that would be changed. The commit must specify it.
     epoch: int
     #: The replicas that would move, and the number of steps needed. Each step has four phases.
-    moves: int
-    steps: int
+    replica_move_count: int = msgspec.field(name="moves")
+    step_count: int = msgspec.field(name="steps")
     partitions: int
-    nodes: list[MemberShare]
+    nodes: list[MemberPartitionCounts]
 
 
 class CommitRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -156,7 +156,9 @@ def to_region_layout(layout: Layout) -> RegionLayout:
         phase=layout.phase.name.lower(),
         phase_description=PHASE_DESCRIPTIONS[layout.phase],
         moves_left=0 if layout.is_stable else layout.moves_left(),
-        members=_member_shares(layout, layout.new if layout.is_stable else layout.ring().owners),
+        members=_member_partition_counts(
+            layout, layout.new if layout.is_stable else layout.ring().owners
+        ),
     )
 
 
@@ -179,12 +181,16 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
     return PlanView(
         region=before.region,
         epoch=before.epoch,
-        moves=sum(moves_by_partition),
-        steps=max(moves_by_partition),
+        replica_move_count=sum(moves_by_partition),
+        step_count=max(moves_by_partition),
         partitions=before.partitions,
         nodes=[
-            replace(share, gained=gained[NodeId(share.id)], lost=lost[NodeId(share.id)])
-            for share in _member_shares(first, before.new)
+            replace(
+                share,
+                partitions_gained=gained[NodeId(share.id)],
+                partitions_lost=lost[NodeId(share.id)],
+            )
+            for share in _member_partition_counts(first, before.new)
         ],
     )
 
@@ -226,7 +232,7 @@ def max_copies_per_zone(zone_count: int, copies: int) -> int:
     return -(-copies // zone_count)
 
 
-def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
+def zone_loss_warning(members: Sequence[MemberPartitionCounts], copies: int) -> str:
     """Return a warning if removing nodes would put more copies of a document in the same zone.
 
     Otherwise the result is empty.
@@ -246,7 +252,7 @@ def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
     )
 
 
-def replicas_moved(views: Sequence[LayoutView]) -> int:
+def count_moved_replicas(views: Sequence[LayoutView]) -> int:
     """Count the partition replicas that the current layout change has moved so far."""
     newest = max(views, key=lambda view: view.own_layout.epoch)
     done = max(view.moves_total for view in views) - newest.own_layout.moves_left
@@ -268,12 +274,12 @@ def describe_phase(view: LayoutView) -> str:
     return view.own_layout.phase_description + (f" ({waits})" if waits else "")
 
 
-def _member_shares(layout: Layout, owners: Owners) -> list[MemberShare]:
+def _member_partition_counts(layout: Layout, owners: Owners) -> list[MemberPartitionCounts]:
     now, at_end = (
         Counter(chain.from_iterable(assignment)) for assignment in (owners, layout.target)
     )
     return [
-        MemberShare(
+        MemberPartitionCounts(
             *(member.id, member.zone, member.weight, now[member.node_id], at_end[member.node_id]),
             joining=member.node_id in layout.joining,
             leaving=member.node_id in layout.leaving,

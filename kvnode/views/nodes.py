@@ -45,7 +45,7 @@ class Readiness(msgspec.Struct):
     is_active_member: bool = msgspec.field(default=True, name="takes_part")
 
 
-class RingShare(msgspec.Struct):
+class RingSummary(msgspec.Struct):
     """The number of partitions in a node's region and on the node, and the layout's version."""
 
     epoch: int
@@ -153,7 +153,7 @@ class NodeStatus(msgspec.Struct):
     incarnation: int
     ready: bool
     reasons: list[str]
-    ring: RingShare
+    ring: RingSummary
     members: list[MemberView]
     #: By the id of the hints' target node.
     hints: dict[str, PendingHints]
@@ -308,7 +308,7 @@ class QuarantineView(msgspec.Struct):
     copies: list[dict[str, str | int]] = []
 
 
-class NodeShare(msgspec.Struct):
+class RingMember(msgspec.Struct):
     """A node's zone and weight, and the number of partitions that it stores."""
 
     id: str
@@ -326,7 +326,7 @@ class RegionRing(msgspec.Struct):
     digest: str
     partitions: int
     copies: int
-    nodes: list[NodeShare]
+    nodes: list[RingMember]
     #: The number of partitions with at least one replica down.
     under_replicated: int
     #: The share of partitions with a majority of their replicas up.
@@ -355,7 +355,7 @@ class RecordView(msgspec.Struct):
     checksum: str | None
     size_bytes: int | None
     deleted_at_ms: int | None
-    delete_at_ms: int | None
+    purge_or_expire_at_ms: int | None = msgspec.field(name="delete_at_ms")
 
 
 class ReplicaView(msgspec.Struct):
@@ -363,14 +363,14 @@ class ReplicaView(msgspec.Struct):
 
     node: str
     region: str
-    answered: bool
-    reason: str = ""
-    owner: bool = False
-    doubt: str | None = None
+    has_responded: bool = msgspec.field(name="answered")
+    failure_reason: str = msgspec.field(default="", name="reason")
+    is_owner: bool = msgspec.field(default=False, name="owner")
+    not_serving_reason: str | None = msgspec.field(default=None, name="doubt")
     record: RecordView | None = None
-    damaged: bool = False
-    hints_for: list[str] = []
-    quarantined: str | None = None
+    is_corrupt: bool = msgspec.field(default=False, name="damaged")
+    hint_targets: list[str] = msgspec.field(default_factory=list, name="hints_for")
+    quarantine_state: str | None = msgspec.field(default=None, name="quarantined")
 
 
 class OwnersView(msgspec.Struct):
@@ -384,7 +384,7 @@ class OwnersView(msgspec.Struct):
     stored_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
-class RecoveredView(msgspec.Struct):
+class RecoveredDocumentView(msgspec.Struct):
     """Response to ``POST /admin/recover/ID`` and ``POST /admin/tenants/NAME/recover/ID``."""
 
     #: The id of the new document.
@@ -409,7 +409,7 @@ class JobView(msgspec.Struct):
     #: addresses of clients that keep sending requests, most recent last.
     undelivered_writes: int = msgspec.field(default=0, name="writes")
     since_last_request_s: float = msgspec.field(default=0.0, name="quiet_s")
-    clients: list[str] = []
+    active_client_addresses: list[str] = msgspec.field(default_factory=list, name="clients")
 
 
 class LogLine(msgspec.Struct, frozen=True):
@@ -478,10 +478,10 @@ class Address(msgspec.Struct, frozen=True):
 
 
 class Revocation(msgspec.Struct):
-    """A revocation of all tokens named ``name`` that were issued up to the time ``until``."""
+    """A revocation of all tokens named ``name`` that were issued up to ``issued_until``."""
 
     name: str
-    until: str
+    issued_until: str = msgspec.field(name="until")
 
 
 class IssuedTokens(msgspec.Struct):
@@ -489,7 +489,7 @@ class IssuedTokens(msgspec.Struct):
 
     name: str
     tenant: str
-    allow: list[str]
+    scopes: list[str] = msgspec.field(name="allow")
     #: When the newest token was issued, and when the last one expires.
     issued_at: str
     expires_at: str

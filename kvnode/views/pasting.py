@@ -12,8 +12,8 @@ from typing import Final, Protocol
 
 from kvnode.topology.settings import NodeSettings
 
-_COMMAND: Final = re.compile(r"`[^`]*`")
-_CLUSTER_OPTION: Final = re.compile(r"--var|--cluster")
+_BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
+_CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
 
 
 class CommandStyle(Protocol):
@@ -23,21 +23,23 @@ class CommandStyle(Protocol):
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
 
 
-def adapt_commands(text: str, style: CommandStyle) -> str:
+def rewrite_commands_for_cluster(text: str, style: CommandStyle) -> str:
     """Rewrite each ``stele`` command in a text, unless it already names a cluster."""
 
     def rewrite(match: re.Match[str]) -> str:
         command = match[0][1:-1]
         program, *rest = command.split() or [""]
-        is_rewritten = program == "stele" and rest and not any(map(_CLUSTER_OPTION.match, rest))
+        is_rewritten = (
+            program == "stele" and rest and not any(map(_CLUSTER_OPTION_PATTERN.match, rest))
+        )
         return style.command(command) if is_rewritten else match[0]
 
-    return _COMMAND.sub(rewrite, text)
+    return _BACKQUOTED_COMMAND_PATTERN.sub(rewrite, text)
 
 
 def wrap_text(text: str, width: int, indent: str = "") -> str:
     """Wrap a text for a terminal. Commands in backquotes and indented lines are never split."""
-    protected = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text)
+    protected = _BACKQUOTED_COMMAND_PATTERN.sub(lambda command: command[0].replace(" ", "\0"), text)
     lines = [
         line
         if line.startswith(" ")
@@ -63,10 +65,10 @@ _SYSTEMD_COMMANDS: Final = {
     "logs": "journalctl -u stele -n 20",
 }
 #: The DNS name of a pod, as the Helm chart writes it.
-_POD_DNS_NAME: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
+_POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
 
 
-def host_of(node: str) -> str:
+def host_part_of_node_id(node: str) -> str:
     """Return the host part of a node id: "a1" for "a1-3". Returns "" if there is no host part."""
     host, _, number = node.rpartition("-")
     return host if number.isdecimal() else ""
@@ -76,16 +78,16 @@ class RemoteCommandStyle:
     """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts."""
 
     def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:
-        self._prefix = f"{program} --cluster {directory}"
-        self._hosts = {host_of(node.id): node.host for node in nodes}
-        self._hosts |= {node.id: node.host for node in nodes}
+        self._command_prefix = f"{program} --cluster {directory}"
+        self._host_by_name = {host_part_of_node_id(node.id): node.host for node in nodes}
+        self._host_by_name |= {node.id: node.host for node in nodes}
 
     def command(self, text: str) -> str:
         """Return the command with ``--cluster``, or its equivalent for ssh or kubectl."""
         _, verb, *rest = text.split()
         if verb not in _SYSTEMD_COMMANDS or not rest:
-            return f"`{' '.join((self._prefix, verb, *rest))}`"
-        hosts = dict.fromkeys(self._hosts.get(name, "HOST") for name in rest)
+            return f"`{' '.join((self._command_prefix, verb, *rest))}`"
+        hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
         return f"`{'; '.join(_remote_command(verb, host) for host in hosts)}`"
 
 
@@ -94,7 +96,7 @@ def _remote_command(verb: str, host: str) -> str:
 
     A pod is restarted by deleting it, because Kubernetes then recreates it.
     """
-    pod = _POD_DNS_NAME.fullmatch(host)
+    pod = _POD_DNS_NAME_PATTERN.fullmatch(host)
     if pod is None:
         return f"ssh {shlex.quote(f'root@{host}')} {_SYSTEMD_COMMANDS[verb]}"
     action = "logs --tail=20" if verb == "logs" else "delete pod"

@@ -6,7 +6,7 @@ the responses. The caller sends the requests: the console uses aiohttp, and comm
 Rules
 -----
 1. Each request has the id of the last log event received from the node, so no event arrives twice.
-2. In a cluster with more than LARGE_CLUSTER_NODES nodes, requests ask for shortened responses
+2. In a cluster with more than LARGE_CLUSTER_THRESHOLD nodes, requests ask for shortened responses
    (``kvnode.admin.reports``).
 3. Request rates are computed from two consecutive responses. After a failed poll, a node has no
    rates until it has responded twice again.
@@ -20,9 +20,9 @@ from urllib.parse import urlencode
 import msgspec
 
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.cluster import NodeState, NodeView, view_from_status
+from kvnode.views.cluster import NodeState, NodeView, node_view_from_status
 from kvnode.views.findings import Finding, make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import Snapshot
 from kvnode.views.rates import Rates, Traffic
 
@@ -30,7 +30,7 @@ SNAPSHOT_PATH: Final = "/ui/glance"
 #: What a node reported about its peers is ignored after this time.
 _PEER_REPORT_TTL_S: Final = 3.0
 #: Keeps rates finite if two responses arrive at the same clock reading.
-_ELAPSED_MIN_S: Final = 0.001
+_RATE_INTERVAL_MIN_S: Final = 0.001
 
 
 class PolledNode(msgspec.Struct):
@@ -44,8 +44,8 @@ class PolledNode(msgspec.Struct):
     #: The requests that the node served between its last two responses, and the time between them.
     interval_traffic: Traffic | None = None
     interval_s: float = 0.0
-    #: Whether the node is in an evenly spread sample of at most LARGE_CLUSTER_NODES nodes.
-    is_sampled: bool = True
+    #: Whether the node is in an evenly spread sample of at most LARGE_CLUSTER_THRESHOLD nodes.
+    is_in_cluster_sample: bool = True
     #: Whether ``Poller.views`` last found a problem with the node.
     is_unhealthy: bool = False
     last_event_id: str = ""
@@ -67,7 +67,7 @@ class PolledNode(msgspec.Struct):
         """
         if self.snapshot is not None:
             self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
-            self.interval_s = max(now_s - self.last_response_at_s, _ELAPSED_MIN_S)
+            self.interval_s = max(now_s - self.last_response_at_s, _RATE_INTERVAL_MIN_S)
         self.snapshot, self.failure, self.last_response_at_s = snapshot, None, now_s
         if snapshot.events:
             self.last_event_id = snapshot.events[-1].id
@@ -89,17 +89,17 @@ class Poller:
         self.set_nodes(nodes)
 
     @property
-    def is_large(self) -> bool:
-        """Whether the cluster has more than LARGE_CLUSTER_NODES nodes.
+    def is_large_cluster(self) -> bool:
+        """Whether the cluster has more than LARGE_CLUSTER_THRESHOLD nodes.
 
         In such a cluster, the poller requests shortened responses.
         """
-        return len(self.nodes) > LARGE_CLUSTER_NODES
+        return len(self.nodes) > LARGE_CLUSTER_THRESHOLD
 
     def set_nodes(self, nodes: Sequence[NodeSettings]) -> None:
         """Replace the list of nodes. A node keeps its state unless its address has changed."""
         previous, self.nodes = self.nodes, {}
-        stride = -(-len(nodes) // LARGE_CLUSTER_NODES)
+        stride = -(-len(nodes) // LARGE_CLUSTER_THRESHOLD)
         for index, node in enumerate(nodes):
             polled = previous.get(node.id)
             if polled is None or (polled.node.host, polled.node.ops_port) != (
@@ -107,18 +107,20 @@ class Poller:
                 node.ops_port,
             ):
                 polled = PolledNode(node)
-            polled.is_sampled = index % stride == 0
+            polled.is_in_cluster_sample = index % stride == 0
             self.nodes[node.id] = polled
 
     def choose_nodes_to_poll(self, now_s: float) -> list[PolledNode]:
-        """Choose up to LARGE_CLUSTER_NODES nodes for the next poll, least recently polled first.
+        """Choose up to LARGE_CLUSTER_THRESHOLD nodes to poll next, least recently polled first.
 
         Up to half of them are picked from the unhealthy nodes, so that a recovery is noticed soon.
         """
         by_age = sorted(self.nodes.values(), key=lambda polled: polled.last_chosen_at_s)
-        urgent = [polled for polled in by_age if polled.is_unhealthy][: LARGE_CLUSTER_NODES // 2]
+        urgent = [polled for polled in by_age if polled.is_unhealthy][
+            : LARGE_CLUSTER_THRESHOLD // 2
+        ]
         others = [polled for polled in by_age if polled not in urgent]
-        chosen = [*urgent, *others[: LARGE_CLUSTER_NODES - len(urgent)]]
+        chosen = [*urgent, *others[: LARGE_CLUSTER_THRESHOLD - len(urgent)]]
         for polled in chosen:
             polled.last_chosen_at_s = now_s
         return chosen
@@ -130,9 +132,9 @@ class Poller:
         cluster, only a sample of the nodes is asked for it.
         """
         query = {"after": polled.last_event_id}
-        if with_history and polled.is_sampled:
+        if with_history and polled.is_in_cluster_sample:
             query["step"] = str(polled.last_history_step)
-        if self.is_large:
+        if self.is_large_cluster:
             query["brief"] = ""
         return f"{SNAPSHOT_PATH}?{urlencode(query)}"
 
@@ -156,7 +158,7 @@ class Poller:
 
 def _derive_node_view(polled: PolledNode, suspected: Container[str]) -> NodeView:
     if polled.snapshot is not None:
-        return view_from_status(polled.node, polled.snapshot.status)
+        return node_view_from_status(polled.node, polled.snapshot.status)
     failure = polled.failure
     if failure is None and polled.node.id in suspected:
         failure = make_finding("silent", polled.node.id, why="reported by its peers")

@@ -107,7 +107,7 @@ REMEDIES: Final[Mapping[Rejection, str]] = {
 }
 
 
-def classify(reason: str, code: object = None) -> Rejection:
+def classify_rejection(reason: str, code: object = None) -> Rejection:
     """Convert a peer's rejection code to a ``Rejection``.
 
     If ``code`` is missing or unknown, the result is inferred from the English text ``reason``.
@@ -129,4 +129,4 @@ def classify(reason: str, code: object = None) -> Rejection:
 
 def remedy(reason: str, code: object = None) -> str:
     """Return advice for a connection that was rejected with this reason and code."""
-    return REMEDIES[classify(reason, code)]
+    return REMEDIES[classify_rejection(reason, code)]

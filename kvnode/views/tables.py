@@ -6,19 +6,19 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvnode.views.cluster import RegionPair
-from kvnode.views.formatting import duration, format_time, size
+from kvnode.views.formatting import format_duration, format_size, format_time
 from kvnode.views.nodes import HintsView, OwnersView, ReplicaView
 from kvnode.views.traces import TraceView, walk_spans
 
 #: A longer table shows only this many of its most important rows.
 ROWS_MAX: Final = 20
-_CHECKSUM_DIGITS: Final = 8
+_CHECKSUM_DIGITS_SHOWN: Final = 8
 _REPLICA_COLUMNS: Final = (
     *("node", "region", "role", "holds", "created", "expires", "deleted", "purged after"),
     *("checksum", "remarks"),
 )
 #: Span attributes that are omitted, because the span's name already shows them.
-_REDUNDANT_ATTRIBUTES: Final = ("peer", "document", "http.request.method", "http.route")
+_REDUNDANT_SPAN_ATTRIBUTES: Final = ("peer", "document", "http.request.method", "http.route")
 
 
 class Table(NamedTuple):
@@ -49,7 +49,7 @@ def table_of_top_rows(
     return Table(head, [row for _, row in shown], numeric_columns, optional_columns, omitted)
 
 
-def replicas(document: OwnersView) -> Table:
+def replicas_table(document: OwnersView) -> Table:
     """Tabulate what each node stores for a document.
 
     The document's replicas are always listed. Another node is listed only if it has a record for
@@ -58,9 +58,9 @@ def replicas(document: OwnersView) -> Table:
     return Table(
         _REPLICA_COLUMNS,
         [
-            (*_replica_cells(document, replica), ", ".join(_remarks(replica)))
+            (*_replica_cells(document, replica), ", ".join(_replica_remarks(replica)))
             for replica in document.replicas
-            if replica.node in document.owners or replica.record or _remarks(replica)
+            if replica.node in document.owners or replica.record or _replica_remarks(replica)
         ],
         optional_columns=("region", "checksum", "created", "purged after", "expires", "deleted"),
     )
@@ -69,36 +69,47 @@ def replicas(document: OwnersView) -> Table:
 def _replica_cells(document: OwnersView, replica: ReplicaView) -> Sequence[str]:
     record, role = replica.record, "owner" if replica.node in document.owners else "other"
     if record is None:
-        unknown = replica.damaged or not replica.answered
+        unknown = replica.is_corrupt or not replica.has_responded
         return replica.node, replica.region, role, "?" if unknown else "nothing", *[""] * 5
-    times = record.created_at_ms, record.expires_at_ms, record.deleted_at_ms, record.delete_at_ms
+    times = (
+        record.created_at_ms,
+        record.expires_at_ms,
+        record.deleted_at_ms,
+        record.purge_or_expire_at_ms,
+    )
     return (
         *(replica.node, replica.region, role),
         f"{record.state}, {record.size_bytes} B" if record.size_bytes else record.state,
         *("" if at_ms is None else format_time(at_ms) for at_ms in times),
-        (record.checksum or "")[:_CHECKSUM_DIGITS],
+        (record.checksum or "")[:_CHECKSUM_DIGITS_SHOWN],
     )
 
 
-def _remarks(replica: ReplicaView) -> list[str]:
+def _replica_remarks(replica: ReplicaView) -> list[str]:
     """Return notes on a replica, such as that it is unresponsive, rebuilding or corrupt."""
     remarks = {
-        f"no response ({replica.reason})": not replica.answered,
-        f"not serving yet: {replica.doubt}": replica.doubt,
-        "its copy is corrupt": replica.damaged,
-        f"hint for {', '.join(replica.hints_for)}": replica.hints_for,
-        f"has a stale copy in quarantine: {replica.quarantined}": replica.quarantined,
+        f"no response ({replica.failure_reason})": not replica.has_responded,
+        f"not serving yet: {replica.not_serving_reason}": replica.not_serving_reason,
+        "its copy is corrupt": replica.is_corrupt,
+        f"hint for {', '.join(replica.hint_targets)}": replica.hint_targets,
+        f"has a stale copy in quarantine: {replica.quarantine_state}": replica.quarantine_state,
     }
     return [remark for remark, applies in remarks.items() if applies]
 
 
-def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
+def hints_table(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
     """Tabulate the writes that await hinted handoff, with one row per sender and target node."""
     rows = [
         (
             held.count,
             (
-                *(holder, target, f"{held.count:,}", size(held.bytes), duration(held.oldest_age_s)),
+                *(
+                    holder,
+                    target,
+                    f"{held.count:,}",
+                    format_size(held.bytes),
+                    format_duration(held.oldest_age_s),
+                ),
                 f"in {held.retry_delay_s:.0f} s" if held.retry_delay_s else "now",
             ),
         )
@@ -116,7 +127,7 @@ def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
     )
 
 
-def regions(pairs: Sequence[RegionPair]) -> Table:
+def replication_lag_table(pairs: Sequence[RegionPair]) -> Table:
     """Tabulate the replication lag between regions."""
     numbers = ("lag", "queued", "outbox", "to repair")
     return table_of_top_rows(
@@ -140,7 +151,7 @@ def regions(pairs: Sequence[RegionPair]) -> Table:
     )
 
 
-def traces(views: Iterable[TraceView]) -> Table:
+def traces_table(views: Iterable[TraceView]) -> Table:
     """Tabulate traces, one per row."""
     return Table(
         ("trace", "started", "request", "nodes", "document", "took", "spans", "failed"),
@@ -162,7 +173,7 @@ def traces(views: Iterable[TraceView]) -> Table:
     )
 
 
-def spans(trace: TraceView) -> Table:
+def spans_table(trace: TraceView) -> Table:
     """Tabulate the spans of a trace, each indented under its parent."""
     rows = []
     for depth, span in walk_spans(trace.spans):
@@ -171,7 +182,7 @@ def spans(trace: TraceView) -> Table:
         details += [
             f"{name}={str(value).lower() if isinstance(value, bool) else value}"
             for name, value in span.attributes.items()
-            if name not in _REDUNDANT_ATTRIBUTES
+            if name not in _REDUNDANT_SPAN_ATTRIBUTES
         ]
         rows.append(
             (

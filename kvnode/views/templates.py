@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple, TypedDict, TypeVar
 
-from kvnode.views.formatting import duration, format_count, format_list, format_time
+from kvnode.views.formatting import format_count, format_duration, format_list, format_time
 
 _Value = TypeVar("_Value")
-Texts = str | Sequence[str]
-Counts = int | Sequence[int]
-Numbers = float | Sequence[float]
+TextOrList = str | Sequence[str]
+IntOrList = int | Sequence[int]
+NumberOrList = float | Sequence[float]
 
 
 class Severity(Enum):
@@ -28,64 +28,64 @@ class Severity(Enum):
     NOTE = "note"
 
 
-class Values(TypedDict, total=False):
+class FindingValues(TypedDict, total=False):
     """The values that a finding can carry. Their names are public JSON fields."""
 
     #: Selects an entry of ``FindingType.advice_by_kind``.
-    kind: Texts
+    kind: TextOrList
     #: The reason, as text.
-    why: Texts
+    why: TextOrList
     #: The code of the rejection whose reason is ``why``.
-    rejection: Texts
-    reasons: Texts
+    rejection: TextOrList
+    reasons: TextOrList
     #: The other nodes or regions that are involved.
-    others: Texts
-    names: Texts
+    others: TextOrList
+    names: TextOrList
     #: The replica that has the most documents.
-    fullest: Texts
+    fullest: TextOrList
     #: The node that delays replication or a layout change.
-    slowest: Texts
-    region: Texts
-    zones: Texts
-    host: Texts
-    hosts: Texts
-    port: Counts
-    ports: Counts
+    slowest: TextOrList
+    region: TextOrList
+    zones: TextOrList
+    host: TextOrList
+    hosts: TextOrList
+    port: IntOrList
+    ports: IntOrList
     #: The path of a log file.
-    log: Texts
-    directory: Texts
+    log: TextOrList
+    directory: TextOrList
     #: The directory of a local cluster.
-    root: Texts
+    root: TextOrList
     #: The settings that differ between nodes.
-    keys: Texts
-    phase: Texts
-    count: Counts
-    copies: Counts
+    keys: TextOrList
+    phase: TextOrList
+    count: IntOrList
+    copies: IntOrList
     #: The number of corrupt records that were repaired.
-    replaced: Counts
-    pushed: Counts
-    pulled: Counts
+    replaced: IntOrList
+    pushed: IntOrList
+    pulled: IntOrList
     #: The work that a layout change has left: a number of replicas, or descriptions.
     left: int | Sequence[str]
     #: The used share of an outbox.
-    fullness: Numbers
+    fullness: NumberOrList
     #: The offset between a node's clock and the clocks of its peers.
-    apart_s: Numbers
+    apart_s: NumberOrList
     #: The average duration of a durable write.
-    commit_s: Numbers
+    commit_s: NumberOrList
     #: How long the condition has lasted.
-    for_s: Numbers
-    jump_s: Numbers
-    lag_s: Numbers
+    for_s: NumberOrList
+    jump_s: NumberOrList
+    lag_s: NumberOrList
     #: The time until a clock jump is accepted without an operator's confirmation.
-    left_s: Numbers
+    left_s: NumberOrList
     #: The largest allowed offset between clocks.
-    most_s: Numbers
-    at_ms: Counts
-    since_ms: Counts
+    most_s: NumberOrList
+    at_ms: IntOrList
+    since_ms: IntOrList
 
 
-class Context(Values):
+class TemplateContext(FindingValues):
     """The input of a message template: a finding's values, and the ids of the affected nodes."""
 
     #: The node ids separated by spaces, for commands that take several nodes.
@@ -94,7 +94,7 @@ class Context(Values):
     node: str
 
 
-Template = str | Callable[[Context], str]
+Template = str | Callable[[TemplateContext], str]
 
 
 class FindingType(NamedTuple):
@@ -121,50 +121,50 @@ def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:
     return value if isinstance(value, list) else [value]  # type: ignore[list-item]
 
 
-def text(value: object) -> str:
+def format_values(value: object) -> str:
     """Format a single value, or join a list of values with commas. A long list is shortened."""
     return format_list([str(item) for item in as_list(value)])
 
 
-def first(value: Texts) -> str:
+def first_value(value: TextOrList) -> str:
     """Return the first string if ``value`` is a list, or else ``value`` itself."""
     return value if isinstance(value, str) else value[0]
 
 
-def arguments(names: Texts) -> str:
+def format_arguments(names: TextOrList) -> str:
     """Format names as command arguments. The list is never shortened, so it can be pasted."""
     return names if isinstance(names, str) else " ".join(names)
 
 
-def ports(numbers: Counts) -> str:
+def format_ports(numbers: IntOrList) -> str:
     """Format ``port 9101`` or ``ports 9101, 9102``."""
     values = as_list(numbers)
     return f"port{'s' * (len(values) > 1)} {', '.join(map(str, values))}"
 
 
-def count(counts: Counts, noun: str) -> str:
+def format_counts(counts: IntOrList, noun: str) -> str:
     """Format a count or a range of counts with a noun: ``1 write`` or ``2 to 9 writes``."""
     if isinstance(counts, Sequence):
         return f"{min(counts):,} to {format_count(max(counts), noun)}"
     return format_count(counts, noun)
 
 
-def number(numbers: Numbers, spec: str) -> str:
+def format_numbers(numbers: NumberOrList, spec: str) -> str:
     """Format a number or a range with a format specification, such as ``.1f``."""
     return _format_range(numbers, lambda value: format(value, spec))
 
 
-def period(durations_s: Numbers) -> str:
+def format_durations(durations_s: NumberOrList) -> str:
     """Format a duration, or a range of durations."""
-    return _format_range(durations_s, duration)
+    return _format_range(durations_s, format_duration)
 
 
-def utc(times_ms: Counts) -> str:
+def format_utc_times(times_ms: IntOrList) -> str:
     """Format a Unix time in milliseconds, or a range of such times."""
     return f"{_format_range(times_ms, lambda time_ms: format_time(int(time_ms)))} UTC"
 
 
-def _format_range(numbers: Numbers, format_value: Callable[[float], str]) -> str:
+def _format_range(numbers: NumberOrList, format_value: Callable[[float], str]) -> str:
     if isinstance(numbers, Sequence):
         return f"{format_value(min(numbers))} to {format_value(max(numbers))}"
     return format_value(numbers)

@@ -60,10 +60,10 @@ def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:
     for response in responses:
         for trace in response.traces:
             by_id.setdefault(trace.trace_id, []).append(trace)
-    return [_merge_parts(parts) for parts in by_id.values()]
+    return [_merge_trace_parts(parts) for parts in by_id.values()]
 
 
-def _merge_parts(parts: Sequence[TraceView]) -> TraceView:
+def _merge_trace_parts(parts: Sequence[TraceView]) -> TraceView:
     """Merge several nodes' views of one trace.
 
     The name and timing come from the longest view whose root span is not an incoming RPC. If all

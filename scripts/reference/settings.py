@@ -5,7 +5,7 @@ from typing import Final
 
 from kvnode.config.template import SETTING_DESCRIPTIONS
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.formatting import duration, size
+from kvnode.views.formatting import format_duration, format_size
 from scripts.reference.markdown import paragraph, table
 
 #: From this value on, a number of seconds or bytes is also shown in a larger unit.
@@ -37,7 +37,9 @@ def _format_default(key: str, value: object) -> str:
         return f"`{json.dumps(value)}`"
     shown = f"`{value:.15g}`"
     if value >= _CONVERTED_MIN and "bytes" in key:
-        return f"{shown} ({size(value)})"
+        return f"{shown} ({format_size(value)})"
     return (
-        f"{shown} ({duration(value)})" if value >= _CONVERTED_MIN and key.endswith("_s") else shown
+        f"{shown} ({format_duration(value)})"
+        if value >= _CONVERTED_MIN and key.endswith("_s")
+        else shown
     )

@@ -5,15 +5,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvnode.views.catalog import CATALOG, SECTIONS, Code
+from kvnode.views.catalog import CATALOG, FINDING_TYPES_BY_HEADING, Code
 from kvnode.views.findings import describe, make_finding
 from kvnode.views.rejections import REMEDIES, Rejection
-from kvnode.views.templates import FindingType, Values
+from kvnode.views.templates import FindingType, FindingValues
 from scripts.reference.markdown import paragraph, table
 
 RULES: Final = Path(__file__).parents[2] / "deploy" / "prometheus" / "rules.yml"
 #: Example values for the findings' messages.
-_EXAMPLE_VALUES: Final = Values(
+_EXAMPLE_VALUES: Final = FindingValues(
     kind="REASON", why="REASON", reasons="REASONS", others=["a2", "a3"], names=["b1", "b2"],
     fullest="a3", slowest="b2", region="b", zones=["z1", "z2"], host="HOST", hosts="HOSTS",
     port=10101, ports=[9101, 9102], log="LOG", directory="DIR", root="var", keys="KEYS",
@@ -55,7 +55,7 @@ def blocks() -> list[str]:
         f"`{code}`" for code, entry in CATALOG.items() if entry.degrades_cluster is False
     )
     page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated))]
-    for title, entries in SECTIONS.items():
+    for title, entries in FINDING_TYPES_BY_HEADING.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
         page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]
     fixes = [

@@ -70,7 +70,7 @@ async def test_only_the_first_take_request_returns_the_document(served, by_key):
     session = taken.headers["stele-session"]
     assert (await served.call("GET", path, Stele_Session=session)).status == 410
     assert [line.get("taken") for line in served.logged] == [None, True]
-    assert served.calls.each_quorum_histograms["take"].outcomes == {"ok": 2}
+    assert served.calls.each_quorum_histograms["take"].count_by_outcome == {"ok": 2}
 
 
 async def test_take_request_fails_for_an_absent_or_expired_document_and_leaves_an_unused_key_usable(

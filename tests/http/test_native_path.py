@@ -58,7 +58,7 @@ async def test_native_core_serves_requests_with_headers_of_real_clients(client, 
         for target in (path, f"{path}?r=1", "/documents?key=a+b"):
             assert await is_read_natively(served, target, **headers)
         assert served.metrics.observed[1] == ("GET", DOCUMENT_BY_ID_ROUTE, 200)
-        assert served.calls.local_quorum_histograms["read"][1].outcomes["ok"] == 3
+        assert served.calls.local_quorum_histograms["read"][1].count_by_outcome["ok"] == 3
 
 
 @pytest.mark.parametrize("ttl", ["60", "null"])
@@ -98,7 +98,7 @@ async def test_quorum_read_uses_the_native_core_only_if_a_peer_has_the_same_reco
     for target in (f"{path}?r=2", "/documents?key=a&consistency=quorum"):
         assert await is_read_natively(served, target) == confirms
         assert (await served.call("GET", target)).headers["stele-acks"] == "2/2; n=3; hints=0"
-    assert served.calls.local_quorum_histograms["read"][2].outcomes == {"ok": 4}
+    assert served.calls.local_quorum_histograms["read"][2].count_by_outcome == {"ok": 4}
 
 
 async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees_a_delete(served):
@@ -167,7 +167,7 @@ async def test_bulk_reads_use_the_native_path_unless_they_need_a_quorum_or_are_t
         responses.append(await served.call("POST", f"/documents/_bulk{query}", body, **headers))
         assert served.metrics.native[-1] == (served.store.arrived == before) == is_native
     assert len({(one.body, one.headers["stele-session"]) for one in responses}) == 1
-    assert served.calls.local_quorum_histograms["read"][1].outcomes["ok"] == 2
+    assert served.calls.local_quorum_histograms["read"][1].count_by_outcome["ok"] == 2
 
 
 async def test_create_log_events_have_the_request_id_and_are_rate_limited(served):

@@ -12,7 +12,7 @@ import pytest
 from kvnode.security import listener
 from kvnode.security.contexts import NodeContexts
 from kvnode.topology.ids import NodeId
-from kvnode.views.rejections import REMEDIES, Rejection, classify, remedy
+from kvnode.views.rejections import REMEDIES, Rejection, classify_rejection, remedy
 from tests.support.peers import HOST, RawPeer, echo
 from tests.support.trusted import authority, contexts, credentials
 
@@ -86,7 +86,9 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
 
     assert dialler.refusals[0] == ("a2", said_by_first)
     assert acceptor.refusals[0][1].removesuffix(f" ({HOST})") == said_by_second
-    assert dialler.transport.handshake_failures == {"a2": (said_by_first, classify(said_by_first))}
+    assert dialler.transport.handshake_failures == {
+        "a2": (said_by_first, classify_rejection(said_by_first))
+    }
     assert not acceptor.changes
     assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 

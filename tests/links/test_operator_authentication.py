@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from kvnode.admin import listener
 from kvnode.admin.console import pages
-from kvnode.admin.console.pages import SIGN_OUT_PATH, SignIn
+from kvnode.admin.console.pages import SIGN_OUT_PATH, SignInPage
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.admin.operators import (
@@ -62,7 +62,7 @@ class Listening:
             jobs=Jobs(clock),
             events=EventRing("b00t"),
             traces=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
-            add_pages=SignIn(operators, "a1").add_routes,
+            add_pages=SignInPage(operators, "a1").add_routes,
             cluster_id=CLUSTER,
             operators=operators,
             tls=contexts("a1").ops_server_context,

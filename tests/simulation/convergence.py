@@ -5,7 +5,7 @@ import contextlib
 from itertools import islice
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.admin.reports import status
+from kvnode.admin.reports import report_status
 from kvnode.codec import lifetime_of
 from kvnode.errors import Unavailable
 from kvnode.replica.hashtree import HashForest
@@ -308,4 +308,4 @@ def visible(record):
 
 def unready_reasons(node):
     """Return the reasons why a node is not ready; empty if it is ready."""
-    return status(node).reasons
+    return report_status(node).reasons

@@ -17,7 +17,7 @@ from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
 from cluster.backup.taking import take_backup
-from kvnode.admin.reports import backup
+from kvnode.admin.reports import report_backup_info
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge
@@ -51,7 +51,7 @@ class SimNodes:
 
     @property
     def cluster_info(self):
-        return backup(self._cluster.alive()[0].serving)
+        return report_backup_info(self._cluster.alive()[0].serving)
 
     def available_nodes(self):
         return [machine.name for machine in self._cluster.alive()]

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from docservice.documents import DocumentDeleted
-from kvnode.admin.health import findings
+from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.errors import ClockWrong, Refused, StoreError, Unavailable, WriteTimeout
@@ -49,7 +49,11 @@ def unready(cluster):
 
 
 def codes(cluster, name):
-    return [one.code for found in findings(cluster.nodes[name].serving).values() for one in found]
+    return [
+        one.code
+        for found in findings_by_check(cluster.nodes[name].serving).values()
+        for one in found
+    ]
 
 
 async def settled(cluster):

@@ -25,7 +25,7 @@ from cluster.commands import status, tables
 from cluster.directory import ClusterDirectory
 from kvnode.admin import health
 from kvnode.admin.console.overview import build_overview
-from kvnode.admin.console.pages import snapshot
+from kvnode.admin.console.pages import build_snapshot
 from kvnode.admin.console.sections import render_sections
 from kvnode.admin.events import EventRing
 from kvnode.admin.metrics.families import MetricCollector
@@ -150,7 +150,7 @@ def look(cluster):
         polled.clear(make_finding("down", name))
         if machine.process.running:
             node = machine.serving
-            said = snapshot(node, Traffic(), EventRing("b00t"), None)
+            said = build_snapshot(node, Traffic(), EventRing("b00t"), None)
             polled.record(msgspec.json.decode(msgspec.json.encode(said), type=Snapshot), 0.0)
             registry = CollectorRegistry()
             registry.register(MetricCollector(partial(node_metrics, node)))

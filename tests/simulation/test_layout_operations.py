@@ -10,7 +10,7 @@ import pytest
 from kvnode.admin import health
 from kvnode.admin.health import CheckSeverity, failure_texts, run_checks
 from kvnode.admin.listener import decode_body
-from kvnode.admin.reports import layout as layout_view
+from kvnode.admin.reports import report_layout as layout_view
 from kvnode.errors import Malformed, Refused
 from kvnode.services.jobs import JobState
 from kvnode.views.layout import CommitRequest, StagedChanges
@@ -52,11 +52,11 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     stage(cluster, weights={"a2": 2})
     plan = first.plan()
     assert [one.id for one in plan.nodes if one.joining] == ["a4"]
-    assert plan.moves > 0
+    assert plan.replica_move_count > 0
     refused(lambda: commit(cluster, plan.epoch + 1), "plan the change again")
     job = commit(cluster, plan.epoch)
     assert not first.staged_changes
-    assert (job.total, job.state) == (plan.moves, JobState.RUNNING)
+    assert (job.total, job.state) == (plan.replica_move_count, JobState.RUNNING)
     jobs = cluster.nodes["a1"].serving.jobs
     refused(lambda: jobs.cancel(job), "can't be cancelled")
     refused(lambda: first.leave("a2"), "is already rebalancing")

@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from docservice.documents import DocumentNotFound, Found
-from kvnode.admin.reports import status
+from kvnode.admin.reports import report_status
 from kvnode.errors import StoreError
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.identity import ReplacementMarker
@@ -115,7 +115,9 @@ async def test_old_disk_copy_is_detected_through_a_gossiped_incarnation(cluster)
 
 def in_doubt(cluster):
     """List the nodes that suspect that their own disk is an old copy."""
-    return [one.name for one in cluster.alive() if status(one.serving).disk_copy_detected_at_ms]
+    return [
+        one.name for one in cluster.alive() if report_status(one.serving).disk_copy_detected_at_ms
+    ]
 
 
 async def restored(cluster, *names, where=b"restored"):

@@ -15,7 +15,13 @@ from kvnode.admin.health import CheckSeverity, failure_texts, run_checks
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.recovery import recover
-from kvnode.admin.reports import members, owners, regions, ring, status
+from kvnode.admin.reports import (
+    report_document_replicas,
+    report_members,
+    report_regions,
+    report_ring,
+    report_status,
+)
 from kvnode.errors import Refused, Unavailable
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseStats
@@ -63,13 +69,16 @@ async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluste
     )
     created = made.document_id
     serving = cluster.nodes["a2"].serving
-    shown = await owners(serving, "shop", created)
+    shown = await report_document_replicas(serving, "shop", created)
     stored = parse_document_id(shown.stored_id)
     assert shown.id == format_document_id(created) != shown.stored_id
     assert all(one.record for one in shown.replicas if one.node in shown.owners)
-    same = await owners(serving, "", stored)
+    same = await report_document_replicas(serving, "", stored)
     assert shown == replace(same, id=shown.id, stored_id=shown.stored_id)
-    for other in (await owners(serving, "", created), await owners(serving, "b", created)):
+    for other in (
+        await report_document_replicas(serving, "", created),
+        await report_document_replicas(serving, "b", created),
+    ):
         assert not any(one.record for one in other.replicas)
 
 
@@ -77,11 +86,14 @@ async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluste
 async def test_status_reports_event_loop_lag_and_identity_provider_errors_separately(cluster):
     """Monitoring reads them from the JSON of `stele status`."""
     node = cluster.nodes["a1"].serving
-    assert (status(node).event_loop_lag_warning, status(node).identity_provider_warning) == ("", "")
+    assert (
+        report_status(node).event_loop_lag_warning,
+        report_status(node).identity_provider_warning,
+    ) == ("", "")
     why = "it does not answer"
     node.certificates = SimpleNamespace(provider_warning=lambda: why, warnings=lambda _: [])
     node.background.budget.lag_s = 9.0
-    shown = status(node)
+    shown = report_status(node)
     assert "9" in shown.event_loop_lag_warning
     assert why in shown.identity_provider_warning
 
@@ -93,34 +105,34 @@ async def test_admin_views_include_an_unreachable_region(cluster):
     await level(cluster)
     await asyncio.sleep(5.0)
     serving = cluster.nodes["a1"].serving
-    shown = await owners(serving, "", document_id)
+    shown = await report_document_replicas(serving, "", document_id)
     held, besides = shown.replicas[:6], shown.replicas[6:]
     assert [one.region for one in held] == ["a"] * 3 + ["b"] * 3
     assert [one.node for one in held] == shown.owners
     assert [one.record for one in held] == [held[0].record] * 6
     assert [one.region for one in besides] == ["a", "b"]
-    assert not any(one.owner for one in besides)
-    other = ring(serving).other_regions["b"]
-    assert other.digest == ring(cluster.nodes["b1"].serving).digest
+    assert not any(one.is_owner for one in besides)
+    other = report_ring(serving).other_regions["b"]
+    assert other.digest == report_ring(cluster.nodes["b1"].serving).digest
     assert (other.under_replicated, other.quorum_share) == (0, 1.0)
-    *_, b1, _, _, _ = members(serving)["members"]
+    *_, b1, _, _, _ = report_members(serving)["members"]
     assert (b1.id, b1.region, b1.state) == ("b1", "b", "alive")
-    assert b1.watermark_ms >= regions(serving).regions["b"].watermark_ms
+    assert b1.watermark_ms >= report_regions(serving).regions["b"].watermark_ms
     assert "cannot reach" not in repr(failure_texts(run_checks(serving), CheckSeverity.WARNING))
     cluster.cut_off("b")
     cut_ms = serving.clock.wall_ms()
     await asyncio.sleep(20.0)
-    shown = await owners(serving, "", document_id)
-    assert all(one.answered == (one.region == "a") for one in shown.replicas)
-    other = ring(serving).other_regions["b"]
+    shown = await report_document_replicas(serving, "", document_id)
+    assert all(one.has_responded == (one.region == "a") for one in shown.replicas)
+    other = report_ring(serving).other_regions["b"]
     assert (other.under_replicated, other.quorum_share) == (other.partitions, 0.0)
-    assert members(serving)["members"][-1].state == "unreachable"
-    since_ms = regions(serving).regions["b"].cut_off_since_ms
+    assert report_members(serving)["members"][-1].state == "unreachable"
+    since_ms = report_regions(serving).regions["b"].cut_off_since_ms
     assert cut_ms <= since_ms < cut_ms + 15_000
     assert "cannot reach region b" in failure_texts(run_checks(serving), CheckSeverity.WARNING)
     await cluster.heal()
     await level(cluster)
-    assert regions(serving).regions["b"].cut_off_since_ms is None
+    assert report_regions(serving).regions["b"].cut_off_since_ms is None
 
 
 @simulated(ending(), seeds=2)

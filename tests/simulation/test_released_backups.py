@@ -14,7 +14,7 @@ from kvnode.errors import Refused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import format_document_id, parse_document_id
-from kvnode.views.backup import Batch, Line
+from kvnode.views.backup import Line, RestoreBatch
 from tests.simulation.run import simulated
 
 
@@ -45,6 +45,6 @@ async def test_restoring_v2_records_is_rejected_until_the_upgrade_is_finalized(
 ):
     node = cluster.nodes["a1"].serving
     monkeypatch.setattr(node.replica.format, "allows_v2", False)
-    batch = Batch([Line(format_document_id(bytes(16)), "x" * 2049, 1)])
+    batch = RestoreBatch([Line(format_document_id(bytes(16)), "x" * 2049, 1)])
     with pytest.raises(Refused, match="stele upgrade finalize"):
         await node.background.restorer.handle(batch)

@@ -1,6 +1,6 @@
 """Builds the status reports that nodes give to operators."""
 
-from kvnode.views.nodes import NodeStatus, RingShare, StorageState
+from kvnode.views.nodes import NodeStatus, RingSummary, StorageState
 
 
 def status_of(node, **said):
@@ -10,7 +10,7 @@ def status_of(node, **said):
         "incarnation": 1,
         "ready": True,
         "reasons": [],
-        "ring": RingShare(1, 256, 256),
+        "ring": RingSummary(1, 256, 256),
         "members": [],
         "hints": {},
         "storage": StorageState(1 << 40, disk_low=False),

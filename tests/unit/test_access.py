@@ -22,7 +22,7 @@ from kvnode.services import access as access_news
 from kvnode.services.access import AccessSync
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.ids import NodeId
-from kvnode.views.backup import backup_entry
+from kvnode.views.backup import encode_backup_time_entry
 from kvnode.views.nodes import Address, Quota
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -282,7 +282,7 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
     book, commit = started(disk)
     assert book.backup_complete_until_s == 0
     for complete_to_s in (NOW_S - 5, NOW_S - 9):
-        book.merge([backup_entry(complete_to_s * 1000 + 999)], NOW_S)
+        book.merge([encode_backup_time_entry(complete_to_s * 1000 + 999)], NOW_S)
     assert book.entries_for_restore() == []
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_quota("", Quota(2, 3), NOW_S)

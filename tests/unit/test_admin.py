@@ -257,7 +257,7 @@ async def test_event_stream_replays_stored_events_and_then_sends_live_ones(monke
         async with client.get("/admin/events", headers={"Last-Event-ID": "b00t-8"}) as stream:
             assert await read(stream, 2) == [event(9), ": live"]
         # Heartbeats let readers and proxies distinguish an idle stream from a dead connection.
-        monkeypatch.setattr(events, "HEARTBEAT_S", 0.01)
+        monkeypatch.setattr(events, "HEARTBEAT_INTERVAL_S", 0.01)
         async with client.get("/admin/events", headers={"Last-Event-ID": "b00t-2"}) as stream:
             told = await read(stream, 6)
             missed = "event: missed\ndata: 4"
@@ -308,7 +308,7 @@ async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
 
 async def test_event_streams_are_limited_in_number_and_close_on_shutdown(monkeypatch):
     """A stopping node does not wait for open streams."""
-    monkeypatch.setattr(events, "READERS_MAX", 2)
+    monkeypatch.setattr(events, "EVENT_STREAMS_MAX", 2)
     runner = await AdminListener(Offered(9).operations).start("127.0.0.1", 0)
     url = f"http://127.0.0.1:{runner.port}/admin/events"
     async with aiohttp.ClientSession() as client:

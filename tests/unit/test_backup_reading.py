@@ -179,7 +179,7 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
     sure_ms = 5_000 + cluster.asked.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1], sure_ms + spare_ms))
     purged, lost = ([], DOCUMENTS[:1]) if spare_ms else (DOCUMENTS[:1], [])
-    assert (answer.absent, answer.lost) == (purged, lost)
+    assert (answer.absent_ids, answer.lost_ids) == (purged, lost)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ async def test_document_is_absent_only_if_a_majority_lacks_it(silent, is_sure, a
     cluster.asked.replica.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
     answer = await cluster.reading.query(RecordsRequest(asked))
-    assert (answer.rows, answer.absent, answer.lost) == ([], asked[:absent], [])
+    assert (answer.rows, answer.absent_ids, answer.lost_ids) == ([], asked[:absent], [])
 
 
 @pytest.mark.parametrize("hinted", [False, True])
@@ -212,7 +212,7 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
     replica.fenced[0], replica._owns_partition = not is_readable, lambda _: owns
-    (tree,) = (await cluster.reading.query(TreesRequest([0], leaves=False))).trees
+    (tree,) = (await cluster.reading.query(TreesRequest([0], include_leaves=False))).trees
     has_some = owns or hinted
     assert (tree.is_serving, tree.is_fenced) == (is_readable and owns, has_some and not is_readable)
     assert tree.has_hints == (hinted and is_readable)
@@ -245,14 +245,14 @@ async def test_region_declared_gone_is_not_asked_to_confirm_that_a_document_is_a
     if is_gone:
         cluster.asked.replica.region_states.merge({"b": 1})
     answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1]))
-    assert answer.absent == DOCUMENTS[:is_gone]
+    assert answer.absent_ids == DOCUMENTS[:is_gone]
 
 
 @pytest.mark.parametrize(
     "question",
     [
-        TreesRequest([0] * (TREES_PER_REQUEST_MAX + 1), leaves=False),
-        TreesRequest([2], leaves=False),
+        TreesRequest([0] * (TREES_PER_REQUEST_MAX + 1), include_leaves=False),
+        TreesRequest([2], include_leaves=False),
         RecordsRequest([bytes(16)] * (IDS_PER_REQUEST_MAX + 1)),
         RecordsRequest([b"short"]),
         HintedWritesRequest(0, after=b"short"),
@@ -387,7 +387,7 @@ async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
     connections += [[answer(ABOUT)], [b""]]
     with Nodes(settings) as nodes:
         with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
-            await nodes.query("a1", TreesRequest([0], leaves=False), Trees)
+            await nodes.query("a1", TreesRequest([0], include_leaves=False), Trees)
         assert nodes.failed == {"a1": "no response within 0.1 s"}
         assert nodes.available_nodes() == []
 
@@ -398,6 +398,8 @@ async def test_backup_reconnects_after_the_node_closes_an_idle_connection(a1):
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]
     with Nodes(settings) as nodes:
         for _ in range(3):
-            assert await nodes.query("a1", TreesRequest([0], leaves=False), Trees) == Trees([])
+            assert await nodes.query("a1", TreesRequest([0], include_leaves=False), Trees) == Trees(
+                []
+            )
         assert nodes.failed == {}
     assert connections == []

@@ -105,7 +105,7 @@ async def test_backup_pages_are_limited_in_bytes_and_an_old_cli_cannot_read_vers
         return msgspec.msgpack.decode(response, type=Rows)
 
     page = await ask(DOCUMENTS[:2], 0, 2)
-    assert (len(page.rows), page.skipped) == (1, 1)
+    assert (len(page.rows), page.skipped_id_count) == (1, 1)
     assert len((await ask(DOCUMENTS[1:2])).rows) == 1
     with pytest.raises(Refused, match="upgrade the `stele` command"):
         await ask(DOCUMENTS[:2])

@@ -30,7 +30,7 @@ from docservice.client import errors
 from kvnode.config.template import render_cluster_file
 from kvnode.views.backup import Line
 from kvnode.views.cluster import NodeState
-from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
+from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from tests.support.backups import write_backup
 from tests.support.names import KEYS
 from tests.support.statuses import status_of
@@ -258,8 +258,10 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
     """The newest layout on any node shows that it left. If no node responds, it counts as down."""
     var = ClusterDirectory(tmp_path)
     var.pid_file("a2").parent.mkdir()
-    members = [MemberShare(name, "z1", 1.0, 4, 4) for name in ("a1", "a3")]
-    old = RegionLayout("a", 1, "stable", "stable", 0, [MemberShare("a2", "z1", 1.0, 4, 4)])
+    members = [MemberPartitionCounts(name, "z1", 1.0, 4, 4) for name in ("a1", "a3")]
+    old = RegionLayout(
+        "a", 1, "stable", "stable", 0, [MemberPartitionCounts("a2", "z1", 1.0, 4, 4)]
+    )
     answers = {"a1": old, "a3": RegionLayout("a", 5, "stable", "stable", 0, members)}
 
     def answer(node, _, *, brief):
@@ -410,7 +412,7 @@ def test_leave_command_warns_before_a_zone_loses_its_last_node(
 ):
     settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
-    members = [MemberShare(node.id, node.zone, 1.0, 4, 4) for node in settings.node]
+    members = [MemberPartitionCounts(node.id, node.zone, 1.0, 4, 4) for node in settings.node]
     regions = {"a": RegionLayout("a", 1, "stable", "stable", 0, members)}
     view = LayoutView("a1", "a", "a1", "", regions, 0, 0.0, 0, 0, {}, [], [], 0.0)
     printed_before = []

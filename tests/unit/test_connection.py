@@ -31,7 +31,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import start_layout_change
 from kvnode.topology.settings import LifecycleSettings
 from kvnode.views.nodes import Address
-from kvnode.views.rejections import Rejection, classify
+from kvnode.views.rejections import Rejection, classify_rejection
 from tests.support.peers import (
     CLUSTER,
     HOST,
@@ -512,7 +512,9 @@ async def test_both_sides_log_a_rejected_handshake_with_rate_limiting(other, rea
     assert [(peer, why[: len(reason)]) for peer, why in dialler.refusals] == [("a2", reason)]
     assert [(peer, why[: len(reason)]) for peer, why in acceptor.refusals] == [("a1", reason)]
     assert dialler.transport.handshake_failures[A2].reason.startswith(reason)
-    assert dialler.transport.handshake_failures[A2].code == classify(reason), "code and text agree"
+    assert dialler.transport.handshake_failures[A2].code == classify_rejection(reason), (
+        "code and text agree"
+    )
     await dialler.transport.close()
     await acceptor.transport.close()
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from cluster.planner import plan_cluster
 from kvnode.admin.console import pages, plots, sections
-from kvnode.admin.console.history import STEP_S, STEPS_KEPT, NodeHistory
+from kvnode.admin.console.history import HISTORY_STEP_S, HISTORY_STEPS_KEPT, NodeHistory
 from kvnode.admin.console.monitor import ClusterMonitor, Event
 from kvnode.admin.console.overview import build_overview
 from kvnode.admin.events import EventRing
@@ -33,7 +33,7 @@ from kvnode.topology.rings import build_initial_rings
 from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import Address
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
@@ -178,12 +178,12 @@ def test_curves_stay_within_the_plot_area(values, least):
 
 def test_inspection_shows_replicas_and_events():
     record = nodes.RecordView("created", 0, None, "ab" * 32, 5, None, None)
-    deleted = replace(record, state="deleted", deleted_at_ms=60_000, delete_at_ms=120_000)
+    deleted = replace(record, state="deleted", deleted_at_ms=60_000, purge_or_expire_at_ms=120_000)
     replicas = [
-        nodes.ReplicaView("a1", "a", answered=True, record=record),
-        nodes.ReplicaView("a2", "a", answered=True, record=deleted),
-        nodes.ReplicaView("b1", "b", answered=False, reason="unreachable"),
-        nodes.ReplicaView("b2", "b", answered=True),
+        nodes.ReplicaView("a1", "a", has_responded=True, record=record),
+        nodes.ReplicaView("a2", "a", has_responded=True, record=deleted),
+        nodes.ReplicaView("b1", "b", has_responded=False, failure_reason="unreachable"),
+        nodes.ReplicaView("b2", "b", has_responded=True),
     ]
     held = nodes.OwnersView(ID, 7, ["a1", "a2", "b1"], replicas)
     event = Event("2026-01-01T00:00:00.000000Z", "a1", "info", "document.created", {"document": ID})
@@ -192,7 +192,7 @@ def test_inspection_shows_replicas_and_events():
     peer = {"peer": "<a1>"}
     part = SpanView("02", "01", "rpc.merge", "client", "a2", 5_100, 700, "timeout", peer)
     trace = TraceView("ab" * 16, span.name, "a2", 5_000, 900, None, 2, ["a2"], [ID], [part, span])
-    text = Page(sections.render_inspection(held, [trace], [event, other])).text
+    text = Page(sections.render_document_details(held, [trace], [event, other])).text
     assert "created, 5 B1970-01-01 00:00:00" in text
     assert "1970-01-01 00:01:001970-01-01 00:02:00" in text
     assert "document.created" in text
@@ -242,9 +242,9 @@ async def listening():
     pages.Console(node, Traffic, EventRing("b00t"), traces).add_routes(app)
     held = AsyncMock(return_value=nodes.OwnersView(ID, 1, [], []))
     with (
-        patch.object(pages.reports, "owners", held),
-        patch.object(pages.reports, "regions", lambda _: nodes.RegionsView()),
-        patch.object(pages, "snapshot", lambda *_, **__: {}),
+        patch.object(pages.reports, "report_document_replicas", held),
+        patch.object(pages.reports, "report_regions", lambda _: nodes.RegionsView()),
+        patch.object(pages, "build_snapshot", lambda *_, **__: {}),
     ):
         async with TestClient(TestServer(app)) as client:
             yield client
@@ -305,19 +305,23 @@ async def test_update_stream_sends_only_changed_sections():
 async def test_history_is_limited_to_an_hour():
     """A node that was delayed reports a longer step, which must not inflate its rates."""
     history, late = NodeHistory(), NodeHistory()
-    for number in range(2 * STEPS_KEPT + 1):
+    for number in range(2 * HISTORY_STEPS_KEPT + 1):
         asked = 50.0 * (number + 1)
         counted = Traffic(asked, reads=asked, buckets={"0.01": asked, "+Inf": asked})
-        history.end_step(number * STEP_S * 1000, number * float(STEP_S), counted, {"b": 0.5})
+        history.end_step(
+            number * HISTORY_STEP_S * 1000, number * float(HISTORY_STEP_S), counted, {"b": 0.5}
+        )
     steps = history.steps_after(0)
-    assert [one.number for one in steps] == list(range(STEPS_KEPT + 1, 2 * STEPS_KEPT + 1))
+    assert [one.number for one in steps] == list(
+        range(HISTORY_STEPS_KEPT + 1, 2 * HISTORY_STEPS_KEPT + 1)
+    )
     assert {one.traffic.requests for one in steps} == {50.0}
-    assert STEPS_KEPT * STEP_S == 3600
+    assert HISTORY_STEPS_KEPT * HISTORY_STEP_S == 3600
     assert len(msgspec.json.encode(steps)) < 100_000
     late.end_step(0, 0.0, Traffic(), {})
-    now = round(SystemClock().wall_ms() / 1000 / STEP_S)
+    now = round(SystemClock().wall_ms() / 1000 / HISTORY_STEP_S)
     counted = Traffic(100, reads=100, buckets={"0.1": 100, "+Inf": 100})
-    late.end_step(now * STEP_S * 1000, 20.0, counted, {"b": 2.0})
+    late.end_step(now * HISTORY_STEP_S * 1000, 20.0, counted, {"b": 2.0})
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     told = [late.steps_after(0)[0], nodes.HistoryStep(now, *msgspec.structs.astuple(steps[0])[1:])]
     for seen, one in zip(watch._poller.nodes.values(), told, strict=False):
@@ -330,19 +334,19 @@ async def test_history_is_limited_to_an_hour():
 
 async def test_plots_show_history_as_soon_as_the_page_opens():
     """Regression: plots started empty, which was useless to an operator woken by an alert."""
-    now = round(SystemClock().wall_ms() / 1000 / STEP_S)
-    steps = [step(now - ago) for ago in range(STEPS_KEPT - 1, 0, -1)]
+    now = round(SystemClock().wall_ms() / 1000 / HISTORY_STEP_S)
+    steps = [step(now - ago) for ago in range(HISTORY_STEPS_KEPT - 1, 0, -1)]
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     assert sections.render_sections(watch) == {}, "rather than a cluster of dead nodes"
     for seen in watch._poller.nodes.values():
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=steps))
     watch._update_overview()
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
-    assert len(watch.history.points) == STEPS_KEPT
+    assert len(watch.history.points) == HISTORY_STEPS_KEPT
     assert {point.rates.reads_per_s for point in watch.history.points[:-1] if point.rates} == {21.0}
     shown = sections.render_sections(watch)["throughput"]
     assert "60 min ago" in shown
-    assert shown.split('class="line reads" d="')[1].count("L") > STEPS_KEPT - 5
+    assert shown.split('class="line reads" d="')[1].count("L") > HISTORY_STEPS_KEPT - 5
 
 
 def test_poller_follows_membership_and_address_changes():
@@ -374,7 +378,7 @@ async def test_invalid_address_or_response_affects_only_that_node(
     )
     seen = watch._poller.nodes["a1"]
     async with aiohttp.ClientSession() as client:
-        await watch._poll(client, seen)
+        await watch._poll_node(client, seen)
         assert (seen.failure.code, seen.failure.nodes) == ("silent", ["a1"])
         for line, is_sound in (("{}", True), ("[]", False), ("cut sh", False)):
             said = msgspec.json.encode(replace(SNAPSHOT, events=[nodes.LogLine("b00t-1", line)]))
@@ -384,7 +388,7 @@ async def test_invalid_address_or_response_affects_only_that_node(
                 yield SimpleNamespace(read=AsyncMock(return_value=said))
 
             monkeypatch.setattr(client, "get", get)
-            await watch._poll(client, seen)
+            await watch._poll_node(client, seen)
             assert (seen.failure is None) == is_sound
 
 
@@ -402,7 +406,7 @@ def test_large_cluster_is_polled_in_rotation():
     doubts = replace(SNAPSHOT.status, members=[nodes.MemberView("b7", "dead", zone="z1")])
     for second in range(1, 13):
         chosen = watch._poller.choose_nodes_to_poll(float(second))
-        assert len(chosen) == LARGE_CLUSTER_NODES
+        assert len(chosen) == LARGE_CLUSTER_THRESHOLD
         for one in chosen:
             if one.node.id != "b7":
                 watch._record_snapshot(one, replace(SNAPSHOT, status=doubts))
@@ -425,7 +429,7 @@ def test_large_cluster_view_shows_tiles_only_for_unhealthy_nodes():
     assert (
         len(re.findall(r"data-failover", shown))
         == len(watch.failover_origins)
-        == LARGE_CLUSTER_NODES
+        == LARGE_CLUSTER_THRESHOLD
     )
     assert sections.render_headline(watch.overview).endswith("a7 is down")
     assert sum(map(len, sections.render_sections(watch).values())) < 60_000
@@ -434,7 +438,7 @@ def test_large_cluster_view_shows_tiles_only_for_unhealthy_nodes():
 async def test_rates_of_sampled_nodes_are_extrapolated_to_the_whole_cluster():
     """Only some of the nodes have reported their rates."""
     watch = crowd()
-    now = round(SystemClock().wall_ms() / 1000 / STEP_S)
+    now = round(SystemClock().wall_ms() / 1000 / HISTORY_STEP_S)
     for one in watch._poller.choose_nodes_to_poll(1.0):
         watch._record_snapshot(one, replace(SNAPSHOT, steps=[step(now - 1)]))
     await watch.history.update_points(watch.now_s, len(watch._poller.nodes))

@@ -15,7 +15,7 @@ from kvnode.rpc.rejections import REJECTION_TTL_S, REPEAT_LOG_INTERVAL_S, Recent
 from kvnode.services.membership.dismissal import EXIT_DELAY_S, ISOLATION_TIMEOUT_S, Dismissal
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
-from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, classify
+from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, classify_rejection
 from tests.support.context import context_of
 from tests.support.rings import member, rings_with
 
@@ -24,7 +24,7 @@ _LINES_S = 1.0
 
 
 def refusal(reason):
-    return Refusal(reason, classify(reason))
+    return Refusal(reason, classify_rejection(reason))
 
 
 @given(tries=st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["x", "y"])), max_size=200))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
-from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, node_view_from_status
 from kvnode.views.doctor import (
     ClusterState,
     cluster_state,
@@ -20,7 +20,7 @@ from kvnode.views.doctor import (
     settings_findings,
 )
 from kvnode.views.findings import Severity, describe, make_finding
-from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
+from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
 from tests.support.statuses import status_of
 
@@ -37,7 +37,7 @@ def sound(settings=SETTINGS):
     for node in settings.node:
         nodes = settings.region_nodes(node.region)
         members = [MemberView(one.id, "alive", zone=one.zone) for one in nodes]
-        views[node.id] = view_from_status(
+        views[node.id] = node_view_from_status(
             node, status_of(node, members=members, findings=[], disconnected_s_by_peer={})
         )
     return views
@@ -47,7 +47,7 @@ def says(views, *names, **changes):
     for name in names:
         status = views[name].status
         assert status
-        views[name] = view_from_status(views[name].node, replace(status, **changes))
+        views[name] = node_view_from_status(views[name].node, replace(status, **changes))
 
 
 def test_node_that_is_unready_because_of_its_clock_gets_advice_to_correct_the_clock():
@@ -250,7 +250,7 @@ def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
 
 
 def changing(views, **changes):
-    members = [MemberShare(name, "z1", 1.0, 256, 256) for name in ALL]
+    members = [MemberPartitionCounts(name, "z1", 1.0, 256, 256) for name in ALL]
     known = RegionLayout("a", 2, "fill", "new owners are being filled", 85, members)
     for name in [name for name, view in views.items() if view.status]:
         view = LayoutView(
@@ -490,7 +490,7 @@ def test_warnings_about_differences_between_nodes_do_not_degrade_the_cluster_sta
 
 @pytest.mark.parametrize("edge_state", [NodeState.READY, NodeState.NOT_READY, NodeState.DOWN])
 def test_cluster_is_ok_only_if_its_load_balancer_is_ready(edge_state):
-    edge = EdgeView("http://127.0.0.1:8080", edge_state)
+    edge = LoadBalancerView("http://127.0.0.1:8080", edge_state)
     assert (state(sound(), edge) is ClusterState.OK) == (edge_state is NodeState.READY)
 
 

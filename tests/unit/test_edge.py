@@ -27,7 +27,7 @@ from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import new_authority
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
-from kvnode.views.cluster import EdgeView, NodeState
+from kvnode.views.cluster import LoadBalancerView, NodeState
 
 EXAMPLE = Path(__file__).parents[2] / "deploy" / "haproxy.cfg"
 
@@ -197,7 +197,7 @@ def test_cluster_starts_without_a_load_balancer_if_envoy_is_missing(
 def test_load_balancer_url_is_shown_only_when_it_is_ready(state, regions):
     """Users try the first URL that is printed. With several regions, each has its own URL."""
     lines = io.StringIO()
-    view = EdgeView("http://127.0.0.1:8080", state)
+    view = LoadBalancerView("http://127.0.0.1:8080", state)
     show(Console(file=lines), *describe_endpoints(planned(regions), view))
     said = lines.getvalue()
     is_ready = state is NodeState.READY

@@ -12,19 +12,19 @@ from hypothesis import strategies as st
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles, create
 from cluster.hosts.plan import parse_host_spec, plan
-from kvnode.admin.health import PURGE_STUCK_AFTER_S, _check_result, findings
+from kvnode.admin.health import PURGE_STUCK_AFTER_S, _build_check_result, findings_by_check
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
 from kvnode.security.authority import CREDENTIALS_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.catalog import CATALOG, SECTIONS, Code
+from kvnode.views.catalog import CATALOG, FINDING_TYPES_BY_HEADING, Code
 from kvnode.views.expiry import CertificateWarning, certificate_findings
 from kvnode.views.findings import Finding, Message, Severity, describe, group_findings, make_finding
 from kvnode.views.formatting import LISTED_NAMES_MAX
-from kvnode.views.pasting import RemoteCommandStyle, adapt_commands
+from kvnode.views.pasting import RemoteCommandStyle, rewrite_commands_for_cluster
 from kvnode.views.rejections import remedy
-from kvnode.views.templates import Values
+from kvnode.views.templates import FindingValues
 
 NOW_MS = 10_000_000_000
 
@@ -67,7 +67,7 @@ def node():
 
 
 def seen_in(its):
-    every = [one for seen_in in findings(its).values() for one in seen_in]
+    every = [one for seen_in in findings_by_check(its).values() for one in seen_in]
     return [(one.code, one.nodes, one.severity, one.values) for one in every]
 
 
@@ -147,7 +147,7 @@ def test_node_that_blocks_the_purge_of_many_partitions_produces_a_single_finding
     } | {9: Fake(node="a2", reason="clock", since_ms=NOW_MS - 1000)}
     ((code, nodes, _, values),) = seen_in(its)
     assert (code, nodes, values["kind"]) == ("purge", ["a3"], "hints")
-    told = _check_result(its, "purge", findings(its)["purge"]).problem
+    told = _build_check_result(its, "purge", findings_by_check(its)["purge"]).problem
     assert told.startswith("reports that a3 has blocked the purge of deleted documents for 5 min")
 
 
@@ -169,16 +169,16 @@ class OfProd:
 
 
 def test_finding_catalog_has_exactly_the_declared_codes():
-    assert sorted(code for section in SECTIONS.values() for code in section) == sorted(
-        get_args(Code)
-    )
+    assert sorted(
+        code for section in FINDING_TYPES_BY_HEADING.values() for code in section
+    ) == sorted(get_args(Code))
 
 
 def sample_values(seed):
     """A value of the declared type for every name."""
     return {
         name: f"text{seed}" if str in get_args(hint) else seed
-        for name, hint in get_type_hints(Values).items()
+        for name, hint in get_type_hints(FindingValues).items()
     }
 
 
@@ -243,14 +243,17 @@ def test_suggested_commands_include_the_option_that_selects_the_cluster():
     assert "`stele restore BACKUP --var prod` replays" in said.advice
     assert said.command == "stele restore BACKUP --var prod"
     kept = "`stele stop a2 --var y`, `make fast`, `tail x`, ``, `stele`"
-    assert adapt_commands(kept, OfProd()) == kept
-    assert adapt_commands("a `stele status", OfProd()) == "a `stele status"
+    assert rewrite_commands_for_cluster(kept, OfProd()) == kept
+    assert rewrite_commands_for_cluster("a `stele status", OfProd()) == "a `stele status"
 
 
 @given(st.text("`stele up\n"))
 def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text):
     """Messages can contain text from other sources."""
-    assert adapt_commands(text, OfProd()).replace(" --var prod", "").split() == text.split()
+    assert (
+        rewrite_commands_for_cluster(text, OfProd()).replace(" --var prod", "").split()
+        == text.split()
+    )
 
 
 @pytest.mark.parametrize(

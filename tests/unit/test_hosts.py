@@ -34,7 +34,7 @@ from kvnode.config.writing import create_secret
 from kvnode.errors import ConfigError
 from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
-from kvnode.views.layout import MemberShare, RegionLayout
+from kvnode.views.layout import MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import AccessView, Address
 from tests.support.mounts import small_disk
 from tests.unit.test_commands import ROOT, stele
@@ -365,10 +365,10 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     ports = {"http_port": 8000, "rpc_port": 9000, "ops_port": 10000}
     told = {"a2": Address("10.0.0.9", **ports), "a4": Address("10.0.0.4", **ports)}
     told["gone"] = told["a4"]
-    shares = [MemberShare(name, "z1", 1.0, 64, 64) for name in ("a1", "a2", "a3", "a4")]
+    shares = [MemberPartitionCounts(name, "z1", 1.0, 64, 64) for name in ("a1", "a2", "a3", "a4")]
     region = RegionLayout("a", 2, "stable", "", 0, shares)
     told["b4"] = told["a4"]
-    lost = RegionLayout("b", 2, "stable", "", 0, [MemberShare("b4", "z1", 1.0, 64, 64)])
+    lost = RegionLayout("b", 2, "stable", "", 0, [MemberPartitionCounts("b4", "z1", 1.0, 64, 64)])
     layout = SimpleNamespace(regions={"a": region, "b": lost})
     # Region b was declared gone and removed from the file.
     answer = layout, AccessView(addresses=told), ["b"]

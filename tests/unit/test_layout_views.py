@@ -27,9 +27,9 @@ from kvnode.views.cluster import region_pairs
 from kvnode.views.layout import (
     LayoutView,
     StagedChanges,
+    count_moved_replicas,
     describe_phase,
     plan_change,
-    replicas_moved,
     to_region_layout,
     uneven_load_note,
 )
@@ -56,15 +56,20 @@ def test_plan_predicts_the_result_of_the_change(layouts):
     before, first, *_, last = [*layouts, layouts[-1]]
     plan = plan_change(before, first)
 
-    assert sum(node.gained for node in plan.nodes) == plan.moves
-    assert sum(node.lost for node in plan.nodes) == plan.moves
+    assert sum(node.partitions_gained for node in plan.nodes) == plan.replica_move_count
+    assert sum(node.partitions_lost for node in plan.nodes) == plan.replica_move_count
     assert {node.id: node.partitions_after for node in plan.nodes if not node.leaving} == {
         name: len(last.ring().partitions_of(name)) for name in last.ids
     }
     for node in plan.nodes:
-        assert node.partitions_now + node.gained - node.lost == node.partitions_after
+        assert (
+            node.partitions_now + node.partitions_gained - node.partitions_lost
+            == node.partitions_after
+        )
     fills = [layout for layout in layouts if layout.phase is Phase.FILL]
-    assert plan.steps == len([one for one in fills if any(map(one.partitions_gained_by, one.ids))])
+    assert plan.step_count == len(
+        [one for one in fills if any(map(one.partitions_gained_by, one.ids))]
+    )
 
 
 def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
@@ -80,14 +85,14 @@ def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
     assert told.endswith("To relieve a2, a3 too, add a node in z2, z3 or in a new zone")
     for advice in (plan(a4="z1", a5="z2", a6="z3"), plan(a4="z4")):
         assert uneven_load_note(advice) == ""
-        assert all(node.lost for node in advice.nodes if not node.joining), "it is true"
+        assert all(node.partitions_lost for node in advice.nodes if not node.joining), "it is true"
 
 
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
 def test_progress_is_monotonic_and_reaches_the_total(layouts):
     """Operators do not trust a progress bar that moves backwards."""
-    total = plan_change(layouts[0], layouts[1]).moves
-    told = [replicas_moved([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
+    total = plan_change(layouts[0], layouts[1]).replica_move_count
+    told = [count_moved_replicas([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
 
     assert told == sorted(told)
     assert told[-1] == total
@@ -111,8 +116,8 @@ def test_progress_counts_replicas_already_copied_in_the_current_step():
     all_of_it.done = all_of_it.total = len(first.partitions_gained_by(NodeId("a4")))
     half.wait_reason_by_node = {"a2": "to settle", "a3": "to settle"}
 
-    assert replicas_moved([half]) == 0
-    assert replicas_moved([half, all_of_it]) == all_of_it.done > 0
+    assert count_moved_replicas([half]) == 0
+    assert count_moved_replicas([half, all_of_it]) == all_of_it.done > 0
     assert describe_phase(half) == "copying data to the new replicas (to settle: a2, a3)"
 
 

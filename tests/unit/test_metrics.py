@@ -11,9 +11,9 @@ from prometheus_client import CollectorRegistry
 
 from docservice.tenants import TenantStore
 from kvnode.admin.metrics.node import (
-    ALL_PEERS,
-    OTHER_PEERS,
-    PEERS_MAX,
+    ALL_PEERS_LABEL,
+    OTHER_PEERS_LABEL,
+    PEER_SERIES_MAX,
     limit_peer_series,
     rpc_durations,
 )
@@ -53,7 +53,7 @@ def test_histogram_buckets_are_cumulative(some, others):
         for bound in [*BUCKET_BOUNDS_S, inf]
     ]
     assert total_s == pytest.approx(sum(some + others))
-    assert (count.outcomes["ok"], other.outcomes["ok"]) == (len(some), 0)
+    assert (count.count_by_outcome["ok"], other.count_by_outcome["ok"]) == (len(some), 0)
 
 
 @pytest.mark.parametrize("copies", range(1, 10))
@@ -95,7 +95,7 @@ async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
         (operation, level, how): times
         for operation, levels in calls.histograms.items()
         for level, count in levels.items()
-        for how, times in count.outcomes.items()
+        for how, times in count.count_by_outcome.items()
         if times
     }
     assert counted == {
@@ -109,17 +109,17 @@ def _peers(count):
     return [NodeId(f"a{number}") for number in range(count)]
 
 
-@given(st.lists(st.integers(0, 5), max_size=3 * PEERS_MAX))
+@given(st.lists(st.integers(0, 5), max_size=3 * PEER_SERIES_MAX))
 def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
     """The total must stay correct, because `stele top` and the dashboard add up hint counts."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
     shown = limit_peer_series(values, sum)
     assert sum(shown.values()) == sum(counts)
-    if len(counts) <= PEERS_MAX:
+    if len(counts) <= PEER_SERIES_MAX:
         assert shown == values
         return
-    assert len(shown) <= PEERS_MAX + 1
-    named = {peer: value for peer, value in shown.items() if peer != OTHER_PEERS}
+    assert len(shown) <= PEER_SERIES_MAX + 1
+    named = {peer: value for peer, value in shown.items() if peer != OTHER_PEERS_LABEL}
     hidden = [value for peer, value in values.items() if peer not in named]
     assert all(named.values())
     assert max(hidden) <= min(named.values(), default=0) or not any(hidden)
@@ -128,13 +128,15 @@ def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
 def test_rpc_counters_never_decrease_as_peers_are_added():
     """A counter that decreases is interpreted as a process restart."""
     by_peer = {}
-    for number, peer in enumerate(_peers(PEERS_MAX + 20), start=1):
+    for number, peer in enumerate(_peers(PEER_SERIES_MAX + 20), start=1):
         one = ResponseStats()
         one.count, one.total_s = 2, 0.5
         by_peer[peer] = {Op.READ: one}
         sums = rpc_durations(by_peer)
         assert sum(count for count, _ in sums.values()) == 2 * number
-        assert {peer for _, peer in sums} == (set(by_peer) if number <= PEERS_MAX else {ALL_PEERS})
+        assert {peer for _, peer in sums} == (
+            set(by_peer) if number <= PEER_SERIES_MAX else {ALL_PEERS_LABEL}
+        )
 
 
 BOUNDS = (0.001, 0.005, 0.01, 0.1, 1.0, inf)

@@ -21,7 +21,7 @@ from cluster.hosts import members
 from cluster.hosts.plan import HostSpec
 from cluster.local import launch
 from cluster.planner import plan_cluster
-from kvnode.views.layout import MemberShare, RegionLayout, StagedChanges
+from kvnode.views.layout import MemberPartitionCounts, RegionLayout, StagedChanges
 from kvnode.views.nodes import JobView
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=2, port_base=8000, config=None)
@@ -131,8 +131,11 @@ def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monke
 @pytest.mark.parametrize(
     ("shares", "says"),
     [
-        ([MemberShare("a2", "z1", 1.0, 9, 0, leaving=True)], "a2 is already leaving region a"),
-        ([MemberShare("a1", "z1", 1.0, 9, 9)], "a2 holds no more data"),
+        (
+            [MemberPartitionCounts("a2", "z1", 1.0, 9, 0, leaving=True)],
+            "a2 is already leaving region a",
+        ),
+        ([MemberPartitionCounts("a1", "z1", 1.0, 9, 9)], "a2 holds no more data"),
     ],
     ids=["leaving", "has left"],
 )

@@ -17,7 +17,7 @@ from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.backup import LINES_PER_BATCH_MAX, Batch, Line, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreBatch, RestoreResult
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
@@ -62,7 +62,7 @@ class Cluster:
             for number, record in enumerate(documents)
         ]
         lines = [record_to_line(*one) for one in records]
-        found = await self.restoring.handle(Batch(lines, complete_to_ms))
+        found = await self.restoring.handle(RestoreBatch(lines, complete_to_ms))
         assert self.replica._engine.is_all_durable() or not self.wire.sent, (
             "what it has is on its disk"
         )
@@ -273,7 +273,7 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
         ([line, Line("x")], "invalid document id"),
     ):
         with pytest.raises(Malformed, match=why):
-            await cluster.restoring.handle(Batch(lines))
+            await cluster.restoring.handle(RestoreBatch(lines))
     assert cluster.replica.records.count == 0
     # The batch is merged in pieces, so that client requests need not wait for all of it.
     merge_verified, loop, at_once = cluster.replica.merge_verified, asyncio.get_running_loop(), [0]
@@ -285,7 +285,7 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
         return merge_verified(*record, **how)
 
     cluster.replica.merge_verified = counted
-    longest = Batch([line] * LINES_PER_BATCH_MAX)
+    longest = RestoreBatch([line] * LINES_PER_BATCH_MAX)
     assert await cluster.restoring.handle(longest) == RestoreResult(
         restored=1, already_present=LINES_PER_BATCH_MAX - 1
     )

@@ -24,11 +24,11 @@ from cluster.terminal import create_console
 from kvnode.config.template import render_cluster_file
 from kvnode.topology.rings import build_initial_rings
 from kvnode.views import tables
-from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, node_view_from_status
 from kvnode.views.findings import describe, make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.layout import LayoutView, to_region_layout
-from kvnode.views.nodes import HintsView, PendingHints, RegionLinkView, RingShare
+from kvnode.views.nodes import HintsView, PendingHints, RegionLinkView, RingSummary
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from tests.support.statuses import status_of
@@ -99,7 +99,7 @@ def known_of(settings, node):
     others = [region for region in settings.region_names if region != node.region]
     return status_of(
         node,
-        ring=RingShare(1, 4096, 12),
+        ring=RingSummary(1, 4096, 12),
         hints={"a1": PendingHints(3, 100)},
         documents_estimate=1000,
         regions={one: RegionLinkView([], 0.4, "a1", 0, 0, watermark_ms=1) for one in others},
@@ -111,11 +111,11 @@ def status_lines(settings, down, count=None, **options):
     views = [
         NodeView(node, NodeState.DOWN, None, make_finding("down", node.id))
         if node.id in down
-        else view_from_status(node, known_of(settings, node))
+        else node_view_from_status(node, known_of(settings, node))
         for node in settings.node[:count]
     ]
     ready = [view.node.id for view in views if view.status]
-    edge = EdgeView("http://127.0.0.1:8080", NodeState.READY, None, ready)
+    edge = LoadBalancerView("http://127.0.0.1:8080", NodeState.READY, None, ready)
     troubles = [view.problem for view in views if view.problem]
     seen = status.HealthSnapshot(views, edge, troubles)
     var = ClusterDirectory(Path("var"))
@@ -137,7 +137,7 @@ def test_the_status_of_a_thousand_nodes_fits_a_screen():
     assert "sends requests to a2, a3, a4 and 987 more" in lines[-1]
     every = status_lines(SMALL, ["a7"], show_all=True)
     assert [line.split()[0] for line in every[2:42]] == [node.id for node in SMALL.node]
-    assert status_lines(SMALL, ["a7"], count=LARGE_CLUSTER_NODES)[2].startswith("a1 ")
+    assert status_lines(SMALL, ["a7"], count=LARGE_CLUSTER_THRESHOLD)[2].startswith("a1 ")
     assert not any(line.startswith("a5 ") for line in status_lines(SMALL, ["a7"]))
 
 
@@ -186,7 +186,7 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
             raise NoResponse("nothing listens there")
         return HintsView({f"h{n}": PendingHints(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2})
 
-    kept = tables.hints(Responses(LARGE.node, ask).received)
+    kept = tables.hints_table(Responses(LARGE.node, ask).received)
     assert kept.rows[0] == ("a1", "h125", "125", "100 B", "3 s", "now")
     assert (len(kept.rows), kept.omitted_row_count) == (
         tables.ROWS_MAX,

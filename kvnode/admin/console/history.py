@@ -1,15 +1,15 @@
 """Records the last hour of traffic and replication lag, for the console's plots.
 
-History is recorded in *steps*. A step is an interval of STEP_S seconds. It has the counts of the
-requests served during that interval, and the replication lag at its end.
+History is recorded in *steps*. A step is an interval of HISTORY_STEP_S seconds. It has the counts
+of the requests served during that interval, and the replication lag at its end.
 
 Rules
 -----
 1. Each node records its own history even while no console page is open, so that a newly opened page
    has full plots.
-2. Steps end at multiples of STEP_S on the wall clock, so the same step covers about the same time
-   on all nodes. If a node ends a step late, it reports the step's real duration, so that its
-   request rates are not overstated.
+2. Steps end at multiples of HISTORY_STEP_S on the wall clock, so the same step covers about the
+   same time on all nodes. If a node ends a step late, it reports the step's real duration, so that
+   its request rates are not overstated.
 3. In a large cluster, only a sample of the nodes reports its history. The sample's rates are
    extrapolated to all nodes.
 """
@@ -20,12 +20,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import HistoryStep
 from kvnode.views.rates import Rates, Traffic, sum_traffic
 
-STEP_S: Final = 10
-STEPS_KEPT: Final = 360
+HISTORY_STEP_S: Final = 10
+HISTORY_STEPS_KEPT: Final = 360
 
 
 class PlotPoint(NamedTuple):
@@ -47,7 +47,7 @@ def aggregate_plot_point(
     """
     rates = None
     if parts:
-        share = len(parts) / node_count if node_count > LARGE_CLUSTER_NODES else 1.0
+        share = len(parts) / node_count if node_count > LARGE_CLUSTER_THRESHOLD else 1.0
         mean_interval_s = sum(interval_s for _, interval_s in parts) / len(parts)
         rates = sum_traffic(traffic for traffic, _ in parts).to_rates(mean_interval_s * share)
     return PlotPoint(at_s, rates, max(lags_s, default=None))
@@ -57,8 +57,8 @@ class NodeHistory:
     """One node's traffic and replication lag over the last hour."""
 
     def __init__(self) -> None:
-        self._steps: deque[HistoryStep] = deque(maxlen=STEPS_KEPT)
-        self._previous_reading: tuple[float, Traffic] | None = None
+        self._steps: deque[HistoryStep] = deque(maxlen=HISTORY_STEPS_KEPT)
+        self._previous_time_and_traffic: tuple[float, Traffic] | None = None
 
     def end_step(
         self, wall_ms: int, now_s: float, traffic: Traffic, lag_s: Mapping[str, float]
@@ -67,11 +67,14 @@ class NodeHistory:
 
         ``traffic`` is cumulative: it counts all requests since the node started.
         """
-        if self._previous_reading is not None:
-            previous_s, previous_traffic = self._previous_reading
-            number, in_step = round(wall_ms / 1000 / STEP_S), traffic.since(previous_traffic)
+        if self._previous_time_and_traffic is not None:
+            previous_s, previous_traffic = self._previous_time_and_traffic
+            number, in_step = (
+                round(wall_ms / 1000 / HISTORY_STEP_S),
+                traffic.since(previous_traffic),
+            )
             self._steps.append(HistoryStep(number, now_s - previous_s, in_step, dict(lag_s)))
-        self._previous_reading = now_s, traffic
+        self._previous_time_and_traffic = now_s, traffic
 
     def steps_after(self, number: int) -> list[HistoryStep]:
         """Return the recorded intervals that follow interval ``number``, oldest first."""
@@ -83,20 +86,20 @@ class ClusterHistory:
 
     def __init__(self) -> None:
         #: By step number and node id: the node's region, and the step that it reported.
-        self._steps: dict[int, dict[str, tuple[str, HistoryStep]]] = {}
+        self._node_reports_by_step: dict[int, dict[str, tuple[str, HistoryStep]]] = {}
         self._point_by_step: dict[int, PlotPoint] = {}
         #: One point per round of polling, to cover the time since the last complete step.
-        self._live_points: deque[PlotPoint] = deque(maxlen=2 * STEP_S)
+        self._points_from_recent_polls: deque[PlotPoint] = deque(maxlen=2 * HISTORY_STEP_S)
 
     @property
     def points(self) -> list[PlotPoint]:
         """The points to plot, oldest first.
 
-        There is one point for each completed interval of STEP_S seconds. The time since the last
-        completed interval is covered by one point per poll.
+        There is one point for each completed interval of HISTORY_STEP_S seconds. The time since the
+        last completed interval is covered by one point per poll.
         """
-        complete_s = max(self._point_by_step, default=0) * STEP_S
-        later = (point for point in self._live_points if point.at_s > complete_s)
+        complete_s = max(self._point_by_step, default=0) * HISTORY_STEP_S
+        later = (point for point in self._points_from_recent_polls if point.at_s > complete_s)
         return [*self._point_by_step.values(), *later]
 
     def add_steps(self, node: NodeSettings, steps: Iterable[HistoryStep]) -> None:
@@ -105,7 +108,7 @@ class ClusterHistory:
         The next call of ``update_points`` converts them into plot points.
         """
         for step in steps:
-            self._steps.setdefault(step.number, {})[node.id] = node.region, step
+            self._node_reports_by_step.setdefault(step.number, {})[node.id] = node.region, step
             self._point_by_step.pop(step.number, None)
 
     def add_live_point(self, point: PlotPoint) -> None:
@@ -113,7 +116,7 @@ class ClusterHistory:
 
         It is shown until the nodes report the completed history interval that covers its time.
         """
-        self._live_points.append(point)
+        self._points_from_recent_polls.append(point)
 
     async def update_points(self, wall_s: float, node_count: int) -> None:
         """Convert newly reported traffic and lag into plot points, and drop the expired points.
@@ -121,12 +124,14 @@ class ClusterHistory:
         Points expire after an hour. The first call has a whole hour of history to convert, so this
         method yields to the event loop between points.
         """
-        oldest = round(wall_s / STEP_S) - STEPS_KEPT
-        self._steps = {
-            number: by_node for number, by_node in sorted(self._steps.items()) if number > oldest
+        oldest = round(wall_s / HISTORY_STEP_S) - HISTORY_STEPS_KEPT
+        self._node_reports_by_step = {
+            number: by_node
+            for number, by_node in sorted(self._node_reports_by_step.items())
+            if number > oldest
         }
         points: dict[int, PlotPoint] = {}
-        for number, by_node in self._steps.items():
+        for number, by_node in self._node_reports_by_step.items():
             if number in self._point_by_step:
                 points[number] = self._point_by_step[number]
                 continue
@@ -138,6 +143,6 @@ class ClusterHistory:
                     lags_s[source, region] = min(lag_s, lags_s.get((source, region), lag_s))
             parts = [(step.traffic, step.elapsed_s) for _, step in by_node.values()]
             points[number] = aggregate_plot_point(
-                number * STEP_S, parts, lags_s.values(), node_count
+                number * HISTORY_STEP_S, parts, lags_s.values(), node_count
             )
         self._point_by_step = points

@@ -7,7 +7,7 @@ Rules
 -----
 1. Nodes, including this one, are polled concurrently and at most once per second. A poll times out
    in less than a second. In a large cluster, each round polls only some of the nodes. Polling stops
-   IDLE_POLLING_S after the last page was closed.
+   STOP_POLLING_AFTER_IDLE_S after the last page was closed.
 2. Combining the responses of many nodes takes noticeable CPU time. The pause between rounds grows
    with that time, to leave the CPU to clients. The pause is capped, because a page that receives
    no updates switches to another node.
@@ -37,7 +37,7 @@ from kvnode.views.poller import PolledNode, Poller
 
 POLL_INTERVAL_S: Final = 1.0
 POLL_TIMEOUT_S: Final = 0.8
-IDLE_POLLING_S: Final = 15.0
+STOP_POLLING_AFTER_IDLE_S: Final = 15.0
 EVENTS_KEPT: Final = 2_000
 #: The pause after a round is this multiple of the time that it took to combine the responses.
 _PAUSE_TO_WORK_RATIO: Final = 20
@@ -75,14 +75,14 @@ class ClusterMonitor:
         self._settings = settings
         self._rings = rings
         self._clock = clock
-        self._poller = Poller(self._members())
+        self._poller = Poller(self._members_with_addresses())
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._subscriber_count = 0
-        self._last_unsubscribed_s = 0.0
-        self._task: asyncio.Task[None] | None = None
+        self._last_unsubscribed_at_s = 0.0
+        self._polling_task: asyncio.Task[None] | None = None
         self._poll_round_done = asyncio.Event()
         #: Whether the process is shutting down.
-        self.stopped = False
+        self.is_stopped = False
         self.history = ClusterHistory()
         self.overview: Overview | None = None
 
@@ -98,7 +98,9 @@ class ClusterMonitor:
         They are listed in the page's Content-Security-Policy. IPv6 addresses are left out, because
         that header cannot express them.
         """
-        sampled = (polled.node for polled in self._poller.nodes.values() if polled.is_sampled)
+        sampled = (
+            polled.node for polled in self._poller.nodes.values() if polled.is_in_cluster_sample
+        )
         tls = self._tls_contexts is not None
         return [console_origin(node, tls=tls) for node in sampled if ":" not in node.host]
 
@@ -108,17 +110,19 @@ class ClusterMonitor:
         return self._clock.wall_ms() / 1000
 
     @asynccontextmanager
-    async def subscribed(self) -> AsyncIterator[None]:
+    async def keep_polling(self) -> AsyncIterator[None]:
         """Keep polling the cluster's nodes for the duration of an ``async with`` block."""
         self._subscriber_count += 1
-        if self._task is None or self._task.done():
+        if self._polling_task is None or self._polling_task.done():
             self.overview = None
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="console")
+            self._polling_task = asyncio.get_running_loop().create_task(
+                self._poll_while_subscribed(), name="console"
+            )
         try:
             yield
         finally:
             self._subscriber_count -= 1
-            self._last_unsubscribed_s = self._clock.monotonic_s()
+            self._last_unsubscribed_at_s = self._clock.monotonic_s()
 
     async def wait_for_next_poll(self) -> None:
         """Wait until the next round of polling is complete, or the process shuts down."""
@@ -126,17 +130,17 @@ class ClusterMonitor:
 
     async def stop(self, _: object) -> None:
         """Stop polling, and wake all tasks that are waiting in ``wait_for_next_poll``."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-        self.stopped = True
+        if self._polling_task is not None:
+            self._polling_task.cancel()
+            await asyncio.gather(self._polling_task, return_exceptions=True)
+        self.is_stopped = True
         self._wake_subscribers()
 
     def _wake_subscribers(self) -> None:
         round_done, self._poll_round_done = self._poll_round_done, asyncio.Event()
         round_done.set()
 
-    def _members(self) -> list[NodeSettings]:
+    def _members_with_addresses(self) -> list[NodeSettings]:
         """Return the nodes of all regions, each with the address at which to poll it.
 
         A node's address comes from the first of these sources that has one: an address change
@@ -149,7 +153,7 @@ class ClusterMonitor:
             for member in members
         ]
 
-    async def _run(self) -> None:
+    async def _poll_while_subscribed(self) -> None:
         monotonic_s = self._clock.monotonic_s
         # Snapshots from before the pause are stale, and would give rates over the whole pause.
         for polled in self._poller.nodes.values():
@@ -157,11 +161,12 @@ class ClusterMonitor:
         timeout = aiohttp.ClientTimeout(total=POLL_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as client:
             while (
-                self._subscriber_count or monotonic_s() < self._last_unsubscribed_s + IDLE_POLLING_S
+                self._subscriber_count
+                or monotonic_s() < self._last_unsubscribed_at_s + STOP_POLLING_AFTER_IDLE_S
             ):
                 started_s = monotonic_s()
                 chosen = self._poller.choose_nodes_to_poll(started_s)
-                await asyncio.gather(*(self._poll(client, polled) for polled in chosen))
+                await asyncio.gather(*(self._poll_node(client, polled) for polled in chosen))
                 polled_s = monotonic_s()
                 self._update_overview()
                 work_s = monotonic_s() - polled_s
@@ -170,7 +175,7 @@ class ClusterMonitor:
                 left_s = POLL_INTERVAL_S - (monotonic_s() - started_s)
                 await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_TO_WORK_RATIO * work_s)))
 
-    async def _poll(self, client: aiohttp.ClientSession, polled: PolledNode) -> None:
+    async def _poll_node(self, client: aiohttp.ClientSession, polled: PolledNode) -> None:
         code: Code = "silent"
         why = f"timed out after {POLL_TIMEOUT_S:g} s"
         origin = console_origin(polled.node, tls=self._tls_contexts is not None)
@@ -203,7 +208,7 @@ class ClusterMonitor:
     def _update_overview(self) -> None:
         """Rebuild the overview after a round of polling, and add a point to the plots."""
         poller, now_s, tls = self._poller, self._clock.monotonic_s(), self._tls_contexts is not None
-        poller.set_nodes(self._members())
+        poller.set_nodes(self._members_with_addresses())
         self.overview = build_overview(self._settings, self._rings, poller, now_s, tls=tls)
         parts = [
             (polled.interval_traffic, polled.interval_s)

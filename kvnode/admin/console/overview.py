@@ -80,7 +80,7 @@ def build_overview(
             polled.snapshot,
             polled.rates,
             console_origin(view.node, tls=tls),
-            polled.is_sampled,
+            polled.is_in_cluster_sample,
         )
         for view, polled in zip(views, poller.nodes.values(), strict=True)
     }

@@ -26,10 +26,10 @@ import msgspec
 from aiohttp import web
 
 from kvnode.admin import reports
-from kvnode.admin.console.history import STEP_S, NodeHistory
+from kvnode.admin.console.history import HISTORY_STEP_S, NodeHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
-from kvnode.admin.console.sections import render_inspection, render_sections
+from kvnode.admin.console.sections import render_document_details, render_sections
 from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRing, SseEndpoint
 from kvnode.admin.listener import OPERATOR_REQUEST_KEY
 from kvnode.admin.operators import (
@@ -47,14 +47,14 @@ from kvnode.views.pasting import CommandStyle
 from kvnode.views.poller import SNAPSHOT_PATH
 from kvnode.views.rates import Traffic
 
-READERS_MAX: Final = 16
+OPEN_PAGES_MAX: Final = 16
 #: This many digits of a cluster's id are enough to tell clusters apart.
 _SHORT_CLUSTER_ID_DIGITS: Final = 8
 #: How much earlier than planned a timer may fire, measured on the wall clock.
 _EARLY_WAKE_TOLERANCE_S: Final = 0.5
-_STEP_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
+_HISTORY_STEP_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
 #: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
-_DOCUMENT_TIMEOUT_S: Final = 15.0
+_DOCUMENT_REQUEST_TIMEOUT_S: Final = 15.0
 #: JSON writes a control character as six bytes, which is more than base64 needs.
 _JSON_ESCAPE_BYTES_MAX: Final = 6
 #: Allowance for the other fields of a create.
@@ -64,7 +64,7 @@ _CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self'"
 )
-_HEADERS: Final = {
+_RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": _CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     # Without any referrer, browsers would also hide which origin has sent a form.
@@ -72,10 +72,13 @@ _HEADERS: Final = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-_POLICY_WITH_FORMS: Final = _CONTENT_SECURITY_POLICY.replace(
+_CSP_ALLOWING_FORMS: Final = _CONTENT_SECURITY_POLICY.replace(
     "form-action 'none'", "form-action 'self'"
 )
-_HEADERS_WITH_FORMS: Final = {**_HEADERS, "Content-Security-Policy": _POLICY_WITH_FORMS}
+_HEADERS_ALLOWING_FORMS: Final = {
+    **_RESPONSE_HEADERS,
+    "Content-Security-Policy": _CSP_ALLOWING_FORMS,
+}
 SIGN_OUT_PATH: Final = "/ui/sign-out"
 #: The deadline for receiving the sign-in form. Anyone can post it, and connections are limited.
 SIGN_IN_TIMEOUT_S = 3.0
@@ -88,22 +91,22 @@ _TENANT_INPUT_HTML: Final = (
     '<span class="aside">that owns the documents</span></label>'
     '<input id="tenant" autocomplete="off" spellcheck="false"></div></div>'
 )
-_STATIC_FILES: Final = {
+_CONTENT_TYPE_BY_STATIC_FILE: Final = {
     "style.css": "text/css",
     "script.js": "text/javascript",
     "icon.svg": "image/svg+xml",
 }
 #: A snapshot has this many of the newest traces, and as many of the slowest.
-_TRACES_MAX: Final = 8
+_TRACES_PER_RANKING_MAX: Final = 8
 
 
-class SignIn:
+class SignInPage:
     """Serves the sign-in form of a secure cluster, and sets and clears the session cookie."""
 
     def __init__(self, operators: OperatorAuthenticator, node: str) -> None:
-        self._operators = operators
+        self._authenticator = operators
         page = files("kvnode.admin.console").joinpath("signin.html").read_text(encoding="utf-8")
-        self._page = page.replace("<!-- node -->", escape(node))
+        self._page_template = page.replace("<!-- node -->", escape(node))
 
     def add_routes(self, app: web.Application) -> None:
         app.router.add_get(SIGN_IN_PATH, self._show_form)
@@ -111,9 +114,9 @@ class SignIn:
         app.router.add_post(SIGN_OUT_PATH, self._sign_out)
 
     async def _show_form(self, _: web.Request, error: str = "", status: int = 200) -> web.Response:
-        text = self._page.replace("<!-- refusal -->", escape(error))
+        text = self._page_template.replace("<!-- refusal -->", escape(error))
         return web.Response(
-            text=text, status=status, content_type="text/html", headers=_HEADERS_WITH_FORMS
+            text=text, status=status, content_type="text/html", headers=_HEADERS_ALLOWING_FORMS
         )
 
     async def _sign_in(self, request: web.Request) -> web.Response:
@@ -124,7 +127,7 @@ class SignIn:
             raise web.HTTPRequestTimeout(text="The sign-in form timed out. Try again.\n") from None
         token = str(form.get("token", "")).strip()
         try:
-            session, lifetime_s = self._operators.begin_session(token, request.remote or "")
+            session, lifetime_s = self._authenticator.begin_session(token, request.remote or "")
         except AuthError as error:
             return await self._show_form(request, str(error), error.status)
         response = web.HTTPSeeOther("/ui")
@@ -157,11 +160,11 @@ class Console:
         operators: OperatorAuthenticator | None = None,
     ) -> None:
         self._node = node
-        self._read_traffic = traffic
+        self._get_traffic_totals = traffic
         self._events = events
         self._traces = traces
         self._command_style = style
-        self._operators = operators
+        self._authenticator = operators
         self._short_cluster_id = node.settings.cluster_id[:_SHORT_CLUSTER_ID_DIGITS]
         self._history = NodeHistory()
         contexts = node.certificates.contexts if node.certificates else None
@@ -171,9 +174,10 @@ class Console:
         #: The latest overview, and its rendered sections. All open pages share them.
         self._rendered_sections_cache: tuple[Overview | None, dict[str, str]] = None, {}
         package = files("kvnode.admin.console")
-        self._page = package.joinpath("page.html").read_text(encoding="utf-8")
-        self._files = {
-            name: package.joinpath(name).read_text(encoding="utf-8") for name in _STATIC_FILES
+        self._page_template = package.joinpath("page.html").read_text(encoding="utf-8")
+        self._static_file_contents = {
+            name: package.joinpath(name).read_text(encoding="utf-8")
+            for name in _CONTENT_TYPE_BY_STATIC_FILE
         }
 
     def add_routes(self, app: web.Application) -> None:
@@ -186,31 +190,35 @@ class Console:
         app.cleanup_ctx.append(record_history_while_running)
         app.on_shutdown.append(self._monitor.stop)
         router = app.router
-        router.add_get("/", self._redirect)
+        router.add_get("/", self._redirect_to_console)
         router.add_get("/ui", self._show_page)
-        router.add_get("/ui/live", SseEndpoint(self._stream_updates, READERS_MAX, _HEADERS).serve)
+        router.add_get(
+            "/ui/live", SseEndpoint(self._stream_updates, OPEN_PAGES_MAX, _RESPONSE_HEADERS).serve
+        )
         router.add_get(SNAPSHOT_PATH, self._send_snapshot)
         router.add_get("/ui/inspect/{id}", self._inspect_document)
         router.add_post("/ui/documents", self._proxy_document_request)
         router.add_get("/ui/documents/{id}", self._proxy_document_request)
         router.add_delete("/ui/documents/{id}", self._proxy_document_request)
-        if self._operators is not None:
-            SignIn(self._operators, self._node.own.id).add_routes(app)
-        router.add_get("/ui/{file}", self._send_file)
+        if self._authenticator is not None:
+            SignInPage(self._authenticator, self._node.own.id).add_routes(app)
+        router.add_get("/ui/{file}", self._send_static_file)
 
     async def _record_history(self) -> None:
-        """Record this node's traffic and replication lag every STEP_S seconds, for the plots."""
+        """Record this node's traffic and replication lag every HISTORY_STEP_S seconds."""
         while True:
             wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
-            regions = reports.regions(self._node).regions
+            regions = reports.report_regions(self._node).regions
             lags = {name: view.lag_s for name, view in regions.items() if view.lag_s is not None}
-            self._history.end_step(wall_ms, now_s, self._read_traffic(), lags)
-            left_s = STEP_S - wall_ms / 1000 % STEP_S
+            self._history.end_step(wall_ms, now_s, self._get_traffic_totals(), lags)
+            left_s = HISTORY_STEP_S - wall_ms / 1000 % HISTORY_STEP_S
             # The timer's clock may be faster than the wall clock. If it fired a little early, the
             # step counts as over, and the next sleep covers the rest of it too.
-            await asyncio.sleep(left_s if left_s > _EARLY_WAKE_TOLERANCE_S else left_s + STEP_S)
+            await asyncio.sleep(
+                left_s if left_s > _EARLY_WAKE_TOLERANCE_S else left_s + HISTORY_STEP_S
+            )
 
-    async def _redirect(self, _: web.Request) -> web.Response:
+    async def _redirect_to_console(self, _: web.Request) -> web.Response:
         raise web.HTTPFound("/ui")
 
     async def _show_page(self, request: web.Request) -> web.Response:
@@ -221,41 +229,45 @@ class Console:
                     "linked here. Open /ui to see this node's cluster.\n"
                 )
             )
-        async with self._monitor.subscribed():
+        async with self._monitor.keep_polling():
             if self._monitor.overview is None:
                 await self._monitor.wait_for_next_poll()
-        page = self._page.replace("<!-- node -->", self._node.own.id)
+        page = self._page_template.replace("<!-- node -->", self._node.own.id)
         page = page.replace("<!-- cluster -->", self._short_cluster_id)
         bytes_max = self._node.settings.documents.content_bytes_max
         page = page.replace("<!-- bytes-max -->", str(bytes_max))
         page = page.replace("<!-- limit -->", f"{bytes_max:,}")
-        for name, html in self._sections().items():
+        for name, html in self._rendered_sections().items():
             page = page.replace(f"<!-- {name} -->", html)
         has_session = SESSION_COOKIE_NAME in request.cookies
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
-        page = page.replace("<!-- tenant -->", _TENANT_INPUT_HTML if self._operators else "")
-        policy = _POLICY_WITH_FORMS if has_session else _CONTENT_SECURITY_POLICY
+        page = page.replace("<!-- tenant -->", _TENANT_INPUT_HTML if self._authenticator else "")
+        policy = _CSP_ALLOWING_FORMS if has_session else _CONTENT_SECURITY_POLICY
         policy = " ".join([policy, *self._monitor.failover_origins])
-        headers = {**_HEADERS, "Content-Security-Policy": policy}
+        headers = {**_RESPONSE_HEADERS, "Content-Security-Policy": policy}
         return web.Response(text=page, content_type="text/html", headers=headers)
 
-    async def _send_file(self, request: web.Request) -> web.Response:
+    async def _send_static_file(self, request: web.Request) -> web.Response:
         name = request.match_info["file"]
-        if name not in self._files:
+        if name not in self._static_file_contents:
             raise web.HTTPNotFound(text="Not found. The console is at /ui.\n")
         return web.Response(
-            text=self._files[name], content_type=_STATIC_FILES[name], headers=_HEADERS
+            text=self._static_file_contents[name],
+            content_type=_CONTENT_TYPE_BY_STATIC_FILE[name],
+            headers=_RESPONSE_HEADERS,
         )
 
     async def _send_snapshot(self, request: web.Request) -> web.Response:
         after, brief = request.query.get("after"), "brief" in request.query
-        fields = snapshot(self._node, self._read_traffic(), self._events, after, brief=brief)
-        if match := _STEP_NUMBER_PATTERN.fullmatch(request.query.get("step", "")):
+        fields = build_snapshot(
+            self._node, self._get_traffic_totals(), self._events, after, brief=brief
+        )
+        if match := _HISTORY_STEP_NUMBER_PATTERN.fullmatch(request.query.get("step", "")):
             fields["steps"] = self._history.steps_after(int(match[0]))
         body = msgspec.json.encode(fields)
-        return web.Response(body=body, content_type="application/json", headers=_HEADERS)
+        return web.Response(body=body, content_type="application/json", headers=_RESPONSE_HEADERS)
 
-    def _sections(self) -> dict[str, str]:
+    def _rendered_sections(self) -> dict[str, str]:
         overview = self._monitor.overview
         if self._rendered_sections_cache[0] is not overview:
             self._rendered_sections_cache = (
@@ -270,9 +282,9 @@ class Console:
         The stream ends when the browser disconnects or stops reading, or when the node shuts down.
         """
         sent: dict[str, str] = {}
-        async with self._monitor.subscribed():
-            while not self._monitor.stopped:
-                current = self._sections()
+        async with self._monitor.keep_polling():
+            while not self._monitor.is_stopped:
+                current = self._rendered_sections()
                 changed = {name: html for name, html in current.items() if sent.get(name) != html}
                 sent = current
                 async with asyncio.timeout(READER_STALL_TIMEOUT_S):
@@ -283,13 +295,15 @@ class Console:
         document_id = parse_document_id(request.match_info["id"])
         if document_id is None:
             raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
-        async with self._monitor.subscribed():
+        async with self._monitor.keep_polling():
             # The next round of polling fetches all events up to now.
             await self._monitor.wait_for_next_poll()
-        replicas = await reports.owners(self._node, request.query.get("tenant", ""), document_id)
+        replicas = await reports.report_document_replicas(
+            self._node, request.query.get("tenant", ""), document_id
+        )
         traces = await self._traces.list_traces({"document": format_document_id(document_id)})
-        html = render_inspection(replicas, traces.traces[::-1], self._monitor.events)
-        return web.Response(text=html, content_type="text/html", headers=_HEADERS)
+        html = render_document_details(replicas, traces.traces[::-1], self._monitor.events)
+        return web.Response(text=html, content_type="text/html", headers=_RESPONSE_HEADERS)
 
     async def _proxy_document_request(self, request: web.Request) -> web.Response:
         path = request.path.removeprefix("/ui")
@@ -297,16 +311,18 @@ class Console:
         url = f"http{'s' if certificates else ''}://{host_and_port(own.host, own.http_port)}{path}"
         names = ("Content-Type", "Idempotency-Key")
         headers = {name: request.headers[name] for name in names if name in request.headers}
-        if self._operators is not None:
+        if self._authenticator is not None:
             tenant = request.query.get("tenant", "")
             try:
-                token = self._operators.token_for_documents(request[OPERATOR_REQUEST_KEY], tenant)
+                token = self._authenticator.token_for_documents(
+                    request[OPERATOR_REQUEST_KEY], tenant
+                )
             except ValueError as error:
                 raise web.HTTPBadRequest(text=f"{error}\n") from error
             headers["Authorization"] = f"Bearer {token}"
         # The HTTP API may have a certificate from a CA that this node does not know, so pin it.
         tls = aiohttp.Fingerprint(certificates.fingerprint) if certificates else True
-        timeout = aiohttp.ClientTimeout(total=_DOCUMENT_TIMEOUT_S)
+        timeout = aiohttp.ClientTimeout(total=_DOCUMENT_REQUEST_TIMEOUT_S)
         content_bytes_max = self._node.settings.documents.content_bytes_max
         body_bytes_max = _JSON_ESCAPE_BYTES_MAX * content_bytes_max + _CREATE_OVERHEAD_BYTES
         body = await request.clone(client_max_size=body_bytes_max).read()
@@ -320,7 +336,7 @@ class Console:
                 return web.Response(
                     status=response.status,
                     body=await response.read(),
-                    headers={**_HEADERS, "Content-Type": "application/json"},
+                    headers={**_RESPONSE_HEADERS, "Content-Type": "application/json"},
                 )
         except (aiohttp.ClientError, TimeoutError) as error:
             raise web.HTTPBadGateway(
@@ -328,7 +344,7 @@ class Console:
             ) from error
 
 
-def snapshot(
+def build_snapshot(
     node: Node, traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
 ) -> dict[str, Any]:
     """Build this node's status snapshot, which consoles poll at ``/ui/glance``.
@@ -341,15 +357,15 @@ def snapshot(
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
     stored, (position, _) = node.tracer.store.traces(), events.resume_position(after)
-    chosen = nlargest(_TRACES_MAX, stored, key=lambda spans: spans[-1].started_us)
-    chosen += nlargest(_TRACES_MAX, stored, key=lambda spans: spans[-1].duration_us)
+    chosen = nlargest(_TRACES_PER_RANKING_MAX, stored, key=lambda spans: spans[-1].started_us)
+    chosen += nlargest(_TRACES_PER_RANKING_MAX, stored, key=lambda spans: spans[-1].duration_us)
     return {
-        "status": reports.status(node, brief=brief),
-        "hints": reports.hints(node),
-        "lifecycle": reports.lifecycle(node),
-        "quarantine": reports.quarantine(node),
-        "members": reports.members(node, brief=brief),
-        "conflicts": reports.conflicts(node),
+        "status": reports.report_status(node, brief=brief),
+        "hints": reports.report_hints(node),
+        "lifecycle": reports.report_lifecycle(node),
+        "quarantine": reports.report_quarantine(node),
+        "members": reports.report_members(node, brief=brief),
+        "conflicts": reports.report_key_conflicts(node),
         "traffic": traffic,
         "joining": len(node.checkin.joining_partitions),
         "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),

@@ -8,13 +8,13 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from kvnode.admin.console.history import STEP_S, PlotPoint
+from kvnode.admin.console.history import HISTORY_STEP_S, PlotPoint
 from kvnode.views.rates import Rates
 
-MISSING_VALUE: Final = "—"
-_HEIGHT: Final = 100
+MISSING_VALUE_TEXT: Final = "—"
+_SVG_HEIGHT: Final = 100
 #: A curve is interrupted where nothing was measured for longer than this.
-_LINE_GAP_MAX_S: Final = 2.5 * STEP_S
+_LINE_GAP_MAX_S: Final = 2.5 * HISTORY_STEP_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
 _TIME_RANGES_S: Final = (180, 600, 1800, 3600)
@@ -40,19 +40,19 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
     }
     lag = {"lag": [(point.at_s, point.lag_s) for point in points]}
     return {
-        "throughput": _plot("Requests per second", throughput, now_s, 10, ",.0f"),
-        "errors": _plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
-        "latency": _plot("Latency", latency, now_s, 1, ".1f", " ms"),
-        "lag": _plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
+        "throughput": _render_plot("Requests per second", throughput, now_s, 10, ",.0f"),
+        "errors": _render_plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
+        "latency": _render_plot("Latency", latency, now_s, 1, ".1f", " ms"),
+        "lag": _render_plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
     }
 
 
-def _plot(
+def _render_plot(
     title: str, curves: Mapping[str, Curve], now_s: float, top_min: float, spec: str, unit: str = ""
 ) -> str:
     top = y_axis_max(curves, top_min)
     latest = "".join(
-        f'<span class="{name}"><b>{MISSING_VALUE if value is None else f"{value:{spec}}"}</b>'
+        f'<span class="{name}"><b>{MISSING_VALUE_TEXT if value is None else f"{value:{spec}}"}</b>'
         f"{'' if value is None else unit} {name if len(curves) > 1 else ''}</span>"
         for name, curve in curves.items()
         for value in [curve[-1][1] if curve else None]
@@ -77,7 +77,9 @@ def y_axis_max(curves: Mapping[str, Curve], top_min: float) -> float:
 
 def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top: float) -> str:
     """Render the last ``span_s`` seconds of some curves, on a y axis from 0 to ``top``."""
-    paths = [f'<path class="grid" d="M0 {y}H{span_s:g}"/>' for y in (0, _HEIGHT // 2, _HEIGHT)]
+    paths = [
+        f'<path class="grid" d="M0 {y}H{span_s:g}"/>' for y in (0, _SVG_HEIGHT // 2, _SVG_HEIGHT)
+    ]
     for name, curve in curves.items():
         path, previous_s = "", -math.inf
         for at_s, value in curve:
@@ -85,10 +87,10 @@ def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top:
             if value is not None and x >= 0:
                 # The first point after a gap is drawn as a dot, because a line needs two points.
                 pen, dot = ("L", "") if at_s - previous_s <= _LINE_GAP_MAX_S else ("M", "h.1")
-                path += f"{pen}{x:.1f} {_HEIGHT * (1 - min(value / top, 1)):.1f}{dot}"
+                path += f"{pen}{x:.1f} {_SVG_HEIGHT * (1 - min(value / top, 1)):.1f}{dot}"
                 previous_s = at_s
         paths.append(f'<path class="line {name}" d="{path}"/>')
     return (
-        f'<svg viewBox="0 -2 {span_s:g} {_HEIGHT + 4}" preserveAspectRatio="none" '
+        f'<svg viewBox="0 -2 {span_s:g} {_SVG_HEIGHT + 4}" preserveAspectRatio="none" '
         f'aria-hidden="true">{"".join(paths)}</svg>'
     )

@@ -14,11 +14,11 @@ from typing import Final
 
 from kvnode.admin.console.monitor import ClusterMonitor, Event
 from kvnode.admin.console.overview import NodeSummary, Overview
-from kvnode.admin.console.plots import MISSING_VALUE, render_plots
+from kvnode.admin.console.plots import MISSING_VALUE_TEXT, render_plots
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import Finding, describe, group_findings
-from kvnode.views.formatting import LARGE_CLUSTER_NODES, duration, size
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_duration, format_size
 from kvnode.views.nodes import OwnersView
 from kvnode.views.pasting import CommandStyle
 from kvnode.views.tables import ROWS_MAX, Table
@@ -37,7 +37,9 @@ def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) 
     overview = monitor.overview
     if overview is None:
         return {}
-    hints = tables.hints({name: snapshot.hints for name, snapshot in overview.snapshots.items()})
+    hints = tables.hints_table(
+        {name: snapshot.hints for name, snapshot in overview.snapshots.items()}
+    )
     return {
         "verdict": render_headline(overview),
         "spoken": render_screen_reader_status(overview),
@@ -47,10 +49,10 @@ def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) 
             monitor.history.points, monitor.now_s, shows_lag=bool(overview.region_pairs)
         ),
         "partitions": render_partitions(overview),
-        "regions": _table(
-            tables.regions(overview.region_pairs), "The cluster has only one region."
+        "regions": _render_table(
+            tables.replication_lag_table(overview.region_pairs), "The cluster has only one region."
         ),
-        "hints": _table(hints, "No hints are pending."),
+        "hints": _render_table(hints, "No hints are pending."),
         "comparisons": render_antientropy(overview),
         "lifecycle": render_lifecycle(overview),
         "traces": render_traces(overview),
@@ -105,7 +107,7 @@ def render_nodes(overview: Overview) -> str:
     In a large cluster, only unhealthy nodes get a tile, up to ROWS_MAX per region. All nodes are
     then shown in a compact list, grouped by zone.
     """
-    is_large, html = sum(map(len, overview.regions.values())) > LARGE_CLUSTER_NODES, ""
+    is_large, html = sum(map(len, overview.regions.values())) > LARGE_CLUSTER_THRESHOLD, ""
     for region, nodes in overview.regions.items():
         ready = sum(node.view.state is NodeState.READY for node in nodes)
         tally = f'<span class="aside">{ready} of {len(nodes)} ready</span>'
@@ -114,23 +116,25 @@ def render_nodes(overview: Overview) -> str:
             node for node in nodes if node.problem or node.view.state is not NodeState.READY
         ]
         if tiled := unhealthy[:ROWS_MAX] if is_large else nodes:
-            html += f'<ul class="tiles">{"".join(map(_node_tile, tiled))}</ul>'
+            html += f'<ul class="tiles">{"".join(map(_render_node_tile, tiled))}</ul>'
         if is_large:
             html += '<ul class="crowd">'
             for zone in dict.fromkeys(node.view.node.zone for node in nodes):
-                items = [_compact_node_item(node) for node in nodes if node.view.node.zone == zone]
+                items = [
+                    _render_compact_node_item(node) for node in nodes if node.view.node.zone == zone
+                ]
                 html += f'<li class="zone">{escape(zone)}</li>{"".join(items)}'
             html += "</ul>"
         html += "</section>"
     return html
 
 
-def _compact_node_item(summary: NodeSummary) -> str:
+def _render_compact_node_item(summary: NodeSummary) -> str:
     state = "" if summary.view.state is NodeState.READY else f" {summary.view.state.value}"
-    return f'<li class="node {_state_classes(summary)}">{_console_link(summary)}{state}</li>'
+    return f'<li class="node {_state_css_classes(summary)}">{_console_link(summary)}{state}</li>'
 
 
-def _state_classes(summary: NodeSummary) -> str:
+def _state_css_classes(summary: NodeSummary) -> str:
     """Return the CSS classes for a node's state."""
     warned = " warned" if summary.view.state is NodeState.READY and summary.problem else ""
     return summary.view.state.value.replace(" ", "-") + warned
@@ -141,7 +145,7 @@ def _console_link(summary: NodeSummary) -> str:
     return f'<a href="{escape(summary.origin)}/ui"{failover}>{escape(summary.view.node.id)}</a>'
 
 
-def _node_tile(summary: NodeSummary) -> str:
+def _render_node_tile(summary: NodeSummary) -> str:
     node, snapshot, rates = summary.view.node, summary.snapshot, summary.rates
     facts = [("zone", node.zone)]
     if snapshot is not None:
@@ -154,16 +158,16 @@ def _node_tile(summary: NodeSummary) -> str:
         p99_s = rates.p99_s if rates else None
         facts += [
             ("documents", f"{snapshot.status.documents_estimate or 0:,}"),
-            ("requests/s", f"{rates.requests_per_s:,.0f}" if rates else MISSING_VALUE),
-            ("p99", MISSING_VALUE if p99_s is None else f"{p99_s * 1000:.1f} ms"),
-            ("disk free", size(snapshot.status.storage.disk_free_bytes)),
-            ("uptime", duration(snapshot.lifecycle.uptime_s)),
+            ("requests/s", f"{rates.requests_per_s:,.0f}" if rates else MISSING_VALUE_TEXT),
+            ("p99", MISSING_VALUE_TEXT if p99_s is None else f"{p99_s * 1000:.1f} ms"),
+            ("disk free", format_size(snapshot.status.storage.disk_free_bytes)),
+            ("uptime", format_duration(snapshot.lifecycle.uptime_s)),
         ]
     problem = f'<p class="why">{escape(summary.problem)}</p>' if summary.problem else ""
     return (
-        f'<li class="node {_state_classes(summary)}" data-node="{escape(node.id)}">'
+        f'<li class="node {_state_css_classes(summary)}" data-node="{escape(node.id)}">'
         f'<h4>{_console_link(summary)}<span class="state"><span class="dot"></span>'
-        f"{summary.view.state.value}</span></h4>{problem}{_definition_list(facts)}</li>"
+        f"{summary.view.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
     )
 
 
@@ -181,7 +185,7 @@ def render_partitions(overview: Overview) -> str:
             f'<h3>Region {escape(region)}</h3><svg class="strip" viewBox="0 0 {start} 1" '
             f'preserveAspectRatio="none" aria-hidden="true">{strip}</svg>'
         )
-        html += _definition_list(
+        html += _render_definition_list(
             [
                 ("partitions", f"{len(replicas_up)} with {copies} copies each"),
                 ("under-replicated", f"{sum(up < copies for up in replicas_up)}"),
@@ -205,11 +209,11 @@ def render_antientropy(overview: Overview) -> str:
         ]
         if ages_s:
             age_s, peer = max(ages_s, key=itemgetter(0))
-            when = "not yet" if age_s == math.inf else f"{duration(age_s)} ago"
+            when = "not yet" if age_s == math.inf else f"{format_duration(age_s)} ago"
             left = sum(repair.partitions_left for repair in repairs.values())
             rows.append((age_s, (name, peer, when, f"{left:,}" if left else "")))
     head = ("node", "oldest repair with", "finished", "partitions left")
-    return _table(tables.table_of_top_rows(head, rows))
+    return _render_table(tables.table_of_top_rows(head, rows))
 
 
 def render_lifecycle(overview: Overview) -> str:
@@ -231,15 +235,15 @@ def render_lifecycle(overview: Overview) -> str:
     for veto in (veto for view in views for veto in view.blocked_purges):
         blocked_s.setdefault((veto.node, veto.reason), []).append(veto.blocked_for_s)
     rows = [
-        (max(times_s), (node, reason, f"{len(times_s):,}", duration(max(times_s))))
+        (max(times_s), (node, reason, f"{len(times_s):,}", format_duration(max(times_s))))
         for (node, reason), times_s in blocked_s.items()
     ]
     blockers = tables.table_of_top_rows(("blocked by", "reason", "partitions", "for"), rows)
     facts = ((name, f"{total:,}") for name, total in totals.items())
-    return _definition_list(facts) + _table(blockers, "No purge is blocked.")
+    return _render_definition_list(facts) + _render_table(blockers, "No purge is blocked.")
 
 
-def render_inspection(
+def render_document_details(
     document: OwnersView, traces: Sequence[TraceView], events: Sequence[Event]
 ) -> str:
     """Render a document's replicas, its traces, and the events that mention it."""
@@ -249,13 +253,13 @@ def render_inspection(
     return (
         f"<h4><code>{escape(document.id)}</code></h4>"
         f"<p>Partition {document.partition}; times are UTC.{escape(stored_id)}</p>"
-        + _table(tables.replicas(document))
+        + _render_table(tables.replicas_table(document))
         + "".join(
             f'<h4>{escape(trace.name)} <span class="aside">trace {escape(trace.trace_id)}</span>'
-            f"</h4>{_table(tables.spans(trace))}"
+            f"</h4>{_render_table(tables.spans_table(trace))}"
             for trace in traces
         )
-        + _event_list(mentions)
+        + _render_event_list(mentions)
     )
 
 
@@ -266,19 +270,19 @@ def render_traces(overview: Overview) -> str:
     newest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.started_us)
     slowest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.duration_us)
     return "".join(
-        f"<h3>{title}</h3>{_table(tables.traces(shown))}"
+        f"<h3>{title}</h3>{_render_table(tables.traces_table(shown))}"
         for title, shown in (("Latest", newest), ("Slowest", slowest))
         if shown
-    ) or _placeholder("No traces yet. Only a sample of requests is traced.")
+    ) or _render_placeholder("No traces yet. Only a sample of requests is traced.")
 
 
 def render_events(events: Iterable[Event]) -> str:
     """Render the latest events, newest first, without the events about single documents."""
     shown = [event for event in events if event.name not in _DOCUMENT_EVENTS][-EVENTS_SHOWN:]
-    return _event_list(shown[::-1]) or _placeholder("No events yet.")
+    return _render_event_list(shown[::-1]) or _render_placeholder("No events yet.")
 
 
-def _event_list(events: Sequence[Event]) -> str:
+def _render_event_list(events: Sequence[Event]) -> str:
     return f'<ol class="events">{"".join(map(render_event, events))}</ol>' if events else ""
 
 
@@ -298,23 +302,23 @@ def _backquotes_to_html(text: str) -> str:
     return "".join(f"<code>{part}</code>" if index % 2 else part for index, part in parts)
 
 
-def _definition_list(facts: Iterable[tuple[str, str]]) -> str:
+def _render_definition_list(facts: Iterable[tuple[str, str]]) -> str:
     rows = (f"<div><dt>{escape(name)}</dt><dd>{escape(value)}</dd></div>" for name, value in facts)
     return f"<dl>{''.join(rows)}</dl>"
 
 
-def _placeholder(text: str) -> str:
+def _render_placeholder(text: str) -> str:
     return f'<p class="none">{text}</p>'
 
 
-def _table(table: Table, if_empty: str = "") -> str:
+def _render_table(table: Table, if_empty: str = "") -> str:
     """Render a table as HTML, omitting empty columns. Render ``if_empty`` if it has no rows.
 
     Each cell carries its column's heading, because narrow screens show a row's cells one below the
     other.
     """
     if if_empty and not table.rows:
-        return _placeholder(if_empty)
+        return _render_placeholder(if_empty)
     used = [any(column) for column in zip(*table.rows, strict=True)] or [True] * len(table.headings)
     head = "".join(
         f'<th scope="col">{escape(name)}</th>' for name in compress(table.headings, used)
@@ -323,11 +327,15 @@ def _table(table: Table, if_empty: str = "") -> str:
         "<tr>"
         + "".join(
             f'<td{"" if cell else _EMPTY_CELL_CLASS} data-label="{escape(name)}">'
-            f"{escape(cell or MISSING_VALUE)}</td>"
+            f"{escape(cell or MISSING_VALUE_TEXT)}</td>"
             for name, cell in compress(zip(table.headings, row, strict=True), used)
         )
         + "</tr>"
         for row in table.rows
     )
-    more = _placeholder(f"and {table.omitted_row_count:,} more") if table.omitted_row_count else ""
+    more = (
+        _render_placeholder(f"and {table.omitted_row_count:,} more")
+        if table.omitted_row_count
+        else ""
+    )
     return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}"

@@ -21,7 +21,7 @@ _TwoLabels = tuple[str, str]
 _ThreeLabels = tuple[str, str, str]
 
 
-class Buckets(NamedTuple):
+class HistogramBuckets(NamedTuple):
     """The cumulative bucket counts and the sum of one Prometheus histogram series."""
 
     #: Each upper bound, formatted for Prometheus, with the number of observations up to it.
@@ -33,10 +33,10 @@ class MetricCollector(Collector):
     """A Prometheus collector that calls a function on each scrape."""
 
     def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
-        self._read = read
+        self._read_metrics = read
 
     def collect(self) -> Iterable[Metric]:
-        return self._read()
+        return self._read_metrics()
 
 
 @overload
@@ -52,7 +52,7 @@ def gauge(
 ) -> Metric:
     """Build a gauge, which is a value that can rise and fall."""
     family = core.GaugeMetricFamily(name, help_text, labels=_as_tuple(by))
-    for labels, number in _series(value if isinstance(value, Mapping) else {(): value}):
+    for labels, number in _labelled_values(value if isinstance(value, Mapping) else {(): value}):
         family.add_metric(labels, number)
     return family
 
@@ -74,7 +74,7 @@ def counter(
 ) -> Metric:
     """Build a counter, which only grows. The exported name gets the suffix ``_total``."""
     family = core.CounterMetricFamily(name, help_text, labels=_as_tuple(by))
-    for labels, number in _series(value if isinstance(value, Mapping) else {(): value}):
+    for labels, number in _labelled_values(value if isinstance(value, Mapping) else {(): value}):
         family.add_metric(labels, number)
     return family
 
@@ -84,20 +84,22 @@ def summary(
 ) -> Metric:
     """Build a summary without quantiles, from the count and the sum of each series."""
     family = core.SummaryMetricFamily(name, help_text, labels=by)
-    for labels, (count, total) in _series(value):
+    for labels, (count, total) in _labelled_values(value):
         family.add_metric(labels, count, total)
     return family
 
 
-def histogram(name: str, help_text: str, value: Mapping[_Label, Buckets], *, by: str) -> Metric:
+def histogram(
+    name: str, help_text: str, value: Mapping[_Label, HistogramBuckets], *, by: str
+) -> Metric:
     """Build a histogram with one label."""
     family = core.HistogramMetricFamily(name, help_text, labels=(by,))
-    for labels, buckets in _series(value):
+    for labels, buckets in _labelled_values(value):
         family.add_metric(labels, buckets.cumulative, buckets.total_s)
     return family
 
 
-def _series(values: Mapping[Any, _Value]) -> Iterator[tuple[tuple[str, ...], _Value]]:
+def _labelled_values(values: Mapping[Any, _Value]) -> Iterator[tuple[tuple[str, ...], _Value]]:
     return ((_as_tuple(labels), value) for labels, value in values.items())
 
 

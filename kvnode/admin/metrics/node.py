@@ -1,11 +1,11 @@
 """The metrics that only nodes have: records, repair, regions, membership and layout changes.
 
 Prometheus stores one series for each label value, so per-peer labels must be limited. With up to
-PEERS_MAX peers, each peer has its own series.
+PEER_SERIES_MAX peers, each peer has its own series.
 
 In a larger cluster, a gauge keeps separate series for the peers with the worst values, and combines
-the others under the label OTHER_PEERS. A counter combines all peers under the label ALL_PEERS,
-because a changing selection of peers could make it decrease.
+the others under the label OTHER_PEERS_LABEL. A counter combines all peers under the label
+ALL_PEERS_LABEL, because a changing selection of peers could make it decrease.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -24,10 +24,10 @@ from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.topology.ids import NodeId
 
-PEERS_MAX: Final = 30
+PEER_SERIES_MAX: Final = 30
 #: These label values cannot collide with a node id, which has no parentheses.
-OTHER_PEERS: Final = "(others)"
-ALL_PEERS: Final = "(all)"
+OTHER_PEERS_LABEL: Final = "(others)"
+ALL_PEERS_LABEL: Final = "(all)"
 
 
 def node_metrics(node: Node) -> Iterator[Metric]:
@@ -42,7 +42,7 @@ def node_metrics(node: Node) -> Iterator[Metric]:
     yield from _storage_metrics(node)
     yield from _hint_metrics(node)
     yield from _antientropy_metrics(node)
-    yield from _removal_metrics(node)
+    yield from _expiry_and_purge_metrics(node)
     yield from _region_metrics(node)
     yield from _layout_metrics(node)
     yield from _health_metrics(node)
@@ -189,7 +189,7 @@ def _antientropy_metrics(node: Node) -> Iterator[Metric]:
     )
 
 
-def _removal_metrics(node: Node) -> Iterator[Metric]:
+def _expiry_and_purge_metrics(node: Node) -> Iterator[Metric]:
     background, quarantined = node.background, node.replica.quarantine.counts
     yield counter("stele_expired", "Expired documents removed.", background.sweep.expired_count)
     yield counter("stele_purged", "Deleted documents purged.", background.sweep.purged_count)
@@ -387,20 +387,20 @@ def limit_peer_series(
 ) -> dict[str, float]:
     """Limit the number of Prometheus series in a metric that has one value per peer.
 
-    With more than PEERS_MAX peers, only the peers with the highest weights keep their own series.
-    The remaining peers share one series with the label OTHER_PEERS.
+    With more than PEER_SERIES_MAX peers, only the peers with the highest weights keep their own
+    series. The remaining peers share one series with the label OTHER_PEERS_LABEL.
 
     Args:
         aggregate: Combines the values of the remaining peers into one value.
         weight: Computes a peer's weight from its value. A peer with weight 0 is always among the
             remaining peers.
     """
-    if len(values) <= PEERS_MAX:
+    if len(values) <= PEER_SERIES_MAX:
         return {str(peer): value for peer, value in values.items()}
-    heaviest = nlargest(PEERS_MAX, values, key=lambda peer: weight(values[peer]))
+    heaviest = nlargest(PEER_SERIES_MAX, values, key=lambda peer: weight(values[peer]))
     shown = {str(peer): values[peer] for peer in heaviest if weight(values[peer])}
     rest = (value for peer, value in values.items() if peer not in shown)
-    return {**shown, OTHER_PEERS: aggregate(rest)}
+    return {**shown, OTHER_PEERS_LABEL: aggregate(rest)}
 
 
 def rpc_durations(
@@ -408,11 +408,11 @@ def rpc_durations(
 ) -> dict[tuple[str, str], tuple[int, float]]:
     """Return the number and total duration of completed RPCs, by operation and peer.
 
-    With more than PEERS_MAX peers, all peers are combined under the label ALL_PEERS.
+    With more than PEER_SERIES_MAX peers, all peers are combined under the label ALL_PEERS_LABEL.
     """
     totals: dict[tuple[str, str], tuple[int, float]] = {}
     for peer, operations in by_peer.items():
-        peer_label = peer if len(by_peer) <= PEERS_MAX else ALL_PEERS
+        peer_label = peer if len(by_peer) <= PEER_SERIES_MAX else ALL_PEERS_LABEL
         for op, responses in operations.items():
             labels = op.name.lower(), peer_label
             count, total_s = totals.get(labels, (0, 0.0))

@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvnode.admin.metrics.families import Buckets, counter, histogram
+from kvnode.admin.metrics.families import HistogramBuckets, counter, histogram
 from kvnode.ports import Clock
 from kvnode.views.rates import Traffic
 
@@ -43,7 +43,7 @@ class DurationHistogram:
     """Durations and outcomes of requests of one kind, such as reads at one consistency level."""
 
     __slots__ = (
-        "_counts",
+        "_bucket_counts",
         "_failure_count_by_code",
         "_total_s",
         "_unbucketed_durations_s",
@@ -52,7 +52,7 @@ class DurationHistogram:
 
     def __init__(self, bounds_s: tuple[float, ...] = BUCKET_BOUNDS_S) -> None:
         self.bounds_s = bounds_s
-        self._counts = [0] * (len(bounds_s) + 1)
+        self._bucket_counts = [0] * (len(bounds_s) + 1)
         self._total_s = 0.0
         self._failure_count_by_code: dict[str, int] = {}
         #: Durations that are not in the buckets yet. Bucketing them in batches is much cheaper.
@@ -62,13 +62,13 @@ class DurationHistogram:
         """Record the duration of a completed request."""
         self._unbucketed_durations_s.append(duration_s)
         if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
-            self._flush()
+            self._move_durations_into_buckets()
 
     def add_all(self, durations_s: Sequence[float]) -> None:
         """Record the durations of several completed requests."""
         self._unbucketed_durations_s += durations_s
         if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
-            self._flush()
+            self._move_durations_into_buckets()
 
     def add_failure(self, duration_s: float, code: str) -> None:
         """Record the duration and the error code of a failed request."""
@@ -78,24 +78,24 @@ class DurationHistogram:
     @property
     def counts(self) -> list[int]:
         """The number of requests in each bucket. The last bucket has no upper bound."""
-        self._flush()
-        return self._counts
+        self._move_durations_into_buckets()
+        return self._bucket_counts
 
     @property
     def total_s(self) -> float:
         """The sum of all recorded durations."""
-        self._flush()
+        self._move_durations_into_buckets()
         return self._total_s
 
     @property
-    def outcomes(self) -> dict[str, int]:
+    def count_by_outcome(self) -> dict[str, int]:
         """The number of requests by error code. Successful requests are under ``ok``."""
         return {
             "ok": sum(self.counts) - sum(self._failure_count_by_code.values()),
             **self._failure_count_by_code,
         }
 
-    def _flush(self) -> None:
+    def _move_durations_into_buckets(self) -> None:
         ordered, below = sorted(self._unbucketed_durations_s), 0
         if not ordered:
             return
@@ -103,16 +103,16 @@ class DurationHistogram:
         self._total_s += sum(ordered)
         for index, bound_s in enumerate((*self.bounds_s, inf)):
             up_to = bisect_right(ordered, bound_s, below)
-            self._counts[index] += up_to - below
+            self._bucket_counts[index] += up_to - below
             below = up_to
 
 
-def merge_histograms(parts: Collection[DurationHistogram]) -> Buckets:
+def merge_histograms(parts: Collection[DurationHistogram]) -> HistogramBuckets:
     """Add up histograms that have the same bounds, and return their cumulative buckets."""
     counts = [float(sum(bucket)) for bucket in zip(*(part.counts for part in parts), strict=True)]
     bounds = [*map(str, next(iter(parts)).bounds_s), "+Inf"]
     cumulative = list(zip(bounds, accumulate(counts), strict=True))
-    return Buckets(cumulative, sum(part.total_s for part in parts))
+    return HistogramBuckets(cumulative, sum(part.total_s for part in parts))
 
 
 class HttpMetrics(Collector):
@@ -156,7 +156,7 @@ class HttpMetrics(Collector):
             return Traffic()
         counts = {labels: sum(durations.counts) for labels, durations in histograms.items()}
 
-        def count_methods(*methods: str) -> int:
+        def count_requests_with_methods(*methods: str) -> int:
             return sum(
                 count
                 for (method, route, _), count in counts.items()
@@ -166,9 +166,9 @@ class HttpMetrics(Collector):
         failed = (labels for labels in counts if str(labels[2]).startswith(_ERROR_STATUS_PREFIXES))
         return Traffic(
             requests=sum(counts.values()),
-            creates=count_methods("POST", "PUT"),
-            reads=count_methods("GET"),
-            deletes=count_methods("DELETE"),
+            creates=count_requests_with_methods("POST", "PUT"),
+            reads=count_requests_with_methods("GET"),
+            deletes=count_requests_with_methods("DELETE"),
             errors=sum(counts[labels] for labels in failed),
             buckets=dict(merge_histograms(histograms.values()).cumulative),
         )
@@ -226,7 +226,7 @@ class CoordinatorMetrics(Collector):
                 (operation, level, outcome): count
                 for operation, by_level in self.histograms.items()
                 for level, durations in by_level.items()
-                for outcome, count in durations.outcomes.items()
+                for outcome, count in durations.count_by_outcome.items()
             },
             by=("op", "consistency", "outcome"),
         )

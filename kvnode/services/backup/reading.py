@@ -96,7 +96,7 @@ class BackupReader(Component):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
                 count = self._count_ids_that_fit_in_page(ids) if record_version > 1 else len(ids)
                 rows = await self._merge_from_replicas(ids[:count], existed_at_ms)
-                return replace(rows, skipped=len(ids) - count)
+                return replace(rows, skipped_id_count=len(ids) - count)
 
     async def _read_throttled(self, read: Callable[[], _Response]) -> _Response:
         """Call ``read``, then pause to limit the backup's share of event loop time (rule 1)."""
@@ -128,10 +128,10 @@ class BackupReader(Component):
             is_serving=True,
             is_fenced=False,
             has_hints=hinted,
-            leaves=forest.pack_leaves(span.first, span.width) if leaves else b"",
+            leaf_digests=forest.pack_leaves(span.first, span.width) if leaves else b"",
             buckets=[(bucket.family, bucket.number, digest) for bucket, digest in buckets.items()],
-            first_expiring_bucket=first_unexpired_bucket,
-            first_deleted_bucket=replica.lifecycle.purge_state(partition).purged_up_to,
+            first_unexpired_ttl_bucket=first_unexpired_bucket,
+            first_unpurged_tombstone_bucket=replica.lifecycle.purge_state(partition).purged_up_to,
         )
 
     def _read_records_page(self, request: PageRequest) -> Rows:
@@ -267,7 +267,7 @@ class BackupReader(Component):
                     (lost if self._was_document_lost(partition, existed_at_ms) else absent).append(
                         document_id
                     )
-            return Rows(rows, absent=absent, lost=lost)
+            return Rows(rows, absent_ids=absent, lost_ids=lost)
 
         return await self._read_throttled(merged_rows)
 

@@ -43,7 +43,7 @@ from kvnode.services.backup.lines import line_to_record
 from kvnode.services.context import Component
 from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
-from kvnode.views.backup import LINES_PER_BATCH_MAX, Batch, RestoreResult
+from kvnode.views.backup import LINES_PER_BATCH_MAX, RestoreBatch, RestoreResult
 
 #: How long the other replicas have to store a batch.
 DELIVERY_TIMEOUT_S: Final = 5.0
@@ -70,7 +70,7 @@ class _RestoredRecord(msgspec.Struct):
 class Restorer(Component):
     """Restores the batches that ``stele restore`` sends to this node."""
 
-    async def handle(self, batch: Batch) -> RestoreResult:
+    async def handle(self, batch: RestoreBatch) -> RestoreResult:
         """Restore one batch, and return counts of the records restored, skipped and failed.
 
         Raises Malformed or Refused if the batch can't be accepted.
@@ -108,7 +108,7 @@ class Restorer(Component):
             )
         return replace(RestoreResult(reason=reason), **counts)
 
-    def _parse_batch(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
+    def _parse_batch(self, batch: RestoreBatch) -> list[tuple[DocumentId, bytes]]:
         """Return the ids and encoded records of a batch.
 
         Raises Malformed if the batch is invalid, or Refused if a record needs a data format that

@@ -117,10 +117,11 @@ class AsyncClient(ClientCore):
 async def _hold_transport_open(
     connect: "Callable[[], HttpTransport]",
 ) -> "AsyncGenerator[HttpTransport, None]":
-    """Yield a new transport, and close it at the latest when the event loop shuts down.
+    """Yield a new HTTP transport, and close it when this generator is finalized.
 
-    This is an async generator because asyncio finalizes those automatically: when they are garbage
-    collected, or else before ``asyncio.run`` returns (PEP 525).
+    This closes the connections of a client that the program never closes. asyncio finalizes an
+    async generator when it is garbage collected, or at the latest before ``asyncio.run`` returns
+    (PEP 525).
     """
     transport = connect()
     try:

@@ -2,13 +2,13 @@
 
 Rules
 -----
-1. No value is converted to a string. A JSON encoder would silently turn a date into one, and a
-   stored document cannot be corrected.
+1. No value is converted to a string. A JSON encoder would silently store a date as a string, and
+   the mistake would be permanent because documents are immutable.
 2. A value of the wrong type raises TypeError, and a setting out of range raises ValueError. The
    message names the argument, its value, the expected type and, if possible, a conversion.
-3. The TTL and the key of a document often come from a program's users. If either is out of range,
-   the client raises the error that the server would return (``docservice.client.wire``), so that
-   programs handle it like any other rejection.
+3. A TTL or key that is out of range raises the error that a server would return
+   (``docservice.client.wire``), not ValueError. These values often come from end users, so programs
+   should handle them like any other rejected request.
 4. Subclasses of str and of numbers are accepted, including enum members.
 """
 
@@ -97,12 +97,12 @@ def _copy_json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON
 
 
 def one_given(other: object, name: str, given: str) -> None:
-    """Raise TypeError if a call passes both of two mutually exclusive arguments.
+    """Raise TypeError unless ``other`` is None, because it conflicts with another argument.
 
     Args:
-        other: The value of the second argument. Any value but None raises the error.
-        name: The name of the second argument.
-        given: The name of the first argument, which the caller has passed.
+        other: The value of the argument that must be omitted.
+        name: The name of that argument.
+        given: The name of the conflicting argument, which the caller has already passed.
     """
     if other is not None:
         raise TypeError(f"both {name} and {given} are given; pass only one of them")
@@ -169,7 +169,7 @@ def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | No
 
 
 def options(given: Iterable[str], allowed: Collection[str]) -> None:
-    """Raise TypeError if an option name in ``given`` is not ``allowed``, to catch typos."""
+    """Raise TypeError if ``given`` has an option name that is not in ``allowed``."""
     for name in given:
         if name not in allowed:
             raise TypeError(f"unknown argument {name!r}; valid arguments: {', '.join(allowed)}")

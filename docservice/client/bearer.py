@@ -2,10 +2,11 @@
 
 Rules
 -----
-1. A token file is read again after a second, or when a server rejects its token. While the file is
-   unreadable, for example because it is being replaced, the previous token is used.
-2. A token function is called for the first request, and after a server rejects its token.
-   Concurrent requests share one call.
+1. If the ``token`` option is a path, the file's token is cached for a second, or until a server
+   rejects it. While the file is unreadable, for example because it is being replaced, the previous
+   token is used.
+2. If the ``token`` option is a function, it is called for the first request, and again after a
+   server rejects the token. Concurrent requests share one call.
 3. A rejected request is sent again only with a different token. The token function is called at
    most once in RENEW_S seconds, so a locked-out client does not flood the token issuer.
 4. No error or log message contains a token. The header's ``repr`` hides the token too, because

@@ -149,9 +149,10 @@ class BlockingTransport:
         self._close_idle()
 
     def _close_idle(self) -> None:
-        """Close all idle connections.
+        """Close all idle connections in the pool.
 
-        This avoids ``shutdown()``, which in a forked child would also break the parent's sockets.
+        The sockets are closed without ``shutdown()``. A forked child shares them with its parent,
+        so ``shutdown()`` would break the parent's connections too.
         """
         for server in tuple(self._servers.values()):
             while server.idle_connections:

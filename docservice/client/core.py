@@ -5,8 +5,9 @@ unchanged to another server. Retries stop on a permanent error, at the deadline,
 has used up its allowance of retries (the retry budget).
 
 The methods are coroutines, but this module does no IO and never uses asyncio. A subclass supplies
-the clock, the transport and ``_sleep``. The subclass in ``aio.py`` awaits them on an event loop.
-The subclass in ``sync.py`` blocks instead, so its coroutines run to completion without a loop.
+the clock, the transport and ``_sleep``. The subclass in ``aio.py`` runs the coroutines on an event
+loop. In the subclass in ``sync.py``, IO blocks the thread, so the coroutines never suspend and need
+no event loop.
 """
 
 import logging
@@ -522,8 +523,9 @@ class ClientCore(ABC):
     ) -> Answer:
         """Send a request to one server, and resend it once if the server rejects a token.
 
-        A rejected bearer token is renewed first. A rejected session token is dropped first, unless
-        the program started the session itself. Raises SteleError.
+        If the bearer token was rejected, the request is resent with a renewed one. If a token of
+        the client's default session was rejected, the request is resent without it. A rejected
+        token of a session that the program started is an error. Raises SteleError.
         """
         try:
             return await self._send_once(transport, endpoint, request, headers, deadline_s)
@@ -632,7 +634,7 @@ class ClientCore(ABC):
         self._update_session(latest, response)
 
     def _reject_if_stale(self, result: R, document_id: str) -> R | SteleError:
-        """Return the result of a read, or an error if the session has seen a newer state."""
+        """Return a read's result, or an error if the result is older than the session has seen."""
         session = self._session.get()
         if session is None or not isinstance(result, (Document, NotFound)):
             return result

@@ -2,11 +2,12 @@
 
 Rules
 -----
-1. Codes are part of the API: clients branch on them, so they are never renamed or reused. Each has
-   an exception class here, and a row in the table from which servers build their responses.
+1. Error codes are never renamed or reused, because clients branch on them. Each code has an
+   exception class here, and an entry in ``CATALOGUE``. Servers build their error responses from
+   those entries.
 2. ``outcome`` reports whether the request took effect: ``not_applied``, ``unknown`` or ``applied``.
-   The client retries according to ``outcome`` and ``retryable``, so an error that reaches the
-   caller is permanent, or has persisted through all retries.
+   The client uses ``outcome`` and ``retryable`` to decide whether to retry. The caller therefore
+   sees an error only if it is permanent, or if all retries have failed.
 3. An argument of the wrong type, or a setting out of range, is a bug in the calling program. It
    raises TypeError or ValueError (``docservice.client.arguments``), and nothing is sent.
 """
@@ -489,7 +490,10 @@ class Deleted(ProblemError, code="deleted"):
 
 
 class SessionUnreachable(ProblemError, code="session-unreachable"):
-    """This session has read or written the document, but no reachable replica has it yet."""
+    """No reachable replica has a document that this session has already read or written.
+
+    The server returns this error because "not found" would break read-your-writes consistency.
+    """
 
     remedy = "; to accept an older state, use a new client or session"
 

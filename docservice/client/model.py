@@ -17,7 +17,10 @@ Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quoru
 
 
 def _set_frozen_field(struct: msgspec.Struct, field: str, value: object) -> None:
-    """Set a field of a frozen struct during construction. msgspec 0.18 has no function for that."""
+    """Set a field of a frozen struct while the struct is being constructed.
+
+    This replaces ``msgspec.structs.force_setattr``, which the oldest supported msgspec lacks.
+    """
     getattr(type(struct), field).__set__(struct, value)
 
 
@@ -73,8 +76,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
     """A document with attributes or binary content.
 
-    This is a subclass so that ``Document`` needs no new field. A plain text document thus keeps the
-    same fields in every release, for ``dataclasses.asdict``, JSON encoders and schema generators.
+    This is a subclass so that the fields of ``Document`` stay the same in every release. Programs
+    that serialize a text document, for example with ``dataclasses.asdict``, keep getting the same
+    output.
     """
 
     content: str | bytes  # type: ignore[assignment]

@@ -2,19 +2,21 @@
 
 Rules
 -----
-1. ``SteleError.is_transient`` decides whether a request is retried. That is safe, because a create
-   keeps its idempotency key, and reads and deletes are idempotent. A take (read and erase) is
-   retried only if it was not applied. All attempts of a request share one deadline.
+1. A request is retried only after a transient error (``SteleError.is_transient``). Retries are
+   safe, because a create keeps its idempotency key, and reads and deletes are idempotent. A take
+   (read and erase) is retried only if it was not applied. All attempts of a request share one
+   deadline.
 2. Backoff is exponential with full jitter, so clients that failed together do not retry together.
 3. The retry budget allows one retry for every ten requests. A failing cluster therefore gets 10 %
    more requests instead of several times as many.
 4. An unresponsive server is marked as suspect, and is used only if there is no other. The mark is
    cleared when the server responds, or after a delay that doubles with each failure.
-5. While a server's Retry-After is in effect, the other servers are used. If they are all suspect,
-   the client waits, because a server that is down would only use up the retries.
+5. While a server's Retry-After is in effect, the other servers are used. If all of those are
+   suspect, the client waits for the Retry-After instead. Trying servers that are probably down
+   would waste the retry budget.
 6. Among the healthy servers of the nearest region, the document's replicas are preferred
-   (``docservice.client.routing``). Two are drawn at random, and the one with the lower latency is
-   used. This spreads the load and gives a slow server little of it.
+   (``docservice.client.routing``). The client picks two candidates at random, and uses the one with
+   the lower latency. This spreads the load, and sends few requests to a slow server.
 
 Sources: Brooker, "Exponential backoff and jitter", 2015; Beyer et al., "Site Reliability
 Engineering", chapter 21; Mitzenmacher, "The power of two choices in randomized load balancing",
@@ -206,7 +208,10 @@ class Endpoints:
         endpoint.latency_s += weight * (latency_s - endpoint.latency_s)
 
     def failed(self, endpoint: Endpoint, now_s: float) -> bool:
-        """Record that a server did not respond. Returns whether this is its first failure."""
+        """Mark a server as suspect, because it did not respond.
+
+        Returns True if this is the server's first failure since it last responded.
+        """
         suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _BACKOFF_DOUBLINGS_MAX)
         endpoint.failures += 1
         endpoint.suspect_until_s = now_s + min(suspect_s, SUSPECT_S_MAX)

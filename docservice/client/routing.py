@@ -4,12 +4,13 @@ If a node is not a replica of the requested document, it adds this header to its
 
     Stele-Routing: partitions=BITMAP; salt=HEX; prefix=HEX
 
-``partitions`` has one bit for each partition, in hexadecimal digits and starting with the highest
-bit; a set bit means that this node owns the partition. The last 16 bits of an id select its
-partition. The id of a key is the BLAKE2b hash of ``prefix`` and the key, keyed with ``salt``
-(``kvnode.topology.ids``).
+- ``partitions`` is a hexadecimal bitmap of the partitions that the node owns. The highest bit is
+  partition 0. The last 16 bits of a document's id select its partition.
+- ``salt`` and ``prefix`` let the client derive a document's id from its idempotency key. The id is
+  the BLAKE2b hash of ``prefix`` and the idempotency key, with ``salt`` as the hash key
+  (``kvnode.topology.ids``).
 
-The header names no address, so a client only ever chooses among the URLs that it was given. Routing
+The header contains no addresses, so a client only chooses among the URLs that it was given. Routing
 is only an optimisation: any node can serve any request.
 """
 

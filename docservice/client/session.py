@@ -5,16 +5,19 @@ The client sends the token back with later requests, so that no server returns a
 
 Rules
 -----
-1. A response's token is stored for the documents in that response, and is sent with the next
-   request for one of them. Tokens thus stay small, and concurrent requests do not overwrite each
-   other's. A response's token includes the tokens of its request, and so replaces them.
+1. Tokens are stored per document, and a request sends only the tokens of its own documents. This
+   keeps tokens small, and concurrent requests for different documents do not interfere. The token
+   in a response replaces the tokens that its request sent, because it includes them.
 2. Tokens are kept for the DOCUMENTS_MAX most recently used documents, and are never decoded.
-3. A client's default session shares nothing with the sessions that a program starts. A program may
-   hand a session's token to a user, who must not learn from it which documents others have used.
-4. The token of a bulk response covers only its last BULK_KNOWN documents. For the other documents,
-   the session itself caches whether they exist, and rejects responses that contradict the cache.
-   Entries expire after RECENT_S seconds. By then, the writes have reached all connected regions.
-5. A document that is requested by key is stored as ``name_of(key)`` until a response gives its id.
+3. A client's default session shares no state with sessions that the program starts explicitly. The
+   program may give such a session's token to an end user, so the token must not reveal the
+   documents of other users.
+4. The token of a bulk response covers only the last BULK_KNOWN documents in it. For each other
+   document, the session caches whether it exists, and rejects a read that contradicts the cache.
+   Cache entries expire after RECENT_S seconds, which is enough for a write to reach all connected
+   regions.
+5. If a document is requested by idempotency key, its tokens are stored under a placeholder id
+   (``name_of``) until a response gives the real id.
 """
 
 import warnings
@@ -103,9 +106,10 @@ class Session:
         return str(header)
 
     def empty_header(self) -> Header:
-        """Return a Stele-Session header that has only the tokens passed to the constructor.
+        """Start building a Stele-Session header, without the tokens of any specific document.
 
-        Every request of the session includes those tokens.
+        If this session continues another one, the header already has that session's tokens, because
+        every request must send them.
         """
         return Header(self._inherited_tokens)
 
@@ -196,7 +200,10 @@ class Session:
             _evict_oldest(self._ids_by_key, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
-        """Forget every document that has one of ``tokens``, a comma-separated list."""
+        """Discard the stored tokens of every document that has one of the given session tokens.
+
+        ``tokens`` is a comma-separated list.
+        """
         rejected = tokens.split(",")
         with STATE_LOCK:
             for document_id, known in list(self._tokens.items()):

@@ -1,11 +1,12 @@
 """Builds operations from the caller's arguments, encodes requests and decodes responses.
 
-An operation is one create, get, delete or take (read and erase), as a dict in the format of the
-bulk API. In a bulk call, a value that fails validation yields an error object instead of an
-operation.
+An operation is one create, get, delete or take (read and erase). It is a dict in the format of the
+bulk API.
 
-A list or other sequence is validated completely before anything is sent. Other iterables are
-validated as they are consumed.
+In a bulk call, an item that a server would reject, such as one with an invalid key, is replaced by
+an error object. That error becomes the item's result. If the items are in a list or other sequence,
+all of them are validated before anything is sent. Items of other iterables are validated as they
+are consumed.
 """
 
 import re
@@ -173,8 +174,11 @@ class _BulkResponse(msgspec.Struct, frozen=True):
 def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocument) -> Operation:
     """Build the operation that creates a document. Raises ProblemError for invalid values.
 
-    A document without an idempotency key gets a random one. An invalid key raises the exception
-    class ``refused``. Callers pass the class that a server would use for their request.
+    A document without an idempotency key gets a random one.
+
+    Args:
+        refused: The exception class to raise for an invalid key. It is a parameter because servers
+            report an invalid key differently in single and bulk requests.
     """
     ttl_seconds = document.ttl_seconds
     content = _content_fields(document.content)
@@ -400,10 +404,9 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
-    """Return the document id of each operation, for looking up session tokens.
+    """Return the document id of each operation except creates, to look up session tokens.
 
-    If an operation addresses its document by key, a placeholder id is returned. Creates are
-    skipped.
+    For an operation that has a key instead of an id, the result is the key's placeholder id.
     """
     return tuple(
         name
@@ -462,9 +465,9 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
 
 
 def shows(result: Result) -> bool:
-    """Whether a result reveals that a document exists or is deleted.
+    """Whether an operation's result shows that the document exists, or that it was deleted.
 
-    A response's session token covers only the documents with such a result.
+    A response's session token covers only the documents for which this is true.
     """
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
@@ -498,10 +501,10 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Build the error for a stale read, in which the session has already seen a newer state.
+    """Build the error that replaces ``result``, a read result that the session knows is stale.
 
-    If the read returned a document, the error is Deleted. If it returned NotFound, the error is
-    SessionUnreachable.
+    If the read returned a document that the session knows is deleted, the error is Deleted. If the
+    read did not find a document that the session knows exists, it is SessionUnreachable.
     """
     if isinstance(result, Document):
         return refusal(Deleted, "this session has already seen that the document is deleted")

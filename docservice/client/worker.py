@@ -7,8 +7,9 @@ Rules
 -----
 1. The thread is a daemon, and keeps running while the interpreter exits, because programs may write
    their last documents then, for example from a log handler.
-2. When the thread stops, it cancels all calls in flight and then exits its context. It does not use
-   ``asyncio.run``, whose cleanup starts another thread, which Python 3.12 forbids at exit.
+2. When the thread stops, it cancels all calls in flight and then exits its context manager. It
+   avoids ``asyncio.run``, because that starts another thread during cleanup. Python 3.12 forbids
+   new threads at exit.
 3. A forked child shares the event loop's epoll instance with its parent, so closing the loop would
    unregister the parent's connections. ``stop`` therefore does nothing in a child.
 """
@@ -29,12 +30,12 @@ Opened = TypeVar("Opened")
 
 
 class Worker(Generic[Opened]):
-    """A thread that keeps an async context open, and runs coroutines for other threads.
+    """A thread that runs coroutines for other threads, inside an async context manager.
 
     Deprecated: use ``stele.Client``, or ``asyncio.run_coroutine_threadsafe``.
 
     Args:
-        context: The context that the thread enters. Its value is available as ``opened``.
+        context: The context manager. The result of entering it is available as ``opened``.
         name: The name of the thread.
     """
 

@@ -2,19 +2,20 @@
 
 Rules
 -----
-1. Replies are sent in the order of the commands. Commands on one key also take effect in that
-   order. Commands on different keys run concurrently, because many clients send all requests of an
-   application through one connection. A command with several keys runs alone.
-2. Input stays unparsed until its command can start. Reading pauses while more than BACKLOG_BYTES
-   are buffered. The limit rises to STALLED_BACKLOG_BYTES while the client is not reading replies,
-   because many clients send a whole pipeline before they read.
+1. Replies are sent in the order of the commands. Commands on the same key also take effect in that
+   order. Commands on different keys run concurrently, because many applications send all their
+   requests through one connection. A command with several keys never runs concurrently with another
+   command of the connection.
+2. A command is not parsed until it can start. The server stops reading the socket while it has more
+   than BACKLOG_BYTES of unparsed input. Many clients send a whole pipeline before they read any
+   reply. So the limit rises to STALLED_BACKLOG_BYTES while the client is not reading.
 3. Input, commands in flight and unsent replies count towards ``http.memory_bytes_max``.
-4. A command must arrive, and a reply must be read, within ``http.body_timeout_s``. An idle
-   connection stays open, as Redis clients expect. It is closed only if it has not authenticated, or
-   to make room for a new connection. The listener enforces these deadlines by calling ``check``
-   periodically.
-5. Before the server closes a connection, it replies to the commands that it has received. Then it
-   discards input for a moment, because otherwise the kernel would send a reset and lose replies.
+4. The client has ``http.body_timeout_s`` to finish sending a command, and to read a reply. An
+   authenticated connection has no idle timeout, as Redis clients expect, but it may be evicted to
+   admit a new connection. The listener calls ``check`` periodically to enforce the timeouts.
+5. Before the server closes a connection, it replies to the commands that it has received. It then
+   reads and discards input for a moment. Otherwise the kernel would send a TCP reset, and the
+   client could lose replies.
 6. A command that has started is finished even if its client disconnects.
 """
 
@@ -323,10 +324,11 @@ class Connection(ClientSocket):
         return True
 
     def _reserve_pipeline_memory(self, command: Command, arguments: list[bytes]) -> int:
-        """Reserve memory for a command that is to run alongside the connection's earlier commands.
+        """Reserve memory to run a pipelined command while earlier commands are still in flight.
 
-        Returns the number of bytes reserved, or 0 if the command must wait. Such commands may fill
-        at most half of the memory limit, so that they do not starve other clients.
+        Returns the number of bytes reserved, or 0 if the command must wait. It must wait if its
+        keys may conflict with those of a running command. It must also wait if memory use would
+        exceed half of the limit, so that pipelines do not starve other clients.
         """
         if None in self._busy_keys:
             return 0
@@ -346,7 +348,7 @@ class Connection(ClientSocket):
         )
 
     def _reserve_memory(self, size: int) -> bool:
-        """Reserve ``size`` more bytes of memory for a command that is running alone.
+        """Reserve ``size`` more bytes of memory for the connection's only running command.
 
         The memory is released when the command has replied. Returns False if the memory limit does
         not allow the reservation.

@@ -2,9 +2,10 @@
 
 Rules
 -----
-1. A key command is authorized like an HTTP request, with the connection's token. A token that
+1. Every command on keys is authorized separately, with the connection's bearer token. A token that
    expires or is revoked therefore stops working on open connections too.
-2. Each key counts as one request of the tenant's quota. Arguments and replies count as its bytes.
+2. Each key of a command counts as one request against the tenant's quota. The sizes of the
+   arguments and the reply count against the tenant's byte quota.
 3. Every exception becomes an error reply. An unexpected one is also logged.
 """
 

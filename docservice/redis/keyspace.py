@@ -3,11 +3,11 @@
 Rules
 -----
 1. Redis clients have no sessions and cannot choose a consistency level, yet they expect to read
-   their own writes on any connection. So writes always need a majority of the replicas, without
-   fallback nodes, and by default reads do too.
-2. Programs use the replies to SET NX, GETDEL and DEL to pick a single winner, so these commands
-   need a majority in every region. GETDEL and DEL use Stele's atomic read-and-erase operation (a
-   *take*), which writes nothing for an absent key.
+   their own writes on any connection. So writes always use a strict (not sloppy) majority quorum.
+   By default, reads use one too.
+2. Programs rely on only one of several concurrent SET NX, GETDEL or DEL commands succeeding, for
+   example to take a lock. These commands therefore need a majority in every region. GETDEL and DEL
+   use Stele's atomic read-and-erase operation (a *take*), which writes nothing for an absent key.
 3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
 """
 
@@ -216,11 +216,11 @@ class KeyCommands:
     async def _await_winning_put(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
-        """Wait until the value of a competing SET of the same key is readable, and return it.
+        """Wait until the document of a concurrent SET of the same key is readable, and return it.
 
-        A SET can learn that it has lost the race before the winner has written anything. Without
-        this wait, a client could be told that the key exists, and then not find it with its next
-        GET.
+        ``loser`` is the document of this SET, which lost the race. The race can be decided before
+        the winner has written its value. Without this wait, a client could be told that the key
+        exists, and its next GET could still find nothing.
         """
         assert loser.key is not None
         document_id, pause_s = documents.id_of_key(loser.key), _CONFLICT_POLL_INITIAL_S

@@ -1,12 +1,13 @@
 """Parses the commands of the Redis protocol (RESP), within limits on their size.
 
-hiredis cannot enforce such limits. It is a parser of replies, accepts a string of any length, and
-allocates a list of whatever size an array's header announces.
+The hiredis library is not used, because it is designed for replies and has no size limits. It
+accepts a string of any length, and allocates an array of any declared size.
 
 Rules
 -----
 1. A command is an array of bulk strings, or an inline command: a line of words without quotes.
-2. Commands are parsed one at a time, on demand, so a command can change the limit for the next one.
+2. Commands are parsed one at a time, on demand, so that AUTH can raise the size limit for the next
+   command.
 3. A command beyond a limit is discarded as it arrives, and the following commands are still parsed.
 4. The result does not depend on how the input is split, and the time is linear in its length.
 5. An HTTP request is rejected. Otherwise a web page could send commands in the body of a POST.
@@ -200,7 +201,7 @@ class Parser:
         self._buffer_remainder(data, position, 1)
 
     def _buffer_remainder(self, data: bytes, position: int, wanted: int) -> None:
-        """Keep the unparsed input until ``wanted`` more bytes have arrived."""
+        """Keep the input from ``position`` on, and resume parsing after ``wanted`` more bytes."""
         self._data, self._position, self._bytes_needed = data[position:], 0, wanted
 
     def _advance_to_next_command(self, data: bytes, position: int) -> None:

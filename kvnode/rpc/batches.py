@@ -1,8 +1,10 @@
 """Packs and unpacks the records in a message.
 
 Records are sent as a flat list of alternating ids and encoded records. Between regions the list is
-packed as a *batch*, which may be compressed. Compression costs time in the sender's event loop, and
-pays off only for similar texts, so it is suspended for a while when a batch does not shrink.
+packed as a *batch*, which may be compressed.
+
+Compression blocks the sender's event loop, and saves space only if the documents are similar. So if
+a batch does not shrink enough, the next few batches are sent uncompressed.
 """
 
 import zlib

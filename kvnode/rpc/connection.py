@@ -319,7 +319,10 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._run_scheduled_flush)
 
     def close(self, reason: str) -> None:
-        """Send the queued messages, and close. The listener is notified if the socket was open."""
+        """Send the queued messages, and then close the connection.
+
+        If the socket was open, the listener is notified once it has closed.
+        """
         self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._flush()
@@ -332,13 +335,13 @@ class Connection(asyncio.Protocol):
         self.close(refusal.reason)
 
     def abort(self, reason: str) -> None:
-        """Close and discard queued messages. The listener's ``closed`` is called later."""
+        """Close the connection and discard its queued messages. The listener is notified later."""
         if self._transport is not None:
             self._close_reason = self._close_reason or reason
             self._transport.abort()
 
     def abandon(self) -> None:
-        """Drop the socket of a cancelled connection attempt. The event loop has already closed it.
+        """Clean up after a cancelled connection attempt, whose socket the event loop has closed.
 
         The attempt may have connected just as it was cancelled. In that case uvloop never calls
         ``connection_lost``, and writing the queued HELLO would raise an exception.

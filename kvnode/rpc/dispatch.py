@@ -8,9 +8,9 @@ Rules
 1. A request with the wrong number or types of fields closes the connection (``ProtocolError``),
    because the sender has a bug or is not a peer. Nothing is allocated or stored for such a request.
 2. A ``StoreError`` becomes an error response: [FAILED, request id, code, detail, acked, required].
-3. A request that involves only this node runs without a task. Its response is sent before the
-   handler returns, or once its write is durable. A request that waits for other nodes runs in a
-   task, and ``RequestTasks`` limits the number and size of those tasks.
+3. A request that involves only this node runs without an asyncio task. A read responds before its
+   handler returns, and a write responds from a callback once it is durable. A request that waits
+   for other nodes runs in a task, and ``RequestTasks`` limits the number and size of those tasks.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ SizedResponse = tuple[Fields, int]
 
 
 class RequestTasks:
-    """Runs incoming requests as tasks if they must wait for other nodes.
+    """Runs the incoming requests that must wait for other nodes, each in its own asyncio task.
 
     The number and the total size of those requests are limited.
     """
@@ -122,7 +122,10 @@ class Dispatch:
     def _handle_traced(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
-        """Execute the request inside a TRACED message, and add a span to each of its traces."""
+        """Unwrap and execute a TRACED request, which is another request plus trace contexts.
+
+        A span is recorded in each of those traces.
+        """
         contexts, op, *fields = fields
         if op not in _TRACEABLE_OPS:
             raise ValueError(f"a TRACED request wraps operation {op}, which cannot be traced")

@@ -7,14 +7,16 @@ Rules
 1. The proof is an HMAC. It covers both nonces, so it cannot be replayed. It covers the sender's
    role (dialer or acceptor), so it cannot be reflected back. It also covers any fields that later
    releases add to HELLO.
-2. If two nodes have different layouts of a region under the same epoch (version number), they have
-   read different cluster files. They would route documents differently, so they reject each other.
-   Different epochs are accepted, because the node with the older layout will soon receive the newer
-   one (``kvnode.services.layout.phases``).
-3. A rejection has a code, and a reason for the operator. They reveal only which field differed.
-4. On a link without TLS, the peer may run an older release that rejects unknown fields in HELLO. On
-   such links the nonce starts with FEATURE_NONCE_PREFIX and carries the sender's feature flags.
-   (TLS 1.3 signals downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
+2. A region's *layout* assigns its partitions to nodes, and has a version number, the *epoch*. Two
+   nodes reject each other if they have different layouts with the same epoch. They must have read
+   different cluster files, and would route documents differently. Different epochs are accepted,
+   because the node with the older layout will soon receive the newer one
+   (``kvnode.services.layout.phases``).
+3. A rejection has an error code and a message for the operator. Both reveal only which field of
+   HELLO differed.
+4. On a link without TLS, the peer may run an older release that rejects unknown fields in HELLO. So
+   the sender's feature flags are embedded in the nonce instead, after FEATURE_NONCE_PREFIX. TLS 1.3
+   uses the same technique to signal a downgrade (RFC 8446, section 4.1.3).
 """
 
 import hashlib
@@ -239,10 +241,10 @@ def _extract_features(nonce: bytes) -> frozenset[str]:
 
 
 def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
-    """Check that a certificate belongs to ``peer``.
+    """Return "" if a certificate belongs to ``peer``, or else a description of its real owner.
 
-    Returns "" if it does. Otherwise returns the certificate's subject, for an error message. A
-    document service may use any certificate of the cluster.
+    The description is for an error message. If ``peer`` is a document service, any certificate of
+    the cluster is accepted.
     """
     subject = subject_of(certificate)
     if subject is None or subject.cluster_id != cluster_id:

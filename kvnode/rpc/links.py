@@ -1,24 +1,28 @@
-"""Decides when a process dials its peers, and when it closes idle links.
+"""Decides when a process dials (connects to) its peers, and when it closes unused connections.
 
-A node in a large cluster therefore holds only the links that it uses, not one to every other node.
+A *link* is an open connection to a peer. Closing unused links saves a node in a large cluster from
+holding a link to every other node.
 
-Rules
------
-1. Of two nodes, the one with the smaller id dials, and redials with backoff. A document service
-   dials every node and is never dialled.
-2. The other node waits. If it waits too long, it sends a *dial-back request*: it opens a connection
-   only to ask the peer to dial. The dialling node then probes its existing link, which may be dead,
-   and opens a new one.
-3. A peer that may become idle (rule 5) is dialled later and less often than others, but immediately
-   when a request is waiting for it.
+Dialling
+--------
+1. In each pair of nodes, the node with the smaller id dials, and redials with backoff. A document
+   service dials every node and is never dialled.
+2. The node with the larger id waits to be dialled. If it waits too long, it sends a *dial-back
+   request*: it opens a connection only to ask the peer to dial. The peer then probes its existing
+   link, which may be dead, and opens a new one.
+3. If a peer may become idle (rule 5), its link may be unnecessary. Such a peer is dialled after a
+   delay and with a longer backoff, unless a request is waiting for it.
 4. All delays have jitter, so that nodes that lost the same peer do not redial it simultaneously.
+
+Idle peers
+----------
 5. A peer is *idle* if its link is closed but other nodes report that it is up
    (``kvnode.services.membership.gossip``). An idle peer still counts as connected.
-6. A request to an idle peer waits for a connection for at most RECONNECT_TIMEOUT_S, and never past
-   its deadline. If the connection fails, the peer counts as disconnected.
-7. A link that has been unused for IDLE_CLOSE_AFTER_S is closed. The dialling node proposes this.
-   The other node declines if it has requests in flight or needs the link. Once a node has proposed
-   or agreed, its requests wait as in rule 6, so none is sent on a link that is about to close.
+6. A request to an idle peer is queued until a link opens. It waits for at most RECONNECT_TIMEOUT_S,
+   and never past its deadline. If no link opens, the peer counts as disconnected.
+7. When a link has been unused for IDLE_CLOSE_AFTER_S, the dialling node proposes to close it. The
+   other node agrees unless it has requests in flight or needs the link. After proposing or
+   agreeing, a node queues new requests as in rule 6. So no request is sent on a closing link.
 8. The queue of requests for an idle peer is limited in number and in bytes.
 """
 
@@ -76,7 +80,10 @@ class LinkOwner(Protocol):
     on_peer_change: Callable[[NodeId, bool, str], None]
 
     async def connect(self, node: NodeId) -> bool:
-        """Dial a node once. Return False on failure, or True once the connection has closed."""
+        """Dial a node once, and wait until the connection has closed.
+
+        Returns whether a connection was made.
+        """
 
 
 class Dialer:
@@ -103,7 +110,11 @@ class Dialer:
         return sorted(nodes, key=lambda node: (node < self._transport.name, node))
 
     def schedule_dial(self, node: NodeId) -> None:
-        """Start dialling a peer, after a delay if its connection may prove unnecessary (rule 3)."""
+        """Start dialling a peer.
+
+        If other nodes may soon report the peer as up, wait first, because no link may be needed
+        then (rule 3).
+        """
         if self._transport.may_go_idle(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
@@ -319,7 +330,7 @@ class IdlePeers:
     # Closing idle links (rule 7)
 
     def is_persistent(self, node: NodeId) -> bool:
-        """Return whether a link must stay open even when it is unused."""
+        """Return whether the link to ``node`` must stay open even when it is unused."""
         return node not in self._reported_up or node in self._persistent_peers
 
     def _may_close(self, node: NodeId, link: Connection) -> bool:

@@ -1,21 +1,27 @@
 """Detects that the peer on a connection has become unresponsive.
 
+Connections to a document service use periodic heartbeats. Connections between nodes use probes
+instead, which are requests for an immediate response.
+
 Rules
 -----
-1. On a document service's link, both ends send *heartbeats*: an empty frame after
-   HEARTBEAT_INTERVAL_S without other traffic. An end that receives nothing for HEARTBEAT_TIMEOUT_S
-   closes the link.
-2. A link between nodes has no heartbeats, so it costs nothing while idle. A node that *watches*
-   (continuously monitors) its peer sends a probe when it has received nothing for
+1. On a document service's connection, each end sends a *heartbeat* (an empty frame) if it has sent
+   nothing for HEARTBEAT_INTERVAL_S. An end that receives nothing for HEARTBEAT_TIMEOUT_S closes the
+   connection.
+2. A connection between nodes has no heartbeats, so it costs nothing while idle. Each node *watches*
+   (continuously monitors) some of its peers. It probes a watched peer that has sent nothing for
    HEARTBEAT_INTERVAL_S.
-3. A node *suspects* its peer in four cases: a probe gets no response within PROBE_TIMEOUT_S; a
-   request times out; a request waits for HEARTBEAT_INTERVAL_S without any traffic; or another node
-   suspects the peer. The peer is then probed, and has SUSPECT_TIMEOUT_S to send anything. A hung
-   peer is thus disconnected after 2.5 to 3.7 s, whichever node watches it.
-4. A process that was itself paused does not suspect its peers: if a probe timer fires late, the
-   wait starts again.
-5. A frame that is still incomplete after FRAME_TIMEOUT_S closes the link. Its length may be
-   corrupt, in which case it would swallow all later frames.
+3. A node probes a *suspect* peer, and disconnects it unless it sends something within
+   SUSPECT_TIMEOUT_S. A hung peer is thus disconnected after 2.5 to 3.7 s, whichever node watches
+   it. A peer becomes suspect if:
+   - it does not respond to a probe within PROBE_TIMEOUT_S;
+   - a request to it times out;
+   - it sends nothing for HEARTBEAT_INTERVAL_S while a request to it is in flight; or
+   - another node suspects it.
+4. A process does not blame its peers for its own pauses. If a probe timer fires late, the timeout
+   starts again.
+5. The connection is closed if a frame is still incomplete after FRAME_TIMEOUT_S. The frame's length
+   field may be corrupt, in which case all later frames would be read as part of it.
 """
 
 import asyncio
@@ -70,7 +76,8 @@ class LivenessMonitor:
     """The base class of the monitors that detect an unresponsive peer on a connection.
 
     Args:
-        probes_first: Whether this end sends the probes if both ends monitor each other.
+        probes_first: If false, this end waits slightly longer before it sends a probe. So only one
+            end sends probes when both ends monitor each other.
     """
 
     def __init__(
@@ -235,8 +242,8 @@ class ProbeMonitor(LivenessMonitor):
     def _disconnect_due_s(self) -> float:
         """Return the time at which a suspect peer is disconnected, unless it responds.
 
-        A peer becomes suspect early if a request with a short deadline times out. Such a peer still
-        gets the full time to respond.
+        This is at least PROBE_TIMEOUT_S + SUSPECT_TIMEOUT_S after the peer last sent data. So a
+        request with a very short deadline cannot get the peer disconnected any sooner.
         """
         assert self._suspected_since_s is not None
         return SUSPECT_TIMEOUT_S + max(

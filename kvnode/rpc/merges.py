@@ -5,10 +5,10 @@ overhead: the pending request, its deadline, a header and a response. A batch pa
 only once. The receiver puts all records of a batch in one group commit, and responds when all of
 them are durable.
 
-A batch is sent at the end of the tick (event loop iteration). Under load, ticks are so short that
-each produces only one record. So a batch that follows soon after another waits briefly for more
-records. Without that pause, and with 32 connections, a third of the coordinator's CPU time went
-into sending single records, and as much into receiving them.
+A batch is normally sent at the end of the event loop iteration. Under load, however, each iteration
+is so short that it produces only one record. So if a batch was sent very recently, the next batch
+waits briefly for more records. In a benchmark with 32 connections and without this wait, sending
+single records took a third of the coordinator's CPU time. Receiving them cost as much again.
 
 PROTOCOL.md has the fields of MERGE and VOTE_MERGE, and of their responses.
 """
@@ -86,7 +86,7 @@ class _Batch:
         self.spans: list[OpenSpan] = []
 
     def trace(self, span: OpenSpan, target: ReplicaTarget) -> None:
-        """Start a child of ``span`` that lasts until the target responds."""
+        """Start a child span of ``span``, which ends when the target replica responds."""
         child = span.child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
             child.set_attributes(hint_for=target.hint_for)
@@ -155,10 +155,11 @@ class MergeBatcher:
 
         Args:
             flat: Alternating ids and encoded records, at most MERGE_RECORDS_MAX of each.
-            awaited: The sender waits for the first ``awaited`` targets. The other targets may delay
+            awaited: How many of the first targets the sender waits for. The other targets may delay
                 their commit.
-            sender_purged: This node's purge mark, if it has just compared the partition with the
-                target (see PROTOCOL.md).
+            sender_purged: How far this node has purged the partition's tombstones. Setting it tells
+                the target that the records are known to be current, as in an anti-entropy repair
+                (see PROTOCOL.md).
             span: The span of a traced request.
             op: MERGE or VOTE_MERGE.
         """
@@ -185,10 +186,10 @@ class MergeBatcher:
             self._schedule()
 
     def flush(self) -> None:
-        """Send all batches now. Call this before acknowledging a write.
+        """Send all batches now.
 
-        An acknowledged record has then been sent to every replica, even if this process is killed
-        immediately afterwards.
+        Call this before acknowledging a write. Every acknowledged record has then been sent to all
+        its replicas, even if this process is killed immediately afterwards.
         """
         if self._flush_handle is not None:
             self._flush_handle.cancel()

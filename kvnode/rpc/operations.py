@@ -1,16 +1,16 @@
 """The RPC operations: their numbers, and the types of their responses.
 
-PROTOCOL.md lists the fields of each operation. Usually one module both encodes an operation's
-fields and decodes them. A coordinator's responses are read by several modules, so their encoders
-and decoders are here.
+PROTOCOL.md lists the fields of each operation. The code that encodes and decodes those fields is
+usually in the module that uses the operation. The code for a coordinator's responses is here,
+because several modules decode them.
 
 Rules
 -----
 1. The numbers are on the wire, so never reuse one.
 2. A buggy peer, or an untested release, may respond with anything. The connection validates each
    response before passing it on (``validate_response``), and fails the request if it is malformed.
-   Callers therefore need no checks of their own, which matters because an exception in a service
-   stops the node.
+   Callers therefore need no checks of their own. Without this validation, a malformed response
+   could raise an exception in a background service, which stops the node.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,8 @@
-"""Tracks recent handshake failures and their reasons.
+"""Tracks recent handshake failures and their reasons, so that they can be shown to operators.
 
-Such a failure needs an operator's attention. Without a report, the node would merely appear to have
-no peers. Peers redial within seconds, so a rejection that has not recurred for a while is obsolete.
+Without this information, a rejected node would merely appear to have no peers. A failure is no
+longer shown once it stops recurring. Peers redial within seconds, so a lasting problem recurs
+quickly.
 """
 
 from math import inf
@@ -84,7 +85,7 @@ class RecentRejections:
             self._peers[peer] = self._peers[peer]._replace(recorded_at_s=-inf)
 
     def current(self, now_s: float) -> dict[str, Refusal]:
-        """Return the rejections that are still current, by peer."""
+        """Return each peer's latest rejection, if it happened within the last REJECTION_TTL_S."""
         known = self._peers.items()
         return {
             peer: entry.refusal

@@ -1,9 +1,8 @@
 """Helpers that send a request to one node, to all nodes, or to each node in turn.
 
-``request_in_turn`` stops at the first response that reports the request's outcome, even an error.
-It fails over to the next node only if a node is unreachable, times out, sends a malformed response,
-is overloaded or is not a member. A skipped node may still execute the request, so the request must
-be idempotent.
+``request_in_turn`` fails over to the next node if a node is unreachable, times out, sends a
+malformed response, is overloaded or is not a cluster member. Any other response is final, even an
+error. A node that failed may still execute the request, so the request must be idempotent.
 """
 
 import asyncio
@@ -85,7 +84,7 @@ class FailoverResult(NamedTuple):
 
     @property
     def all_nodes_failed(self) -> bool:
-        """Whether all nodes were skipped, for example as unreachable or overloaded."""
+        """Whether no node could serve the request, for example because all were unreachable."""
         return isinstance(self.outcome, Lost) and self.outcome.code in _FAILOVER_CODES
 
 

@@ -4,10 +4,10 @@ A process that wakes up for each timer separately spends most of its time waking
 therefore coalesces the timers that need not be exact, so that they fire together.
 
 One ``DeadlineSweep`` tracks the deadlines of all requests on a connection. A timer per request
-would cost more than the rest of the request's bookkeeping, and almost no request times out. The
-sweep checks all entries at the earliest deadline. It runs at most once per ``tick_s``, so an entry
-may expire up to ``tick_s`` late. The same timer also reports entries that are slow but not yet
-overdue.
+would cost more than the rest of the request's bookkeeping, and almost no request times out. Its
+single timer fires at the earliest deadline, and expires all overdue requests. The timer fires at
+most once per ``tick_s``, so a request may expire up to ``tick_s`` late. The same timer lets the
+connection notice slow requests before they time out.
 """
 
 import asyncio

@@ -1,27 +1,32 @@
 """``Transport`` manages this process's connections to all peers, and sends requests on them.
 
-Rules
------
-1. There is one connection for each pair of nodes, and one from each document service (a *client*
-   here) to each node. ``kvnode.rpc.links`` decides which end dials, and when idle links are closed.
-2. A newer connection from a peer replaces the older one, which is left over from before a restart.
+A *link* is an open, authenticated connection to a peer. A peer is *connected* if requests can be
+sent to it. A *client* is a document service.
+
+Links and requests
+------------------
+1. There is one link for each pair of nodes, and one from each client to each node.
+   ``kvnode.rpc.links`` decides which end dials, and when idle links are closed.
+2. A new connection from a peer replaces its old link, which is left over from before a restart.
 3. A request to a disconnected peer fails immediately. The failure is passed to the callback, not
    raised.
-4. ``may_communicate`` can ban communication with a peer. A banned peer may have a *link* (a
-   connection), but is not *connected* (usable for requests). Such a link carries only cluster-wide
-   state, which may lift the ban (``broadcast``). Other requests on it are rejected. If a connected
-   peer is banned, its connection is closed, so that no request in flight arrives later.
-5. The node at a peer's address must prove that it is that peer. A rejected peer is sent the reason,
-   and both ends report it (``kvnode.rpc.rejections``).
-6. In a secure cluster, a peer's certificate determines its identity, and its HELLO must match. A
-   document service may use any certificate of the cluster. A dialer sends nothing if it reaches the
-   wrong node. That node would otherwise adopt the new connection, and close its working link to the
-   dialer.
-7. A node's former host may come back after the node was replaced on another host. The former host
-   is rejected, and the link to the new host is kept (``check_replaced_host``). If two processes
-   have the same name and the node was not replaced, the first one is kept for as long as it
-   responds.
-8. A node or document service that does not support the cluster format is rejected.
+4. The callback ``may_communicate`` can ban a peer. Banning a connected peer closes its link, so
+   that no request in flight arrives after the ban. A banned peer may get a new link, but does not
+   count as connected. That link carries only cluster-wide state (``broadcast``), because such state
+   may lift the ban. All other requests on it are rejected.
+
+Rejecting peers
+---------------
+5. A dialled node must prove that it is the expected peer. A rejected peer is sent the reason, and
+   both ends report the rejection (``kvnode.rpc.rejections``).
+6. In a secure cluster, the name in a node's HELLO must match its certificate. A client may use any
+   certificate of the cluster. If a dialer sees the certificate of the wrong node, it sends no
+   HELLO. Otherwise that node would replace its working link to the dialer with this connection
+   (rule 2).
+7. Two hosts or processes may claim the same node id. If the node was moved to a new host, the old
+   host is rejected (``check_replaced_host``). Otherwise the process that connected first keeps its
+   link for as long as it responds.
+8. A node or client is rejected if its release does not support the cluster's data format.
 """
 
 import asyncio
@@ -100,8 +105,8 @@ class Transport:
         tls: The TLS contexts. None disables TLS.
         release: The release to send in HELLO; empty without TLS (``kvnode.rpc.handshake``).
         coalescing: Aligns the timers of heartbeats and probes. None disables coalescing.
-        may_go_idle: Returns whether other nodes may soon report a peer as up, in which case it need
-            not be dialled immediately.
+        may_go_idle: Returns True for a peer that need not be dialled immediately, because other
+            nodes may soon report that it is up.
         process: A unique id that distinguishes processes with the same name.
     """
 
@@ -176,9 +181,9 @@ class Transport:
         self.protocol_errors = 0
 
     def new_client_transport(self, on_peer_change: OnPeerChange) -> "Transport":
-        """Create a second transport to the same nodes, for a document service.
+        """Create a transport for a document service, with this transport's nodes and credentials.
 
-        It does not connect until ``dial_all`` is called.
+        The new transport does not connect until ``dial_all`` is called.
         """
         return Transport(
             name=CLIENT_PREFIX + self.name,
@@ -223,8 +228,8 @@ class Transport:
     ) -> None:
         """Register the addresses of new nodes, and dial them.
 
-        Nodes are never removed, because a node that has left its region may still need to be
-        notified of that.
+        Addresses are never removed, because a node that was removed from its region may still need
+        to be told about its removal.
 
         Args:
             corrected: Also replace the addresses of known nodes.
@@ -308,10 +313,10 @@ class Transport:
 
     @property
     def is_secure(self) -> bool:
-        """Whether the cluster is a secure one, whose links use TLS.
+        """Whether this process belongs to a secure cluster, which uses TLS between nodes.
 
-        This tests ``release``, which only the processes of a secure cluster set. The simulation
-        sets it without real TLS contexts.
+        This checks for a release string, which is passed only in a secure cluster. It does not
+        check for TLS contexts, because simulated secure clusters have none.
         """
         return bool(self._release)
 
@@ -535,7 +540,7 @@ class Transport:
     # Internals
 
     def _unlink(self, node: NodeId) -> None:
-        """Remove a node's link. If it is that node's job to redial, start waiting for its call."""
+        """Remove the link to ``node``. If ``node`` is the end that dials, wait for it to redial."""
         del self.links[node]
         if not self.dialer.is_dialer_for(node):
             self.dialer.dial(node)
@@ -552,9 +557,9 @@ class Transport:
         return f"{who} responds at the address of {expected}" if subject else ""
 
     def _certificate_mismatch(self, connection: Connection, peer: str) -> str:
-        """Check that the connection's certificate belongs to ``peer``.
+        """Describe the real owner of the connection's certificate if that is not ``peer``.
 
-        Returns "" if it does, or if TLS is off. Otherwise returns the certificate's subject.
+        Returns "" if the certificate belongs to ``peer``, or if TLS is off.
         """
         return (
             certificate_mismatch(connection.certificate, self._cluster_id, peer)
@@ -574,7 +579,10 @@ class Transport:
         return max(UNAUTHENTICATED_MAX, len(self._addresses))
 
     def _accept(self) -> Connection:
-        """Create an incoming connection. At the limit, drop the oldest unauthenticated one."""
+        """Create the ``Connection`` for a newly accepted socket.
+
+        If too many connections are still unauthenticated, the oldest of them is aborted first.
+        """
         if len(self._unauthenticated) >= self._unauthenticated_max():
             oldest = next(iter(self._unauthenticated))
             del self._unauthenticated[oldest]
@@ -618,7 +626,10 @@ class Transport:
         return connection
 
     async def connect(self, node: NodeId) -> bool:
-        """Dial a node once. Return False on failure, or True once the connection has closed."""
+        """Dial a node once, and wait until the connection has closed.
+
+        Returns whether a connection was made.
+        """
         host, port = self._addresses[node]
         connection = self._new_connection(dialer=True)
         self._dialled_peers[connection] = node

@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. A certificate identifies its subject by a URI: ``stele://CLUSTER/node/a1``. Its host names and
-   addresses are for clients that verify only the address that they connected to. They also
-   distinguish a replaced host from its successor (``kvnode.security.identity``).
+1. A certificate identifies its subject by a URI: ``stele://CLUSTER/node/a1``. It also lists host
+   names and IP addresses, because ordinary HTTPS clients check those. When a node moves to a new
+   host, these names also distinguish the old host from the new one (``kvnode.security.identity``).
 2. A CA signs for only one cluster, so any certificate from it proves membership.
 3. Certificates are valid from a day before they are issued, to tolerate clock skew.
 
@@ -87,7 +87,7 @@ class Authority(Redacted, msgspec.Struct, frozen=True):
 
 
 def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
-    """Create the CA of a new cluster. ``name`` goes into its common name."""
+    """Create the CA of a new cluster. ``name`` becomes part of the CA's X.509 common name."""
     key = ec.generate_private_key(ec.SECP256R1())
     own = _x509_name(f"{name} {cluster_id[:8]}")
     usage = x509.KeyUsage(

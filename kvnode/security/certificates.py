@@ -5,7 +5,7 @@ Rules
 1. A new certificate applies to new connections. Existing connections stay open.
 2. Files are reloaded when they change, and on SIGHUP. A certificate and its key may be replaced one
    after the other, so a mismatched pair may be a change in progress.
-3. Unusable files change nothing: the process keeps its current certificate, and logs a warning.
+3. If the files are invalid, the process keeps its current certificate, and logs a warning.
 """
 
 import ssl

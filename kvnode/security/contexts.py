@@ -6,9 +6,9 @@ Rules
    (``kvnode.security.authority``). Host names are not checked.
 2. A listener switches to a new certificate without a restart (``kvnode.security.certificates``).
 
-``load_cert_chain`` cannot be used for that switch, because it keeps an old certificate that has a
-different key type. Instead, a renewal builds new contexts, and the listener's original context
-hands each connection over to the newest one.
+A renewal builds new contexts, and the listener's SNI callback assigns the newest context to each
+connection. Calling ``load_cert_chain`` on the old context would not work: if the key type changed,
+OpenSSL would keep the old certificate as well.
 """
 
 import ssl
@@ -100,8 +100,8 @@ def client_context(
     Args:
         own: The operator's client certificate.
         allow_expired: Accept a node's expired certificate, so that it can be renewed. This adds no
-            risk. The certificate is stored in one file with the cluster secret, so a thief would
-            have the secret too, and the secret never expires.
+            risk, because a node's key is in the same file as the cluster secret. Anyone who stole
+            an expired key also has that secret, which never expires.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

@@ -1,4 +1,7 @@
-"""The identity that a certificate asserts in a secure cluster (``kvnode.security.authority``)."""
+"""Types and parsers for the identity in a certificate: its subject and its host names.
+
+``kvnode.security.authority`` issues the certificates.
+"""
 
 import ipaddress
 import re

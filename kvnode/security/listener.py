@@ -216,7 +216,7 @@ class SecureServer(msgspec.Struct, eq=False):
 
 
 class _DeferredProtocol(asyncio.Protocol):
-    """Creates a connection's real protocol once the handshake has succeeded (rule 1)."""
+    """A placeholder asyncio protocol that creates the real one after the TLS handshake (rule 1)."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
         self._new_protocol = new_protocol

@@ -2,14 +2,14 @@
 
 Rules
 -----
-1. A key's type determines its algorithm. Only asymmetric algorithms are accepted, because the
-   provider's keys are public.
+1. The type of the provider's key determines the signature algorithm; the token cannot choose it.
+   Only asymmetric algorithms are accepted, because the provider's keys are public.
 2. A token must have the configured issuer and audience. A provider signs for many services, and a
    token for another service grants nothing here.
 3. Scopes have the same names as in the cluster's own tokens, optionally prefixed with ``stele:``
    for providers that share scopes among services. Other scopes are ignored.
-4. While the provider's keys cannot be fetched, a token with an unknown key may be valid, so the
-   client is told to retry.
+4. If a token is signed with an unknown key while the provider's keys cannot be fetched, the client
+   is told to retry. The token is not rejected, because it may be valid.
 5. A token without a tenant belongs to the default tenant. An invalid tenant name is rejected.
 
 Sources: RFC 7517 (keys as JSON), RFC 8725 sections 3.1 and 3.9 (algorithms and audiences).

@@ -118,7 +118,7 @@ class _Claims(msgspec.Struct):
 
 
 class ExternalIssuer(Protocol):
-    """Verifies tokens that the cluster did not sign (``kvnode.security.provider``)."""
+    """The interface for verifying an identity provider's tokens (``kvnode.security.provider``)."""
 
     #: Callbacks for when the issuer's keys change.
     key_change_callbacks: list[Callable[[], None]]

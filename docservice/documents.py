@@ -73,18 +73,18 @@ from kvnode.record import (
 from kvnode.store import (
     AckCounts,
     DocumentStore,
-    Done,
     EncodedRecords,
     Fetched,
     LocalReplica,
     ReadOptions,
     Result,
+    ResultCallback,
     Stored,
-    UniformResults,
+    UniformWriteResults,
     WriteOptions,
     deleted_or_expired_message,
     single_result_or_raise,
-    write_now,
+    start_batch_write,
 )
 from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
@@ -96,7 +96,7 @@ from kvnode.topology.ids import (
     uuid8_of_key,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import run_concurrently
 
 #: A document to create, with its request's session and log fields.
@@ -284,7 +284,7 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         get_log_fields: GetLogFields,
-        done: Done[Created | StoreError],
+        done: ResultCallback[Created | StoreError],
     ) -> None:
         """Create a document, and pass the result or the error to the callback ``done``.
 
@@ -311,7 +311,7 @@ class DocumentService:
             )
         else:
             # Batching saves little here, and the store limits batches only by their count.
-            write_now(self._create_version_2_batch, [creation], options, deadline_s, [done])
+            start_batch_write(self._create_version_2_batch, [creation], options, deadline_s, [done])
 
     async def create_all(
         self,
@@ -424,7 +424,7 @@ class DocumentService:
         """Build the result of each create in a stored batch, add it to its session, and log it."""
         events, now_ms = self._events, self._wall_ms()
         results: list[Created | StoreError]
-        if isinstance(stored, UniformResults):
+        if isinstance(stored, UniformWriteResults):
             results = [Created(document_id, create, stored, False) for document_id, create in built]
             if events is not None and events.skip_if_rate_limited(len(built)):
                 events = None
@@ -470,7 +470,7 @@ class DocumentService:
             local_replica is None
             or options.quorum != 1
             or options.each_region
-            or CURRENT.get() is not None
+            or CURRENT_SPAN.get() is not None
         ):
             return None
         database = local_replica.database()
@@ -497,7 +497,7 @@ class DocumentService:
         if entry is not None and entry.deleted and not self._may_be_purged(entry):
             raise DocumentDeleted(self._deleted_error_message(document_id, entry.until_ms))
         if entry is not None:
-            options = msgspec.structs.replace(options, seen=entry.seen_create)
+            options = msgspec.structs.replace(options, seen_by_client=entry.seen_create)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
         except Unavailable as error:
@@ -505,7 +505,7 @@ class DocumentService:
                 raise
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
-        record, acked, required = fetched.record, fetched.answered, fetched.required
+        record, acked, required = fetched.record, fetched.response_count, fetched.required
         if entry is not None and entry.is_newer_than(record) and not self._may_be_purged(entry):
             # No replica has the document, and it cannot have been purged yet, so it must still be
             # in transit to them.

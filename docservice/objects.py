@@ -16,7 +16,7 @@ from docservice.events import GetLogFields
 from docservice.session import Session
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 from kvnode.record import Create
-from kvnode.store import Done, ReadOptions
+from kvnode.store import ReadOptions, ResultCallback
 from kvnode.topology.ids import DocumentId
 from kvnode.work import start
 
@@ -49,7 +49,7 @@ def put(
     deadline_s: float,
     session: Session,
     get_log_fields: GetLogFields,
-    done: Done[Created | Unchanged | StoreError],
+    done: ResultCallback[Created | Unchanged | StoreError],
 ) -> None:
     """Store a document under its key, and pass the result to the callback ``done``.
 

@@ -38,7 +38,7 @@ from typing import Final, Self
 import msgspec
 
 from kvnode import native
-from kvnode.record import NEVER_MS, Create, Record, SeenCreate
+from kvnode.record import NEVER_MS, Create, Record, SeenVersion
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 ENTRIES_MAX: Final = 32
@@ -70,19 +70,19 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     #: For a live document, the time before which it can't be purged. For a deleted document, a
     #: cutoff: only a document with the same id that was created later counts as new.
     until_ms: int
-    #: This and the next field identify a live document; see ``kvnode.record.SeenCreate``.
+    #: This and the next field identify a live document; see ``kvnode.record.SeenVersion``.
     created_at_ms: int = 0
-    checksum_prefix: bytes = bytes(SeenCreate.CHECKSUM_PREFIX_BYTES)
+    checksum_prefix: bytes = bytes(SeenVersion.CHECKSUM_PREFIX_BYTES)
 
     @property
-    def seen_create(self) -> SeenCreate | None:
+    def seen_create(self) -> SeenVersion | None:
         """Identifies the version of the document that the client has read or written.
 
         It is None if the client saw the document as deleted.
         """
         if self.deleted:
             return None
-        return SeenCreate(self.created_at_ms, self.checksum_prefix, self.region)
+        return SeenVersion(self.created_at_ms, self.checksum_prefix, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
         """Whether the client has seen a live document that is newer than a replica's ``record``."""
@@ -104,7 +104,7 @@ def live_entry(
     until_ms = create.created_at_ms + max(retention_ms, clock_skew_ms)
     if create.expires_at_ms != NEVER_MS:
         until_ms = min(until_ms, create.expires_at_ms)
-    head = create.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
+    head = create.checksum[: SeenVersion.CHECKSUM_PREFIX_BYTES]
     return SessionEntry(
         False, region, _to_uint32_seconds(now_ms), until_ms, create.created_at_ms, head
     )

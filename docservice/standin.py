@@ -32,17 +32,17 @@ from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX, Record, Statu
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, Signer, Verifier
 from kvnode.store import (
-    Done,
+    BatchWriteFunction,
     Fetched,
     ReadOptions,
     Result,
+    ResultCallback,
     Stored,
     Taken,
-    UniformResults,
-    WriteBatch,
+    UniformWriteResults,
     WriteOptions,
     check_repeated_key,
-    write_now,
+    start_batch_write,
 )
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import ClusterSettings, DocumentSettings
@@ -98,16 +98,16 @@ class MemoryStore:
 
     def batch(
         self,
-        write: WriteBatch[T, R],
+        write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
-        done: Done[R],
+        done: ResultCallback[R],
     ) -> None:
         """Write the item immediately, because batching has no benefit in memory."""
         del document_id
-        write_now(write, [item], options, deadline_s, [done])
+        start_batch_write(write, [item], options, deadline_s, [done])
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
@@ -117,7 +117,7 @@ class MemoryStore:
         results = [self._create(*pair, options) for pair in records]
         first = results[0]
         if isinstance(first, Stored) and not first.hints:
-            alike = UniformResults(records, first.acked, first.required, first.copies)
+            alike = UniformWriteResults(records, first.acked, first.required, first.copies)
             if list(alike) == results:
                 return alike
         return results
@@ -177,8 +177,11 @@ class _PurgingStore(MemoryStore):
         record = self.records.get(document_id)
         if record is None:
             return None
-        ends_at_ms = lifetime_of(encode(document_id, record)).ends_at_ms
-        if ends_at_ms and ends_at_ms + self._purge_bucket_ms <= self._clock.wall_ms():
+        expires_or_purge_at_ms = lifetime_of(encode(document_id, record)).expires_or_purge_at_ms
+        if (
+            expires_or_purge_at_ms
+            and expires_or_purge_at_ms + self._purge_bucket_ms <= self._clock.wall_ms()
+        ):
             del self.records[document_id]
             return None
         return record

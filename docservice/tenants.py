@@ -24,11 +24,11 @@ from kvnode.store import (
     Result,
     Stored,
     Taken,
-    UniformResults,
+    UniformWriteResults,
     WriteOptions,
 )
 from kvnode.topology.ids import apply_tenant_mask, format_document_id
-from kvnode.tracing import CURRENT, OpenSpan, use_span
+from kvnode.tracing import CURRENT_SPAN, OpenSpan, use_span
 
 T = TypeVar("T")
 #: None for a take, which has no options.
@@ -72,13 +72,13 @@ class TenantStore:
         """Store new documents. Their ids must already have the tenant's mask applied."""
         started_s = self._now_s()
         creating: Awaitable[Sequence[Result]] = self._store.create(records, options, deadline_s)
-        if CURRENT.get() is not None:
+        if CURRENT_SPAN.get() is not None:
             ids = [apply_tenant_mask(stored_id, self._id_mask) for stored_id in records.ids]
             creating = self._await_with_spans("create", ids, options, creating)
         results = await creating
         if self._metrics is not None:
             count, seconds = self._histogram("create", options), self._now_s() - started_s
-            if isinstance(results, UniformResults):
+            if isinstance(results, UniformWriteResults):
                 count.add_all([seconds] * len(results))
             else:
                 for result in results:
@@ -112,7 +112,7 @@ class TenantStore:
         self, name: str, document_id: bytes, options: _ReadOrWriteOptions, call: Awaitable[T]
     ) -> T:
         started_s = self._now_s()
-        if CURRENT.get() is not None:
+        if CURRENT_SPAN.get() is not None:
             call = self._await_with_spans(name, [document_id], options, call)
         try:
             result = await call
@@ -157,7 +157,7 @@ class TenantStore:
         return result
 
     def _start_span(self, name: str, document_id: bytes, options: _ReadOrWriteOptions) -> OpenSpan:
-        request = CURRENT.get()
+        request = CURRENT_SPAN.get()
         assert request is not None, "a span can only be started within a traced request"
         span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
         if self._tenant:
@@ -165,7 +165,9 @@ class TenantStore:
         if options is None:
             return span
         if isinstance(options, ReadOptions):
-            span.set_attributes(read_quorum=options.quorum, session=options.seen is not None)
+            span.set_attributes(
+                read_quorum=options.quorum, session=options.seen_by_client is not None
+            )
         else:
             span.set_attributes(write_quorum=options.quorum)
             if name == "create":
@@ -192,7 +194,7 @@ def _end_span(span: OpenSpan, result: object) -> None:
             span.set_attributes(acked=result.acked, required=result.required)
             span.set_attributes(copies=result.copies, hints=result.hints)
         case Fetched():
-            span.set_attributes(answered=result.answered, required=result.required)
+            span.set_attributes(answered=result.response_count, required=result.required)
             span.set_attributes(copies=result.copies, found=result.record is not None)
         case Taken():
             span.set_attributes(acked=result.acked, required=result.required)

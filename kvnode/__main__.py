@@ -53,7 +53,7 @@ from kvnode.views.nodes import DrainState
 from kvnode.views.pasting import RemoteCommandStyle
 
 
-def _arguments(argv: list[str]) -> argparse.Namespace:
+def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m kvnode", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="Run a node.")
@@ -121,12 +121,12 @@ def _open_engine(
             log.warning("disk.full_cleared", detail="the database is writable again")
 
     try:
-        _recover(directory, identity, storage, log)
+        _recover_database(directory, identity, storage, log)
     except CannotStart as error:
         if not is_disk_full_error(error):
             raise
         release_ballast()
-        _recover(directory, identity, storage, log)
+        _recover_database(directory, identity, storage, log)
     return LevelDBEngine(
         directory,
         asyncio.get_running_loop(),
@@ -137,7 +137,9 @@ def _open_engine(
     )
 
 
-def _recover(directory: Path, identity: Identity, storage: StorageSettings, log: Log) -> None:
+def _recover_database(
+    directory: Path, identity: Identity, storage: StorageSettings, log: Log
+) -> None:
     """Recover from a crash, or replace a corrupt database. Raises CannotStart."""
     _check_tables_after_crash(directory, log)
     for cut in truncate_torn_writes(directory, synced=storage.fsync == "always"):
@@ -189,7 +191,7 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
 
 
-async def _start(node: Node, directory: Path, log: Log) -> None:
+async def _start_node(node: Node, directory: Path, log: Log) -> None:
     try:
         await node.start()
     except CorruptBlock as error:
@@ -204,7 +206,7 @@ async def _start(node: Node, directory: Path, log: Log) -> None:
         ) from error
 
 
-def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> Node:
+def _build_node(arguments: argparse.Namespace, process: Process, listen: str) -> Node:
     """Open the node's database, and build the node on it. Raises CannotStart or ConfigError."""
     settings, log = process.settings, process.log
     own = find_node(settings, arguments.node)
@@ -231,7 +233,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
     )
 
 
-async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
+async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> None:
     if not arguments.node:
         raise ConfigError(
             f"{arguments.cluster_file} is not a node file. Specify the node with --node."
@@ -240,10 +242,10 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
         arguments.cluster_file, arguments.node, arguments.secret_file, program.log
     )
     process = Process(program, given.settings, given.secret, given.certificates, tables=True)
-    node, home = _new_node(arguments, process, given.listen_host), arguments.cluster_file.parent
+    node, home = _build_node(arguments, process, given.listen_host), arguments.cluster_file.parent
     settings = node.settings
     try:
-        await _start(node, arguments.directory, program.log)
+        await _start_node(node, arguments.directory, program.log)
         requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
         traces = TraceEndpoints(node.tracer, requester, node.all_peers)
         calls = CoordinatorMetrics(node.coordinator.copies)
@@ -260,7 +262,7 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
             traces,
             region=node.region,
             host=node.listen_host,
-            ports=(node.own.http_port, node.own.ops_port),
+            ports=(node.own_settings.http_port, node.own_settings.ops_port),
             checks=partial(run_checks, node),
             routes=admin_routes(node, given.settings),
             home=home,
@@ -288,11 +290,11 @@ async def _run(arguments: argparse.Namespace, program: ProgramContext) -> None:
 
 def main() -> int:
     protect_standard_streams()
-    arguments = _arguments(sys.argv[1:])
-    # ``_run`` reports a file that can't be read.
+    arguments = _parse_arguments(sys.argv[1:])
+    # ``_run_node`` reports a file that can't be read.
     with suppress(ConfigError):
         arguments.node = arguments.node or sole_credentials_name(arguments.cluster_file)
-    serve = partial(_run, arguments)
+    serve = partial(_run_node, arguments)
     return run_program("node", arguments.node or "", serve, refusal=ConfigError)
 
 

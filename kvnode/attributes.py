@@ -58,14 +58,14 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
         return cls(**msgspec.structs.asdict(given), binary=binary, key=key, nonce=nonce)
 
     @property
-    def public(self) -> Attributes:
+    def client_attributes(self) -> Attributes:
         """The attributes that clients see."""
         return Attributes(*msgspec.structs.astuple(self)[: len(Attributes.__struct_fields__)])
 
 
 NO_ATTRIBUTES: Final = Attributes()
 _EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
-_decode: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
+_decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 
 
 def encode_attributes(attributes: StoredAttributes) -> bytes:
@@ -78,7 +78,7 @@ def decode_attributes(encoded: bytes) -> StoredAttributes:
     if not encoded:
         return _EMPTY_STORED_ATTRIBUTES
     try:
-        return _decode(encoded)
+        return _decode_stored_attributes(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         msg = f"the record's attributes are invalid: {error}"
         raise CorruptRecord(msg) from error

@@ -52,23 +52,23 @@ from kvnode.record import (
 
 #: The newest record version that this release reads.
 VERSION: Final = 2
-_HAS_CREATE: Final = 1
-_HAS_TOMBSTONE: Final = 2
-_IS_ERASED: Final = 4
+_FLAG_CREATE: Final = 1
+_FLAG_TOMBSTONE: Final = 2
+_FLAG_ERASED: Final = 4
 _VALID_V2_FLAGS: Final = frozenset(
-    {_HAS_CREATE, _HAS_CREATE | _HAS_TOMBSTONE, _HAS_TOMBSTONE | _IS_ERASED}
+    {_FLAG_CREATE, _FLAG_CREATE | _FLAG_TOMBSTONE, _FLAG_TOMBSTONE | _FLAG_ERASED}
 )
 
 _CRC: Final = struct.Struct(">I")
 #: crc, version, flags
-_HEADER_START: Final = struct.Struct(">IBB")
+_HEADER_PREFIX_STRUCT: Final = struct.Struct(">IBB")
 #: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, purge_at_ms
-_HEADER_AFTER_CRC: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
-HEADER_BYTES: Final = _CRC.size + _HEADER_AFTER_CRC.size
+_HEADER_AFTER_CRC_STRUCT: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
+HEADER_BYTES: Final = _CRC.size + _HEADER_AFTER_CRC_STRUCT.size
 _FINGERPRINT_OFFSET: Final = _CRC.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
 #: In version 2, the length of the attributes follows the header.
-_ATTRIBUTES_LENGTH: Final = struct.Struct(">H")
-_ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH.size
+_ATTRIBUTES_LENGTH_STRUCT: Final = struct.Struct(">H")
+_ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH_STRUCT.size
 V1_RECORD_BYTES_MAX: Final = HEADER_BYTES + V1_CONTENT_BYTES_MAX
 RECORD_BYTES_MAX: Final = _ATTRIBUTES_OFFSET + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
 _NO_CREATE: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
@@ -81,19 +81,19 @@ def encode(document_id: bytes, record: Record) -> bytes:
     """Encode a record as bytes. ``document_id`` is not stored, but is included in the CRC."""
     create = record.create or _NO_CREATE
     tombstone = record.tombstone or _NO_TOMBSTONE
-    flags = (_HAS_CREATE if record.create is not None else 0) | (
-        _HAS_TOMBSTONE if record.tombstone is not None else 0
+    flags = (_FLAG_CREATE if record.create is not None else 0) | (
+        _FLAG_TOMBSTONE if record.tombstone is not None else 0
     )
     version, rest = 1, create.content
     if create.attributes or tombstone.erased or len(rest) > V1_CONTENT_BYTES_MAX:
         assert record.create is None or not tombstone.erased, "an erased record has no create"
         version, rest = (
             2,
-            _ATTRIBUTES_LENGTH.pack(len(create.attributes)) + create.attributes + rest,
+            _ATTRIBUTES_LENGTH_STRUCT.pack(len(create.attributes)) + create.attributes + rest,
         )
-        flags |= _IS_ERASED if tombstone.erased else 0
+        flags |= _FLAG_ERASED if tombstone.erased else 0
     body = (
-        _HEADER_AFTER_CRC.pack(
+        _HEADER_AFTER_CRC_STRUCT.pack(
             version,
             flags,
             create.created_at_ms,
@@ -116,10 +116,10 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         UnsupportedFormat: The record is intact, but was written by a later release.
     """
     size = len(encoded)
-    if size < _HEADER_START.size:
+    if size < _HEADER_PREFIX_STRUCT.size:
         msg = f"the record has {size} bytes, but its header alone needs {HEADER_BYTES}"
         raise CorruptRecord(msg)
-    crc, version, flags = _HEADER_START.unpack_from(encoded)
+    crc, version, flags = _HEADER_PREFIX_STRUCT.unpack_from(encoded)
     # For a small record, copying the body costs a third as much as creating a memoryview.
     computed = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
     if computed != crc:
@@ -130,7 +130,7 @@ def verify(document_id: bytes, encoded: bytes) -> None:
     elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
         msg = f"the record has {size} bytes, but must have {HEADER_BYTES} to {V1_RECORD_BYTES_MAX}"
         raise CorruptRecord(msg)
-    elif not _HAS_CREATE <= flags <= _HAS_CREATE | _HAS_TOMBSTONE:
+    elif not _FLAG_CREATE <= flags <= _FLAG_CREATE | _FLAG_TOMBSTONE:
         msg = f"the record's flags {flags:#x} mark neither a document nor a tombstone"
         raise CorruptRecord(msg)
 
@@ -147,9 +147,9 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
     if version == 0 or flags not in _VALID_V2_FLAGS or size < _ATTRIBUTES_OFFSET:
         msg = f"the record's version ({version}), flags ({flags:#x}) or size ({size}) is invalid"
         raise CorruptRecord(msg)
-    (attributes,) = _ATTRIBUTES_LENGTH.unpack_from(encoded, HEADER_BYTES)
+    (attributes,) = _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, HEADER_BYTES)
     content = size - _ATTRIBUTES_OFFSET - attributes
-    if flags & _IS_ERASED:
+    if flags & _FLAG_ERASED:
         valid = attributes == content == 0
     else:
         fits_version_1 = attributes == 0 and content <= V1_CONTENT_BYTES_MAX
@@ -170,12 +170,12 @@ def version_of(encoded: bytes) -> int:
 
 def is_erased(encoded: bytes) -> bool:
     """Return whether an encoded record or header belongs to an erased document."""
-    return encoded[_FLAGS_OFFSET] & _IS_ERASED > 0
+    return encoded[_FLAGS_OFFSET] & _FLAG_ERASED > 0
 
 
 def has_tombstone(encoded: bytes) -> bool:
     """Return whether an encoded record belongs to a deleted document."""
-    return encoded[_FLAGS_OFFSET] & _HAS_TOMBSTONE > 0
+    return encoded[_FLAGS_OFFSET] & _FLAG_TOMBSTONE > 0
 
 
 def fingerprint_of(encoded: bytes) -> bytes:
@@ -205,19 +205,19 @@ def decode_verified(encoded: bytes) -> Record:
         fingerprint,
         deleted_at_ms,
         purge_at_ms,
-    ) = _HEADER_AFTER_CRC.unpack_from(encoded, _CRC.size)
+    ) = _HEADER_AFTER_CRC_STRUCT.unpack_from(encoded, _CRC.size)
     create = tombstone = None
-    if flags & _HAS_CREATE:
+    if flags & _FLAG_CREATE:
         if version == 1:
             attributes, content = b"", encoded[HEADER_BYTES:]
         else:
             content_at = (
-                _ATTRIBUTES_OFFSET + _ATTRIBUTES_LENGTH.unpack_from(encoded, HEADER_BYTES)[0]
+                _ATTRIBUTES_OFFSET + _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, HEADER_BYTES)[0]
             )
             attributes, content = encoded[_ATTRIBUTES_OFFSET:content_at], encoded[content_at:]
         create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes)
-    if flags & _HAS_TOMBSTONE:
-        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _IS_ERASED > 0)
+    if flags & _FLAG_TOMBSTONE:
+        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _FLAG_ERASED > 0)
     return Record(create, tombstone)
 
 
@@ -249,7 +249,7 @@ class Lifetime(msgspec.Struct, frozen=True, gc=False):
 
     family: Family
     #: The expiry time (EXPIRING) or purge time (DELETED); 0 for LASTING.
-    ends_at_ms: int
+    expires_or_purge_at_ms: int
     #: When the document was created; 0 if only its tombstone is known.
     created_at_ms: int
     #: When the document was deleted; 0 without a tombstone.
@@ -261,7 +261,7 @@ def lifetime_of(encoded: bytes) -> Lifetime:
     flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = (
         _FLAGS_AND_TIMESTAMPS.unpack_from(encoded, _FLAGS_OFFSET)
     )
-    if flags & _HAS_TOMBSTONE:
+    if flags & _FLAG_TOMBSTONE:
         return Lifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)
     family = EXPIRING if expires_at_ms else LASTING
     return Lifetime(family, expires_at_ms, created_at_ms, 0)

@@ -108,7 +108,7 @@ def _path_of(descriptor: int) -> Path | None:
 Log = FilteringBoundLogger
 
 
-def process_log(
+def create_process_logger(
     follow: Callable[[str], None] | None = None, file: LogFile | None = None, **bound: str
 ) -> Log:
     """Create this process's logger.
@@ -143,7 +143,7 @@ class Sampler:
     """A rate limiter that admits ``per_s`` events per second, and counts the rest."""
 
     def __init__(self, per_s: int) -> None:
-        self._per_s = per_s
+        self._events_per_s_max = per_s
         self._window_start_s = float("-inf")
         self._admitted_count = 0
         self._suppressed_count = 0
@@ -157,7 +157,7 @@ class Sampler:
         if now_s - self._window_start_s >= 1.0:
             self._window_start_s = now_s
             self._admitted_count = 0
-        if self._admitted_count >= self._per_s:
+        if self._admitted_count >= self._events_per_s_max:
             self._suppressed_count += 1
             return None
         self._admitted_count += 1
@@ -166,7 +166,9 @@ class Sampler:
 
     def suppress_if_over_limit(self, now_s: float, count: int) -> bool:
         """If the rate limit is reached, count ``count`` events as suppressed and return True."""
-        is_full = now_s - self._window_start_s < 1.0 and self._admitted_count >= self._per_s
+        is_full = (
+            now_s - self._window_start_s < 1.0 and self._admitted_count >= self._events_per_s_max
+        )
         if is_full:
             self._suppressed_count += count
         return is_full

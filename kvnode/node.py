@@ -81,7 +81,7 @@ from kvnode.tracing import Tracer
 
 #: How long a starting node waits for its peers before it reports ready without them. Without this
 #: wait, a cluster that has just started would fail requests that need all replicas.
-CONNECT_GRACE_S: Final = 2.0
+PEER_CONNECT_GRACE_S: Final = 2.0
 #: How long a stopping node keeps delivering hints.
 HINT_FLUSH_TIMEOUT_S: Final = 2.0
 DISK_CHECK_INTERVAL_S: Final = 1.0
@@ -121,7 +121,7 @@ class Node:
         coalescing: Coalescing | None = None,
     ) -> None:
         self.settings = settings
-        self.own = own
+        self.own_settings = own
         self.region = own.region
         self.clock = clock
         self.entropy = entropy
@@ -135,10 +135,10 @@ class Node:
         self.certificates = certificates
         self.listen_host = listen or own.host
         self._release = release
-        self._coalescing = coalescing
+        self._timer_coalescing = coalescing
         self._engine = engine
         self.disk = disk
-        self._runner = Runner(clock, entropy, coalescing)
+        self._service_runner = Runner(clock, entropy, coalescing)
         # A key conflict discards a document's content, so a sample of conflicts is logged even if
         # document logging is off.
         self._conflict_log_sampler = Sampler(max(1, settings.log.documents_per_s))
@@ -161,7 +161,9 @@ class Node:
     @property
     def peers(self) -> list[NodeId]:
         """The other nodes of this node's region."""
-        return [node for node in self.rings.nodes_of(self.region) if node != self.own.node_id]
+        return [
+            node for node in self.rings.nodes_of(self.region) if node != self.own_settings.node_id
+        ]
 
     def stored_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
         """Return the id under which a tenant's document is stored."""
@@ -169,7 +171,7 @@ class Node:
 
     def all_peers(self) -> list[NodeId]:
         """Return the other nodes of all regions."""
-        return [node for node in self.rings.nodes if node != self.own.node_id]
+        return [node for node in self.rings.nodes if node != self.own_settings.node_id]
 
     @property
     def uptime_s(self) -> float:
@@ -201,7 +203,7 @@ class Node:
         await self._fence_if_database_replaced()
         self.dismissal.check_replaced()
         self._started_at_s = self.clock.monotonic_s()
-        await self.transport.listen(self.listen_host, self.own.rpc_port)
+        await self.transport.listen(self.listen_host, self.own_settings.rpc_port)
         self.transport.dial_all()
         services: list[Service] = [
             self.gossip,
@@ -224,11 +226,11 @@ class Node:
             )
         self._check_disk()
         self._services_task = asyncio.get_running_loop().create_task(
-            self._runner.run(services, self.background.budget), name="services"
+            self._service_runner.run(services, self.background.budget), name="services"
         )
         if self._release:
             # A client's token may have been revoked while this node was down.
-            await self.access_sync.wait_until_synced(CONNECT_GRACE_S)
+            await self.access_sync.wait_until_synced(PEER_CONNECT_GRACE_S)
         self.log.info("node.started", incarnation=identity.incarnation)
 
     async def run(self) -> None:
@@ -238,7 +240,7 @@ class Node:
 
     def request_stop(self) -> None:
         """Signal all services to stop. ``run`` returns once their current work has finished."""
-        self._runner.stop()
+        self._service_runner.stop()
         self._engine.prepare_to_close()
 
     async def stop(self) -> None:
@@ -257,7 +259,7 @@ class Node:
     async def _begin_incarnation(self, incarnation_id: bytes) -> Identity:
         durable = asyncio.get_running_loop().create_future()
         expected = Identity(
-            self.settings.cluster_id, self.own.id, self.settings.replication.partitions
+            self.settings.cluster_id, self.own_settings.id, self.settings.replication.partitions
         )
         identity = begin_incarnation(
             self._engine, expected, incarnation_id, partial(durable.set_result, None)
@@ -279,18 +281,20 @@ class Node:
         zones = self.rings.layouts[self.region].zones
         latencies = Latencies()
         self.transport = self._new_transport(incarnation_id)
-        self.placement = Placement(ring, self.own.node_id, zones, self.is_up, latencies.estimate_s)
+        self.placement = Placement(
+            ring, self.own_settings.node_id, zones, self.is_up, latencies.estimate_s_by_node
+        )
         self.replica = Replica(
             self._engine,
             self.clock,
             settings,
             self.placement.owns,
             region=self.region,
-            regions=self.rings.other_regions(self.own.node_id),
-            on_conflict=self._on_conflict,
+            regions=self.rings.other_regions(self.own_settings.node_id),
+            on_conflict=self._log_key_conflict,
         )
         requests = RequestContext(
-            node=self.own.node_id,
+            node=self.own_settings.node_id,
             rings=self.rings,
             placement=self.placement,
             replica=self.replica,
@@ -299,8 +303,10 @@ class Node:
             clock=self.clock,
             copies=min(ring.copies, len(zones)),
         )
-        self.reachability = Reachability(self.rings, self.own.node_id, self.clock.wall_ms())
-        self.watermarks = Watermarks(self.rings, self.own.node_id)
+        self.reachability = Reachability(
+            self.rings, self.own_settings.node_id, self.clock.wall_ms()
+        )
+        self.watermarks = Watermarks(self.rings, self.own_settings.node_id)
         slack_ms = round(settings.lifecycle.clock_skew_max_s * 1000)
         self.other_regions = OtherRegions(
             requests, self.watermarks, slack_ms + settings.http.request_timeout_ms
@@ -308,7 +314,7 @@ class Node:
         other_regions = self.other_regions if self.watermarks.regions else None
         self.coordinator = Coordinator(requests, self.entropy, other_regions)
         self._build_services(
-            self._service_context(Incarnation(identity.incarnation, incarnation_id)),
+            self._build_service_context(Incarnation(identity.incarnation, incarnation_id)),
             partial(increase_incarnation, self._engine, identity, incarnation_id),
         )
         self._dispatch = self._new_dispatch()
@@ -333,12 +339,12 @@ class Node:
             context,
             increase_incarnation=increase_incarnation,
             lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
-            grace_s=CONNECT_GRACE_S,
+            grace_s=PEER_CONNECT_GRACE_S,
         )
         self.layouts = LayoutProtocol(
             context,
             adopted=self._on_layout_adopted,
-            is_done=self._is_transfer_done,
+            is_done=self._is_partition_transfer_done,
             neighbours=lambda: self.gossip.neighbours.all,
             accepts_from=self.region_links.accepts_from,
         )
@@ -373,11 +379,11 @@ class Node:
 
     def _new_transport(self, incarnation_id: bytes) -> Transport:
         return Transport(
-            name=self.own.id,
+            name=self.own_settings.id,
             cluster_id=self.settings.cluster_id,
             secret=self._secret,
             layouts=lambda: self.layouts.versions,
-            addresses=self._addresses(),
+            addresses=self._rpc_addresses(),
             clock=self.clock,
             entropy=self.entropy,
             on_request=self._on_request,
@@ -389,18 +395,18 @@ class Node:
             on_refused=lambda peer, why: self.log.warning(
                 "peer.refused", peer=peer or "unknown", reason=why
             ),
-            on_peer_unresponsive=self._on_unresponsive,
+            on_peer_unresponsive=self._on_peer_unresponsive,
             tls=self.certificates.contexts if self.certificates else None,
             release=self._release,
-            coalescing=self._coalescing,
-            may_go_idle=DeferredConnectionPolicy(self.rings, self.own.node_id),
+            coalescing=self._timer_coalescing,
+            may_go_idle=DeferredConnectionPolicy(self.rings, self.own_settings.node_id),
             process=incarnation_id,
         )
 
-    def _service_context(self, incarnation: Incarnation) -> ServiceContext:
+    def _build_service_context(self, incarnation: Incarnation) -> ServiceContext:
         return ServiceContext(
             settings=self.settings,
-            node_settings=self.own,
+            node_settings=self.own_settings,
             incarnation=incarnation,
             rings=self.rings,
             replica=self.replica,
@@ -415,10 +421,10 @@ class Node:
             log=self.log,
             is_up=self.is_up,
             is_down_beyond_retention=self._is_down_beyond_retention,
-            set_writes_allowed=self._allow_writes,
+            set_writes_allowed=self._set_writes_allowed,
         )
 
-    def _allow_writes(self, allowed: bool) -> None:
+    def _set_writes_allowed(self, allowed: bool) -> None:
         self.coordinator.writes.may_coordinate = allowed and not self.dismissal.reason
 
     def _connect_to_new_node(self, newcomer: NodeSettings) -> None:
@@ -427,7 +433,7 @@ class Node:
         self.transport.add_addresses(addresses, corrected=True)
 
     def is_up(self, node: NodeId) -> bool:
-        if node == self.own.node_id:
+        if node == self.own_settings.node_id:
             return True
         if not self.transport.connected(node):
             return False
@@ -449,7 +455,7 @@ class Node:
     def _on_request(self, connection: Connection, peer: str, message: Message) -> None:
         self._dispatch(connection, peer, message)
 
-    def _on_unresponsive(self, peer: NodeId) -> None:
+    def _on_peer_unresponsive(self, peer: NodeId) -> None:
         self.gossip.peer_unresponsive(peer)
 
     def _on_handshake_completed(self, peer: NodeId, versions: list[LayoutVersion]) -> None:
@@ -473,16 +479,16 @@ class Node:
                 self.background.handoff.peer_connected(peer)
         else:
             self.gossip.peer_disconnected(peer)
-            if not self._runner.is_stopping:
+            if not self._service_runner.is_stopping:
                 self.log.warning("peer.disconnected", peer=peer, reason=reason)
         region = self.reachability.connection_changed(peer, connected, self.clock.wall_ms())
         if region is not None and connected:
             self.log.info("region.reached", region=region)
-        elif region is not None and not self._runner.is_stopping:
+        elif region is not None and not self._service_runner.is_stopping:
             self.log.warning("region.cut_off", region=region)
-        self.placement.peer_changed(peer)
+        self.placement.on_peer_status_changed(peer)
 
-    def _on_conflict(self, conflict: Conflict) -> None:
+    def _log_key_conflict(self, conflict: Conflict) -> None:
         unlogged = self._conflict_log_sampler.admit(self.clock.monotonic_s())
         if unlogged is not None:
             unlogged_field = {"unlogged": unlogged} if unlogged else {}
@@ -497,7 +503,7 @@ class Node:
 
     # Layout changes.
 
-    def _addresses(self) -> dict[NodeId, tuple[str, int]]:
+    def _rpc_addresses(self) -> dict[NodeId, tuple[str, int]]:
         """Return the host and RPC port of every known node.
 
         An address that an operator has set takes precedence. Next comes the address in the cluster
@@ -517,12 +523,12 @@ class Node:
     def _apply_address_overrides(self) -> None:
         self.transport.add_addresses(self._address_overrides(), corrected=True)
 
-    def _is_transfer_done(self) -> bool:
+    def _is_partition_transfer_done(self) -> bool:
         # The layout protocol and the transfer wait for each other, and the transfer is built later.
         return self.background.transfer.is_done()
 
     def _on_layout_adopted(self, before: Layout, layout: Layout) -> None:
-        self.transport.add_addresses(self._addresses())
+        self.transport.add_addresses(self._rpc_addresses())
         self.gossip.layout_changed()
         if layout.region == self.region:
             self._on_own_layout_adopted(before, layout)
@@ -531,8 +537,8 @@ class Node:
         self.background.layout_changed()
 
     def _on_own_layout_adopted(self, before: Layout, layout: Layout) -> None:
-        owned_before = before.ring().partitions_of(self.own.node_id)
-        owned_now = layout.ring().partitions_of(self.own.node_id)
+        owned_before = before.ring().partitions_of(self.own_settings.node_id)
+        owned_now = layout.ring().partitions_of(self.own_settings.node_id)
         lost = [partition for partition in owned_before if partition not in owned_now]
         suspect = [partition for partition in lost if not self.replica.is_readable(partition)]
         self.placement.adopt(self.rings.by_region[self.region], layout.zones)

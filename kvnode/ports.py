@@ -43,7 +43,7 @@ class Entropy(Protocol):
         """Return a number in [low, high), for jitter."""
 
 
-class Salvage(NamedTuple):
+class SalvageResult(NamedTuple):
     """The key-value pairs that could be read from a key range, and the gaps left by corruption."""
 
     #: The key-value pairs in key order, each with the key's newest value.

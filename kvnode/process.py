@@ -28,7 +28,7 @@ import uvloop
 
 from kvnode.admin.events import EventRing
 from kvnode.errors import CannotStart
-from kvnode.log import Log, LogFile, process_log
+from kvnode.log import Log, LogFile, create_process_logger
 from kvnode.system import SystemEntropy, exit_immediately
 
 _LOG_REOPEN_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
@@ -47,9 +47,9 @@ class Signals:
 
     def __init__(self, log: Log, file: LogFile, end: Callable[[str], None]) -> None:
         self._log = log
-        self._file = file
+        self._log_file = file
         self._exit_during_startup = end
-        self._reload: Callable[[], None] = lambda: None
+        self._reload_certificates: Callable[[], None] = lambda: None
         self._terminating_signals = {signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
         # A process that was started with nohup must survive the closing of its terminal.
         if file.is_terminal and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
@@ -75,7 +75,7 @@ class Signals:
             reload: Called after SIGHUP to reload certificates.
         """
         loop = asyncio.get_running_loop()
-        self._reload = reload
+        self._reload_certificates = reload
 
         def start_draining() -> None:
             # A second SIGTERM skips the rest of the delay.
@@ -84,7 +84,7 @@ class Signals:
             loop.call_later(drain_s, stop)
 
         for number in _LOG_REOPEN_SIGNALS:
-            loop.add_signal_handler(number, self._reopen, number.name)
+            loop.add_signal_handler(number, self._handle_reopen_signal, number.name)
         for number in sorted(self._terminating_signals):
             loop.add_signal_handler(number, stop)
         if drain_s > 0:
@@ -93,21 +93,21 @@ class Signals:
             signal.SIGUSR2, partial(self._log.info, "signal.ignored", signal="SIGUSR2")
         )
 
-    def _reopen(self, name: str) -> None:
-        failure = self._file.reopen()
+    def _handle_reopen_signal(self, name: str) -> None:
+        failure = self._log_file.reopen()
         if failure:
             self._log.warning("log.kept", signal=name, reason=failure)
         else:
             self._log.info("log.reopened", signal=name)
         if name == signal.SIGHUP.name:
-            self._reload()
+            self._reload_certificates()
 
     def _handle_during_startup(self, number: int, _: FrameType | None) -> None:
         if number in self._terminating_signals:
             self._exit_during_startup(signal.Signals(number).name)
         elif number in _LOG_REOPEN_SIGNALS:
             # Do not log here: the signal may have interrupted the writing of a line.
-            self._file.reopen()
+            self._log_file.reopen()
 
 
 class ProgramContext(NamedTuple):
@@ -138,7 +138,7 @@ def run_program(
     """
     events = EventRing(SystemEntropy().random_bytes(4).hex())
     file = LogFile()
-    log = process_log(events.append, file, **{kind: name})
+    log = create_process_logger(events.append, file, **{kind: name})
     stopped, refused, failed = f"{kind}.stopped", f"{kind}.refused", f"{kind}.failed"
 
     def exit_during_startup(signal_name: str) -> None:

@@ -61,7 +61,7 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     #: the content is UTF-8.
     attributes: bytes = b""
 
-    def order(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
+    def conflict_sort_key(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
         """Return the sort key that decides between two conflicting creates. The smaller wins."""
         return (
             self.created_at_ms,
@@ -98,7 +98,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         return Status.ACTIVE
 
 
-class SeenCreate(msgspec.Struct, frozen=True, gc=False):
+class SeenVersion(msgspec.Struct, frozen=True, gc=False):
     """Identifies the version of a document that a client has read, to detect stale later reads."""
 
     CHECKSUM_PREFIX_BYTES: ClassVar[int] = 3
@@ -135,7 +135,9 @@ def region_tag(region: str) -> bytes:
 def merge(a: Record, b: Record) -> Record:
     """Merge two records of one document. Returns ``a`` itself if ``b`` adds nothing to it."""
     create = a.create
-    if b.create is not None and (create is None or b.create.order() < create.order()):
+    if b.create is not None and (
+        create is None or b.create.conflict_sort_key() < create.conflict_sort_key()
+    ):
         create = b.create
     tombstone = a.tombstone
     if b.tombstone is not None:

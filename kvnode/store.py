@@ -17,7 +17,7 @@ import msgspec
 
 from kvnode.codec import decode_verified, encode
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
-from kvnode.record import Create, Record, SeenCreate, Status
+from kvnode.record import Create, Record, SeenVersion, Status
 from kvnode.topology.ids import PartitionId
 from kvnode.work import start
 
@@ -41,10 +41,10 @@ class ReadOptions(msgspec.Struct, frozen=True):
     each_region: bool = False
     #: The create that the caller has already seen. An older state is returned only if all replicas
     #: agree on it.
-    seen: SeenCreate | None = None
+    seen_by_client: SeenVersion | None = None
     #: The peer request that a failed ``LocalReplica.confirm_with_peer`` has already sent. This
     #: read reuses it.
-    sent_confirmation: object = None
+    reusable_peer_request: object = None
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
@@ -82,7 +82,7 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
 
     record: Record | None
     #: The number of distinct replicas whose responses counted.
-    answered: int
+    response_count: int
     required: int
     copies: int
 
@@ -136,7 +136,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         return self.flat[2 * index], decode_verified(self.flat[2 * index + 1])
 
 
-class UniformResults(Sequence[Stored]):
+class UniformWriteResults(Sequence[Stored]):
     """The results of a batch write in which every record was stored unchanged.
 
     All records have the same acknowledgement counts, so the counts are kept only once.
@@ -156,23 +156,23 @@ class UniformResults(Sequence[Stored]):
 
 
 #: A result that has the acknowledgement counts ``acked``, ``required``, ``copies`` and ``hints``.
-AckCounts = Stored | UniformResults
+AckCounts = Stored | UniformWriteResults
 #: The outcome of one write in a batch. An error is returned here instead of being raised.
 Result = Stored | StoreError
 #: A function that reads a document as ``DocumentStore.read`` does, perhaps from fewer nodes.
 ReadDocument = Callable[[bytes, ReadOptions, float], Awaitable[Fetched]]
 #: Writes a batch of items with the same options and deadline, and returns each item's result.
-WriteBatch = Callable[[list[T], WriteOptions, float], Awaitable[Sequence[R]]]
+BatchWriteFunction = Callable[[list[T], WriteOptions, float], Awaitable[Sequence[R]]]
 #: Receives one item's result, or the exception that its batch raised. It must not raise.
-Done = Callable[[R | Exception], None]
+ResultCallback = Callable[[R | Exception], None]
 
 
-def write_now(
-    write: WriteBatch[T, R],
+def start_batch_write(
+    write: BatchWriteFunction[T, R],
     items: list[T],
     options: WriteOptions,
     deadline_s: float,
-    callbacks: Sequence[Done[R]],
+    callbacks: Sequence[ResultCallback[R]],
 ) -> None:
     """Start writing a batch, and pass each result to its item's callback."""
 
@@ -206,7 +206,7 @@ class CoordinatorCounts(msgspec.Struct):
     stale_reads: int = 0
     read_repairs: int = 0
     #: Repeated idempotency keys, with the same body (replays) or a different one (conflicts).
-    replays: int = 0
+    key_replays: int = 0
     key_conflicts: int = 0
 
 
@@ -246,7 +246,7 @@ def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
 
 
 #: Gets None if a peer has the same record. Otherwise it gets options for ``DocumentStore.read``.
-OnConfirmed = Callable[[ReadOptions | None], None]
+PeerConfirmationCallback = Callable[[ReadOptions | None], None]
 
 
 class LocalReplica(Protocol):
@@ -265,7 +265,7 @@ class LocalReplica(Protocol):
         header: bytes,
         options: ReadOptions,
         deadline_s: float,
-        done: OnConfirmed,
+        done: PeerConfirmationCallback,
     ) -> None:
         """Complete a read at quorum 2 by checking that a peer has a record with the same header.
 
@@ -294,12 +294,12 @@ class DocumentStore(Protocol):
 
     def batch(
         self,
-        write: WriteBatch[T, R],
+        write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
-        done: Done[R],
+        done: ResultCallback[R],
     ) -> None:
         """Queue an item, to be passed to ``write`` in one batch with other concurrent items.
 

@@ -39,19 +39,19 @@ class SystemEntropy:
     """
 
     def __init__(self) -> None:
-        self._pool = b""
+        self._random_buffer = b""
         self._used_bytes = 0
         self._random = random.SystemRandom()
 
     def random_bytes(self, count: int) -> bytes:
         end = self._used_bytes + count
-        if end > len(self._pool):
-            self._pool, self._used_bytes, end = (
+        if end > len(self._random_buffer):
+            self._random_buffer, self._used_bytes, end = (
                 os.urandom(max(_RANDOM_BUFFER_BYTES, count)),
                 0,
                 count,
             )
-        drawn = self._pool[self._used_bytes : end]
+        drawn = self._random_buffer[self._used_bytes : end]
         self._used_bytes = end
         return drawn
 

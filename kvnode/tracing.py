@@ -5,10 +5,10 @@ a duration, attributes, and the id of its parent span.
 
 Rules
 -----
-1. The sampling decision is made once, where the request enters. ``CURRENT`` holds a task's active
-   span. Each RPC message carries the ids of the span that was active when the message was built.
-   Code that sends from a timer or a response callback must save the span beforehand. Timers and
-   connections are shared between requests, so ``CURRENT`` is arbitrary there.
+1. The sampling decision is made once, where the request enters. ``CURRENT_SPAN`` holds a task's
+   active span. Each RPC message carries the ids of the span that was active when the message was
+   built. Code that sends from a timer or a response callback must save the span beforehand. Timers
+   and connections are shared between requests, so ``CURRENT_SPAN`` is arbitrary there.
 2. A span never contains a document's content or an idempotency key.
 3. Ids and times come from the interfaces in ``kvnode.ports``. Untraced requests draw no random
    numbers, so a simulation seed produces the same history with and without tracing.
@@ -38,9 +38,9 @@ from kvnode.topology.settings import TraceSettings
 TRACE_ID_BYTES: Final = 16
 SPAN_ID_BYTES: Final = 8
 #: A context is a trace id followed by a span id. It is propagated to other nodes.
-CONTEXT_BYTES: Final = TRACE_ID_BYTES + SPAN_ID_BYTES
+SPAN_CONTEXT_BYTES: Final = TRACE_ID_BYTES + SPAN_ID_BYTES
 #: The limit on contexts per message. A batch may hold records of many traces.
-CONTEXTS_MAX: Final = 256
+SPAN_CONTEXTS_PER_MESSAGE_MAX: Final = 256
 #: The limits on spans in each of a ``TraceStore``'s two buffers, and in one trace.
 BUFFER_SPANS_MAX: Final = 8192
 TRACE_SPANS_MAX: Final = 512
@@ -52,7 +52,7 @@ _CLOCK_OFFSET_TOLERANCE_US: Final = 2000
 
 #: The value of a span's attribute.
 AttributeValue = str | int | float | bool
-Kind = Literal["server", "client", "internal"]
+SpanKind = Literal["server", "client", "internal"]
 #: The name of the attribute that is used to find a document's traces.
 DOCUMENT_ID_ATTRIBUTE: Final = "document"
 
@@ -65,7 +65,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     #: The id of the parent span, on this or another node; empty for a root span.
     parent_id: bytes
     name: str
-    kind: Kind
+    kind: SpanKind
     #: The id of the node, or the name of the document service, that recorded the span.
     node: str
     #: The start, as Unix time in microseconds.
@@ -76,7 +76,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     error: str
 
     @property
-    def document(self) -> AttributeValue | None:
+    def document_id(self) -> AttributeValue | None:
         return next(
             (value for name, value in self.attributes if name == DOCUMENT_ID_ATTRIBUTE), None
         )
@@ -94,7 +94,7 @@ class OpenSpan:
     wall_clock_offset_us: int
     #: May be replaced by a better name until the span ends.
     name: str
-    kind: Kind
+    kind: SpanKind
     attributes: dict[str, AttributeValue]
     started_s: float
     is_ended: bool = False
@@ -107,7 +107,9 @@ class OpenSpan:
     def span_id(self) -> bytes:
         return self.context[TRACE_ID_BYTES:]
 
-    def child(self, name: str, kind: Kind = "internal", **attributes: AttributeValue) -> "OpenSpan":
+    def child(
+        self, name: str, kind: SpanKind = "internal", **attributes: AttributeValue
+    ) -> "OpenSpan":
         """Start a child span on this node. It may outlive its parent."""
         tracer = self.tracer
         context = self.trace_id + tracer.entropy.random_bytes(SPAN_ID_BYTES)
@@ -145,17 +147,17 @@ class OpenSpan:
 
 
 #: The current task's active span; None if its request is not traced.
-CURRENT: Final[ContextVar[OpenSpan | None]] = ContextVar("span", default=None)
+CURRENT_SPAN: Final[ContextVar[OpenSpan | None]] = ContextVar("span", default=None)
 
 
 @contextmanager
 def use_span(span: OpenSpan | None) -> Iterator[None]:
     """Make ``span`` the active span within this block. None disables tracing there."""
-    before = CURRENT.set(span)
+    before = CURRENT_SPAN.set(span)
     try:
         yield
     finally:
-        CURRENT.reset(before)
+        CURRENT_SPAN.reset(before)
 
 
 class Tracer:
@@ -170,7 +172,7 @@ class Tracer:
         self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_OUTBOX_CONTEXTS_BYTES_MAX)
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
-        self.slow_s = settings.slow_ms / 1000
+        self.slow_threshold_s = settings.slow_ms / 1000
         #: The wall time at which the monotonic clock read 0.
         self._wall_clock_offset_us = 0
         self._sample_ratio = settings.sample_ratio
@@ -211,7 +213,7 @@ class Tracer:
     def begin(
         self,
         name: str,
-        kind: Kind,
+        kind: SpanKind,
         *,
         parent: bytes = b"",
         trace_id: bytes = b"",
@@ -236,19 +238,23 @@ class Tracer:
             self, context, parent_id, self._wall_clock_offset_us, name, kind, {}, began_s
         )
 
-    def begin_from_contexts(self, contexts: object, name: str) -> list[OpenSpan]:
+    def begin_spans_from_contexts(self, contexts: object, name: str) -> list[OpenSpan]:
         """Start a span for each trace context in a peer's request. Raises ValueError."""
-        if not isinstance(contexts, bytes) or not contexts or len(contexts) % CONTEXT_BYTES:
-            raise ValueError(f"malformed trace contexts: expected {CONTEXT_BYTES} bytes for each")
-        if len(contexts) > CONTEXTS_MAX * CONTEXT_BYTES:
-            raise ValueError(f"the request has more than {CONTEXTS_MAX} trace contexts")
-        starts = range(0, len(contexts), CONTEXT_BYTES)
-        parents = (contexts[start : start + CONTEXT_BYTES] for start in starts)
+        if not isinstance(contexts, bytes) or not contexts or len(contexts) % SPAN_CONTEXT_BYTES:
+            raise ValueError(
+                f"malformed trace contexts: expected {SPAN_CONTEXT_BYTES} bytes for each"
+            )
+        if len(contexts) > SPAN_CONTEXTS_PER_MESSAGE_MAX * SPAN_CONTEXT_BYTES:
+            raise ValueError(
+                f"the request has more than {SPAN_CONTEXTS_PER_MESSAGE_MAX} trace contexts"
+            )
+        starts = range(0, len(contexts), SPAN_CONTEXT_BYTES)
+        parents = (contexts[start : start + SPAN_CONTEXT_BYTES] for start in starts)
         return [self.begin(name, "server", parent=parent) for parent in parents]
 
     def record_span(self, span: Span) -> None:
         self.span_count += 1
-        slow = span.duration_us >= self.slow_s * 1e6
+        slow = span.duration_us >= self.slow_threshold_s * 1e6
         self.store.add(span, keep=slow or bool(span.error))
         if self.export is not None:
             self.export(span)
@@ -281,34 +287,43 @@ class TraceStore:
     """
 
     def __init__(self) -> None:
-        self._recent, self._retained = _TraceBuffer(), _TraceBuffer()
+        self._recent_traces, self._slow_or_failed_traces = _TraceBuffer(), _TraceBuffer()
         #: The ids of the traces in the first buffer that will move to the second.
         self._trace_ids_to_retain: set[bytes] = set()
 
     def __len__(self) -> int:
-        return self._recent.span_count + self._retained.span_count
+        return self._recent_traces.span_count + self._slow_or_failed_traces.span_count
 
     def add(self, span: Span, *, keep: bool) -> None:
-        buffer = self._retained if span.trace_id in self._retained else self._recent
-        if keep and buffer is self._recent:
+        buffer = (
+            self._slow_or_failed_traces
+            if span.trace_id in self._slow_or_failed_traces
+            else self._recent_traces
+        )
+        if keep and buffer is self._recent_traces:
             self._trace_ids_to_retain.add(span.trace_id)
         if len(self.trace(span.trace_id)) >= TRACE_SPANS_MAX:
             return
         for trace_id, spans in buffer.put(span.trace_id, [span]).items():
-            if buffer is self._recent and trace_id in self._trace_ids_to_retain:
+            if buffer is self._recent_traces and trace_id in self._trace_ids_to_retain:
                 self._trace_ids_to_retain.remove(trace_id)
-                self._retained.put(trace_id, spans)
+                self._slow_or_failed_traces.put(trace_id, spans)
 
     def trace(self, trace_id: bytes) -> list[Span]:
-        return self._retained.get(trace_id) or self._recent.get(trace_id, [])
+        return self._slow_or_failed_traces.get(trace_id) or self._recent_traces.get(trace_id, [])
 
     def traces(self) -> list[list[Span]]:
         """Return the recent traces, then the older slow or failed ones, each newest first."""
-        return [*reversed(self._recent.values()), *reversed(self._retained.values())]
+        return [
+            *reversed(self._recent_traces.values()),
+            *reversed(self._slow_or_failed_traces.values()),
+        ]
 
     def traces_of_document(self, document_id: str) -> list[list[Span]]:
         return [
-            spans for spans in self.traces() if any(span.document == document_id for span in spans)
+            spans
+            for spans in self.traces()
+            if any(span.document_id == document_id for span in spans)
         ]
 
 
@@ -318,7 +333,7 @@ RESPONSE_SPANS_MAX: Final = 1000
 TRACE_IDS_PER_REQUEST_MAX: Final = 200
 
 
-def spans_for_request(tracer: Tracer, fields: list[Any]) -> list[Span]:
+def find_requested_spans(tracer: Tracer, fields: list[Any]) -> list[Span]:
     """Return the local spans that match a TRACES request.
 
     The request's fields are a list of trace ids and a document id, which may be empty. Raises

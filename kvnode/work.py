@@ -22,25 +22,25 @@ class SuspendedCoroutine(msgspec.Struct, Generic[T], eq=False):
     """A coroutine that runs without an asyncio task, and is suspended on a future."""
 
     coroutine: Coroutine[Any, Any, T]
-    done: Callable[[T | None], None]
+    on_done: Callable[[T | None], None]
     context: Context
-    awaited: asyncio.Future[Any]
+    awaited_future: asyncio.Future[Any]
 
     def cancel(self) -> None:
         """Cancel the awaited future, and thereby the coroutine."""
-        self.awaited.cancel()
+        self.awaited_future.cancel()
 
     def resume(self, _: object) -> None:
         try:
-            self.awaited = self.coroutine.send(None)
+            self.awaited_future = self.coroutine.send(None)
         except StopIteration as end:
-            self.done(end.value)
+            self.on_done(end.value)
         except BaseException as error:
-            self.done(None)
+            self.on_done(None)
             if not isinstance(error, asyncio.CancelledError):
                 raise
         else:
-            self.awaited.add_done_callback(self.resume, context=self.context)
+            self.awaited_future.add_done_callback(self.resume, context=self.context)
 
 
 def start(

@@ -170,7 +170,10 @@ def _to_load_format(line: Line, now_ms: int) -> dict[str, object]:
     stored = decode_attributes(line.attributes)
     content = line.data if line.encoding else line.content or ""
     ttl_s = max(1, (line.expires_at_ms - now_ms) // 1000) if line.expires_at_ms else None
-    key, attributes = stored.key or f"export-{line.id}", msgspec.to_builtins(stored.public)
+    key, attributes = (
+        stored.key or f"export-{line.id}",
+        msgspec.to_builtins(stored.client_attributes),
+    )
     return Document(Position(""), content, key, ttl_s, attributes).as_json()
 
 
@@ -179,7 +182,7 @@ def _is_plain_text(line: Line) -> bool:
 
     Only such documents can be exported as CSV or as text files without loss.
     """
-    if line.encoding or decode_attributes(line.attributes).public != NO_ATTRIBUTES:
+    if line.encoding or decode_attributes(line.attributes).client_attributes != NO_ATTRIBUTES:
         return False
     content = line.content or ""
     return bool(content.strip()) and "\0" not in content

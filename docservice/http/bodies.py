@@ -240,7 +240,7 @@ def document_json(document_id: bytes, create: Create) -> bytes:
         }
     else:
         fields["content"] = create.content.decode()
-    if create.attributes and (attributes := stored.public) != NO_ATTRIBUTES:
+    if create.attributes and (attributes := stored.client_attributes) != NO_ATTRIBUTES:
         fields["attributes"] = attributes
     return encode_json(Document(status="ACTIVE", **fields))
 

@@ -29,7 +29,7 @@ from docservice.client.model import Consistency
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
 from docservice.session import TOKENS_MAX, InvalidToken, Session, SessionTokenCodec
-from kvnode.tracing import CURRENT, TRACE_ID_BYTES
+from kvnode.tracing import CURRENT_SPAN, TRACE_ID_BYTES
 
 ACCEPT: Final = "accept"
 AUTHORIZATION: Final = "authorization"
@@ -280,7 +280,7 @@ def trace_id(headers: Headers) -> str | None:
 
     The id comes from the current span if there is one, and otherwise from the traceparent header.
     """
-    span = CURRENT.get()
+    span = CURRENT_SPAN.get()
     if span is not None:
         return span.trace_id.hex()
     parent = parse_traceparent(headers)

@@ -370,7 +370,7 @@ def route_of(path: str) -> str:
 
 
 def _acks_header_for_read(fetched: Fetched) -> str:
-    return acks_header(fetched.answered, fetched.required, fetched.copies)
+    return acks_header(fetched.response_count, fetched.required, fetched.copies)
 
 
 @lru_cache(_ACKS_HEADER_CACHE_SIZE)

@@ -6,7 +6,7 @@ Rules
    of the other requests is sampled (``[trace] sample_ratio``). In both cases the number of traces
    per second is limited, so that tracing can't be used to slow a node down.
 2. A request that is not traced costs only a header lookup and a counter decrement.
-3. While a traced request is served, its span is the current span (``kvnode.tracing.CURRENT``).
+3. While a traced request is served, its span is the current span (``kvnode.tracing.CURRENT_SPAN``).
    Error responses and log lines include its trace id.
 4. If a request that was not traced took long or failed with 5xx, one span is recorded afterwards.
 
@@ -40,7 +40,7 @@ class RequestTraces:
         self.tracer = tracer
         self._should_sample = tracer.should_sample
         #: A request that takes this long gets a span even if it was not sampled.
-        self.slow_threshold_s = tracer.slow_s
+        self.slow_threshold_s = tracer.slow_threshold_s
 
     def record_slow_or_failed_request(
         self, request: Request, reply: Reply, started_s: float, seconds: float

@@ -82,7 +82,7 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
     Returns the job that tracks the drain, or None if ``back`` is set. Raises Refused if ``name`` is
     not this node's id, or if this node is shutting down.
     """
-    if name == node.own.id:
+    if name == node.own_settings.id:
         draining = node.background.drain
         if not back:
             return draining.begin()
@@ -95,7 +95,8 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
     other = node.access.with_current_address(known[name])
     url = f"http{'s' if node.certificates else ''}://{host_and_port(other.host, other.ops_port)}"
     raise Refused(
-        f"this is {node.own.id}, not {name}; send the request to {url}/admin/nodes/{name}/drain"
+        f"this is {node.own_settings.id}, not {name}; "
+        f"send the request to {url}/admin/nodes/{name}/drain"
     )
 
 

@@ -52,8 +52,8 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     now_ms = guard.latest_possible_ms()
     if guard.is_wrong:
         raise Refused(
-            f"{node.own.id} cannot timestamp the erasure, because {guard.wrong_clock_message}; "
-            "correct the clock"
+            f"{node.own_settings.id} cannot timestamp the erasure, because "
+            f"{guard.wrong_clock_message}; correct the clock"
         )
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
     if not now_ms - _POLLABLE_ERASURE_AGE_MAX_MS <= erased_ms <= now_ms + guard.tolerance_ms:
@@ -110,9 +110,9 @@ async def _send_erase_to_all(
     outcomes = dict(await requester.send_all(node.all_peers(), Op.ERASE, fields))
     try:
         own = node.background.erase_requests.request(stored_id, tombstone)
-        outcomes[node.own.node_id] = list(msgspec.structs.astuple(own))
+        outcomes[node.own_settings.node_id] = list(msgspec.structs.astuple(own))
     except StoreError as error:
-        outcomes[node.own.node_id] = Lost(error.code, str(error), sent=False)
+        outcomes[node.own_settings.node_id] = Lost(error.code, str(error), sent=False)
     return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
 
 

@@ -12,7 +12,7 @@ from typing import Final, Unpack
 
 import msgspec
 
-from kvnode.node import CONNECT_GRACE_S, Node
+from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import Refusal
 from kvnode.topology.ids import NodeId
@@ -83,10 +83,11 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
 def run_checks(node: Node) -> list[Check]:
     """Run all health checks of a node."""
     joining = sum(
-        node.placement.serves_reads[partition] for partition in node.checkin.joining_partitions
+        node.placement.serves_reads_by_partition[partition]
+        for partition in node.checkin.joining_partitions
     )
     fenced = sum(
-        node.placement.serves_reads[partition]
+        node.placement.serves_reads_by_partition[partition]
         for partition in node.background.ledger.fenced_partitions()
     )
     is_gone = node.replica.region_states.is_own_region_gone
@@ -118,7 +119,7 @@ def run_checks(node: Node) -> list[Check]:
 
 def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
     """Build the result of the health check ``name`` from the problems that it found."""
-    messages = [(finding.nodes == [node.own.id], describe(finding)) for finding in results]
+    messages = [(finding.nodes == [node.own_settings.id], describe(finding)) for finding in results]
     texts = [
         message.symptom if is_own else f"reports that {message.subject} {message.symptom}"
         for is_own, message in messages
@@ -129,7 +130,7 @@ def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> Ch
 
 def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     """Return the problems that a node detects by itself, grouped by health check name."""
-    own, replica, background = node.own.id, node.replica, node.background
+    own, replica, background = node.own_settings.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
     copied_ms, conflict_count = replica.incarnations.copy_detected_ms, len(replica.conflicts)
     orphans, quarantined = (
@@ -212,7 +213,7 @@ def membership_problem(node: Node) -> str:
     """Return why a node is not an active member of its region, or "" if it is."""
     if node.layouts.may_coordinate:
         return ""
-    if node.own.node_id in node.layouts.own_layout.leaving:
+    if node.own_settings.node_id in node.layouts.own_layout.leaving:
         return "leaving: it has handed over its documents"
     if node.layouts.is_member:
         outdated = ", ".join(node.layouts.outdated_nodes())
@@ -224,7 +225,9 @@ def _quorum_problem(node: Node) -> str:
     if not node.layouts.is_member:
         # The node serves no partition yet, and may be connected to no other node.
         return ""
-    share = node.placement.quorum_share(node.settings.replication.copies // 2 + 1)
+    share = node.placement.fraction_of_partitions_with_quorum(
+        node.settings.replication.copies // 2 + 1
+    )
     if share > 0.5:
         return ""
     problem = f"only {share:.0%} of the partitions have a quorum of nodes up"
@@ -288,7 +291,11 @@ def _unreachable_peers_problem(node: Node) -> str:
 
 
 def _waiting_for_peers_problem(node: Node) -> str:
-    if not node.layouts.is_member or node.has_reached_all_peers or node.uptime_s >= CONNECT_GRACE_S:
+    if (
+        not node.layouts.is_member
+        or node.has_reached_all_peers
+        or node.uptime_s >= PEER_CONNECT_GRACE_S
+    ):
         return ""
     absent = [peer for peer in node.peers if not node.transport.connected(peer)]
     return f"waiting for {', '.join(absent)} to connect" if absent else ""
@@ -300,7 +307,7 @@ def _unreachable_regions_problem(node: Node) -> str:
     since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
-    is_past_startup = node.uptime_s >= CONNECT_GRACE_S
+    is_past_startup = node.uptime_s >= PEER_CONNECT_GRACE_S
     return f"cannot reach region {' or '.join(cut_off)}" if cut_off and is_past_startup else ""
 
 
@@ -309,7 +316,7 @@ def _stuck_layout_change_problem(node: Node) -> str:
     if still_s < LAYOUT_STUCK_AFTER_S:
         return ""
     waits_for = node.layouts.blocking_members()
-    if node.own.node_id in waits_for:
+    if node.own_settings.node_id in waits_for:
         done, total = node.background.transfer.progress()
         left = ", ".join(
             [f"{total - done} partitions", *node.background.transfer.pending_handover()]
@@ -329,7 +336,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
         apart_s = max(skew.min_offset_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         values = FindingValues(apart_s=apart_s, others=sorted(far), most_s=most_s)
-        yield make_finding("clock", node.own.id, severity=severity, **values)
+        yield make_finding("clock", node.own_settings.id, severity=severity, **values)
 
 
 def _blocked_purge_findings(node: Node) -> Iterator[Finding]:
@@ -364,7 +371,9 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
         ) and node.transport.connected(peer):
             late[peer] = since_s
     if late:
-        yield make_finding("comparisons", node.own.id, others=list(late), for_s=max(late.values()))
+        yield make_finding(
+            "comparisons", node.own_settings.id, others=list(late), for_s=max(late.values())
+        )
     if pending := node.replica.hints.pending_repairs():
         others = list(dict.fromkeys(repair.target for repair in pending))
-        yield make_finding("owed", node.own.id, others=others, count=len(pending))
+        yield make_finding("owed", node.own_settings.id, others=others, count=len(pending))

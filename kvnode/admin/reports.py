@@ -42,7 +42,7 @@ _LIST_ENTRIES_MAX: Final = 100
 
 def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     """Report the node's readiness, findings, members, hints, layout and storage."""
-    in_region = (node.own, *node.rings.layouts[node.region].members)
+    in_region = (node.own_settings, *node.rings.layouts[node.region].members)
     settings_by_id = {member.node_id: member for member in in_region}
     checks, region_view, records = (
         health.run_checks(node),
@@ -56,9 +56,9 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         version=version("stele"),
         uses_native_core=not NO_CORE_WARNING,
         native_core_problem=NO_CORE_WARNING,
-        node=node.own.id,
+        node=node.own_settings.id,
         region=node.region,
-        zone=node.own.zone,
+        zone=node.own_settings.zone,
         incarnation=node.gossip.membership.own_state().incarnation,
         ready=not reasons,
         reasons=reasons,
@@ -79,7 +79,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         ring=nodes.RingSummary(
             epoch=node.placement.ring.epoch,
             partitions=node.placement.ring.partitions,
-            owned_partitions=len(node.rings.partitions_of(node.own.node_id)),
+            owned_partitions=len(node.rings.partitions_of(node.own_settings.node_id)),
         ),
         members=[
             _member_view(node, settings_by_id[member.node], member)
@@ -208,14 +208,14 @@ def report_backup_info(node: Node) -> BackupInfo:
     is_gone = node.replica.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
     return BackupInfo(
-        node=node.own.id,
+        node=node.own_settings.id,
         region=node.region,
         cluster_id=node.settings.cluster_id,
         partitions=node.rings.partitions,
         bucket_ms=node.replica.lifecycle.bucket_ms,
         quorum=copies // 2 + 1,
         records_per_partition=node.replica.records.count
-        // max(1, len(node.rings.partitions_of(node.own.node_id))),
+        // max(1, len(node.rings.partitions_of(node.own_settings.node_id))),
         members={
             name: region
             for region in node.rings.by_region
@@ -282,7 +282,7 @@ def report_members(node: Node, *, brief: bool = False) -> dict[str, Any]:
     all_members.sort(key=lambda member: member.region != node.region)
     included = [member for member in all_members if not brief or not node.is_up(member.node_id)]
     views = [_member_view(node, member, gossiped.get(member.node_id)) for member in included]
-    return {"node": node.own.id, "region": node.region, "members": views}
+    return {"node": node.own_settings.id, "region": node.region, "members": views}
 
 
 def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> nodes.MemberView:
@@ -297,7 +297,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         region=member.region,
         zone=member.zone,
         address=f"{member.host}:{member.rpc_port}",
-        connected=node.own.node_id == name or node.transport.connected(name),
+        connected=node.own_settings.node_id == name or node.transport.connected(name),
         state="alive" if node.is_up(name) else "unreachable",
         disconnected_s=round(health.seconds_since_disconnect(node, name), 3),
         clock_ahead_s=None if skew is None else round(skew.ahead_s, 4),
@@ -331,10 +331,10 @@ async def report_document_replicas(
     partition = partition_of(document_id, node.rings.partitions)
     local = node.rings.owners_in_region(node.region, partition)
     primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
-    peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own.node_id]
+    peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own_settings.node_id]
     requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
     responses: dict[NodeId, Outcome | Inspection] = {
-        node.own.node_id: inspect_document(node.replica, document_id, partition)
+        node.own_settings.node_id: inspect_document(node.replica, document_id, partition)
     }
     responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
     return nodes.OwnersView(
@@ -424,10 +424,10 @@ def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
     regions = {region: to_region_layout(current) for region, current in node.rings.layouts.items()}
     if brief:
         own = regions[node.region]
-        only_own = [member for member in own.members if member.id == node.own.id]
+        only_own = [member for member in own.members if member.id == node.own_settings.id]
         regions = {node.region: replace(own, members=only_own)}
     return LayoutView(
-        node=node.own.id,
+        node=node.own_settings.id,
         region=node.region,
         initiating_node=layouts.own_layout.ids[0],
         membership_problem=health.membership_problem(node),

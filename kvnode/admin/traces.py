@@ -25,7 +25,7 @@ from kvnode.tracing import (
     TRACE_IDS_PER_REQUEST_MAX,
     Span,
     Tracer,
-    spans_for_request,
+    find_requested_spans,
     spans_from_wire,
 )
 from kvnode.views.traces import SpanView, TracesView, TraceView
@@ -110,7 +110,7 @@ class TraceEndpoints(msgspec.Struct):
         """
         responses = await self.requester.send_all(peers, Op.TRACES, fields)
         unresponsive = [peer for peer, response in responses if isinstance(response, Lost)]
-        spans = spans_for_request(self.tracer, fields)
+        spans = find_requested_spans(self.tracer, fields)
         for _, response in responses:
             if not isinstance(response, Lost):
                 spans += spans_from_wire(response)
@@ -133,7 +133,7 @@ def trace_view(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
     known = {span.span_id for span in spans}
     by_start = sorted(spans, key=lambda span: span.started_us)
     root = next((span for span in by_start if span.parent_id not in known), by_start[0])
-    documents = dict.fromkeys(span.document for span in by_start if span.document is not None)
+    documents = dict.fromkeys(span.document_id for span in by_start if span.document_id is not None)
     return TraceView(
         trace_id=root.trace_id.hex(),
         name=root.name,

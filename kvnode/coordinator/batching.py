@@ -23,7 +23,13 @@ from collections.abc import Hashable
 from typing import Any, Final, TypeVar
 
 from kvnode.ports import Clock
-from kvnode.store import BATCH_RECORDS_MAX, Done, WriteBatch, WriteOptions, write_now
+from kvnode.store import (
+    BATCH_RECORDS_MAX,
+    BatchWriteFunction,
+    ResultCallback,
+    WriteOptions,
+    start_batch_write,
+)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -40,26 +46,26 @@ _TIMEOUT_BUCKETS_PER_S: Final = 100
 _QUEUES_MAX: Final = 256
 
 
-class _Queue:
+class _BatchQueue:
     """The items that wait for a batch. They share a write function, options and timeout."""
 
     __slots__ = (
         "callbacks",
         "deadline_s",
-        "groups",
+        "group_by_document_id",
         "items",
         "options",
         "timer",
         "under_load_until_s",
-        "write",
+        "write_function",
     )
 
-    def __init__(self, write: WriteBatch[Any, Any], options: WriteOptions) -> None:
-        self.write, self.options = write, options
+    def __init__(self, write: BatchWriteFunction[Any, Any], options: WriteOptions) -> None:
+        self.write_function, self.options = write, options
         self.items: list[Any] = []
-        self.callbacks: list[Done[Any]] = []
+        self.callbacks: list[ResultCallback[Any]] = []
         #: The group of each item by its id, in the items' order. Empty if the items have no ids.
-        self.groups: dict[bytes, Hashable] = {}
+        self.group_by_document_id: dict[bytes, Hashable] = {}
         self.deadline_s = 0.0
         self.under_load_until_s = 0.0
         self.timer: asyncio.Handle | None = None
@@ -71,23 +77,23 @@ class Batcher:
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         self._loop = loop
         self._now_s = clock.monotonic_s
-        self._queues: dict[Hashable, _Queue] = {}
+        self._queues: dict[Hashable, _BatchQueue] = {}
 
     def add(
         self,
-        write: WriteBatch[T, R],
+        write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
-        done: Done[R],
+        done: ResultCallback[R],
         group: Hashable = None,
     ) -> None:
         """Queue an item for the next batch, and call ``done`` with its result once it is written.
 
         Args:
-            group: Identifies the document's replica set (``WritePlan.batch_key``). Each group gets
-                a separate write. It is ignored if ``document_id`` is None.
+            group: Identifies the document's replica set (``WritePlan.replica_set_key``). Each
+                group gets a separate write. It is ignored if ``document_id`` is None.
         """
         now_s = self._now_s()
         kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
@@ -95,17 +101,20 @@ class Batcher:
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
-            queue = self._queues[kind] = _Queue(write, options)
-        if not 0 < len(queue.items) < BATCH_RECORDS_MAX or document_id in queue.groups:
+            queue = self._queues[kind] = _BatchQueue(write, options)
+        if (
+            not 0 < len(queue.items) < BATCH_RECORDS_MAX
+            or document_id in queue.group_by_document_id
+        ):
             self._schedule_next_batch(queue, now_s, deadline_s)
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s
         queue.items.append(item)
         queue.callbacks.append(done)
         if document_id is not None:
-            queue.groups[document_id] = group
+            queue.group_by_document_id[document_id] = group
 
-    def _schedule_next_batch(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
+    def _schedule_next_batch(self, queue: _BatchQueue, now_s: float, deadline_s: float) -> None:
         """Write any items that are waiting in a queue, and schedule the queue's next batch."""
         # A callback that is called at once may add another item.
         while queue.items:
@@ -116,21 +125,21 @@ class Batcher:
         else:
             queue.timer = self._loop.call_soon(self._flush, queue)
 
-    def _flush(self, queue: _Queue) -> None:
+    def _flush(self, queue: _BatchQueue) -> None:
         assert queue.timer is not None, "a queue with waiting items must have a timer"
         queue.timer.cancel()
-        items, callbacks, groups = queue.items, queue.callbacks, queue.groups
-        queue.items, queue.callbacks, queue.groups = [], [], {}
+        items, callbacks, groups = queue.items, queue.callbacks, queue.group_by_document_id
+        queue.items, queue.callbacks, queue.group_by_document_id = [], [], {}
         if len(items) >= _CONCURRENT_LOAD_BATCH_SIZE:
             queue.under_load_until_s = self._now_s() + _CONCURRENT_LOAD_WINDOW_S
-        write, options, deadline_s = queue.write, queue.options, queue.deadline_s
+        write, options, deadline_s = queue.write_function, queue.options, queue.deadline_s
         if len(groups) <= 1 or len({*groups.values()}) == 1:
-            write_now(write, items, options, deadline_s, callbacks)
+            start_batch_write(write, items, options, deadline_s, callbacks)
             return
-        by_group: dict[Hashable, tuple[list[Any], list[Done[Any]]]] = {}
+        by_group: dict[Hashable, tuple[list[Any], list[ResultCallback[Any]]]] = {}
         for group, item, done in zip(groups.values(), items, callbacks, strict=True):
             group_items, group_callbacks = by_group.setdefault(group, ([], []))
             group_items.append(item)
             group_callbacks.append(done)
         for group_items, group_callbacks in by_group.values():
-            write_now(write, group_items, options, deadline_s, group_callbacks)
+            start_batch_write(write, group_items, options, deadline_s, group_callbacks)

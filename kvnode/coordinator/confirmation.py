@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from kvnode.coordinator.context import RequestContext
 from kvnode.rpc.connection import OnOutcome, Outcome
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.store import OnConfirmed, ReadOptions
+from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
 
 #: Looked up once, because that takes Python 3.11 ten times as long as reading a global.
@@ -41,15 +41,15 @@ class PeerConfirmation:
     __slots__ = (
         "_context",
         "_context_variables",
-        "_done",
+        "_fallback_read_callback",
         "_hedge_timer_handle",
-        "_on_peer_response",
+        "_on_done",
         "_options",
         "_partition",
         "_sent_at_s",
         "deadline_s",
         "header",
-        "outcome",
+        "peer_outcome",
         "request_deadline_s",
         "target",
     )
@@ -62,17 +62,17 @@ class PeerConfirmation:
         header: bytes,
         options: ReadOptions,
         deadline_s: float,
-        done: OnConfirmed,
+        done: PeerConfirmationCallback,
     ) -> None:
         self._context, self._partition = context, partition
-        self._options, self._done = options, done
+        self._options, self._on_done = options, done
         # Connections and timers call back in their own context, which may have a request's span.
         self._context_variables = copy_context()
         #: The callback of the ordinary read that now waits for the peer's response.
-        self._on_peer_response: OnOutcome | None = None
+        self._fallback_read_callback: OnOutcome | None = None
         self.header, self.request_deadline_s = header, deadline_s
         #: The peer's response, or None while it is outstanding.
-        self.outcome: Outcome | None = None
+        self.peer_outcome: Outcome | None = None
         # The plan starts with this node, which may be the only one in its region.
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         if len(targets) == 1:
@@ -81,7 +81,9 @@ class PeerConfirmation:
         self.target = targets[1]
         node = self.target.node
         self._sent_at_s = context.clock.monotonic_s()
-        context.peers.request(node, _FETCH, deadline_s, [document_id, header], 0, self._on_outcome)
+        context.peers.request(
+            node, _FETCH, deadline_s, [document_id, header], 0, self._on_peer_outcome
+        )
         #: When to hedge (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = self._sent_at_s + context.latencies.hedge_delay_s(node)
         self._hedge_timer_handle = context.hedge_timers.add(self)
@@ -91,28 +93,30 @@ class PeerConfirmation:
 
         That read reuses the request that was sent to the peer.
         """
-        self._context_variables.run(self._done, replace(self._options, sent_confirmation=self))
+        self._context_variables.run(
+            self._on_done, replace(self._options, reusable_peer_request=self)
+        )
 
     def forward_response(self, reader: OnOutcome) -> None:
         """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
-        if self.outcome is None:
-            self._on_peer_response = reader
+        if self.peer_outcome is None:
+            self._fallback_read_callback = reader
         else:
-            reader(self.outcome)
+            reader(self.peer_outcome)
 
-    def _on_outcome(self, outcome: Outcome) -> None:
-        context, self.outcome = self._context, outcome
+    def _on_peer_outcome(self, outcome: Outcome) -> None:
+        context, self.peer_outcome = self._context, outcome
         if isinstance(outcome, list) or outcome.code == "timeout":
             context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_at_s)
         if context.hedge_timers.pop(self._hedge_timer_handle) is None:
             # The caller has stopped waiting for a confirmation. Dropping the reader avoids a
             # reference cycle through the traceback of a failed read.
-            reader, self._on_peer_response = self._on_peer_response, None
+            reader, self._fallback_read_callback = self._fallback_read_callback, None
             if reader is not None:
                 reader(outcome)
         elif outcome == _SAME_RECORD_RESPONSE and not context.placement.ring.extra_acks(
             self._partition
         ):
-            self._context_variables.run(self._done, None)
+            self._context_variables.run(self._on_done, None)
         else:
             self.expire()

@@ -25,8 +25,8 @@ from kvnode.topology.ring import ReplicaTarget
 from kvnode.topology.rings import Rings
 from kvnode.tracing import OpenSpan
 
-_DEADLINE_TICK_S: Final = 0.05
-_HEDGE_TICK_S: Final = 0.005
+_WRITE_TIMER_RESOLUTION_S: Final = 0.05
+_HEDGE_TIMER_RESOLUTION_S: Final = 0.005
 
 
 class RequestContext:
@@ -59,15 +59,15 @@ class RequestContext:
         self.clock_guard = replica.clock_guard
         self.copies = copies
         #: Expires writes and elections at their deadlines.
-        self.write_timers = DeadlineSweep(self.loop, clock, _DEADLINE_TICK_S)
+        self.write_timers = DeadlineSweep(self.loop, clock, _WRITE_TIMER_RESOLUTION_S)
         #: Wakes reads when it is time to query one more replica.
-        self.hedge_timers = DeadlineSweep(self.loop, clock, _HEDGE_TICK_S)
+        self.hedge_timers = DeadlineSweep(self.loop, clock, _HEDGE_TIMER_RESOLUTION_S)
         self.merges = MergeBatcher(self.loop, transport)
         self.peers = transport
         self.counts = CoordinatorCounts()
         #: Until this time, elections assume that some replica can't vote
         #: (``kvnode.coordinator.idempotency``).
-        self.voter_unavailable_until_s = -inf
+        self.assume_voter_down_until_s = -inf
 
     def straggler_deadline_s(self, deadline_s: float) -> float:
         """Return the time until which a request waits for slow nodes once it has its quorum.
@@ -98,7 +98,7 @@ class RequestContext:
             if part is not None:
                 codes = (held.code for held in response.values() if isinstance(held, Lost))
                 part.end(next(codes, ""))
-            sender.on_sent(target, response)
+            sender.on_replica_response(target, response)
 
         try:
             found = self.replica.merge_all(pairs, on_durable, checked=True)

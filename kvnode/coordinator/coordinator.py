@@ -20,8 +20,8 @@ from kvnode.coordinator.keyed import KeyedCreates
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import EachRegion, OtherRegions
 from kvnode.coordinator.take import take
-from kvnode.coordinator.timestamps import require_clock_independent, wrong_clock_error
-from kvnode.coordinator.writes import Writes
+from kvnode.coordinator.timestamps import require_clock_independent_result, wrong_clock_error
+from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
@@ -32,21 +32,21 @@ from kvnode.errors import (
 from kvnode.ports import Entropy
 from kvnode.record import Record
 from kvnode.store import (
-    Done,
+    BatchWriteFunction,
     EncodedRecords,
     Fetched,
-    OnConfirmed,
+    PeerConfirmationCallback,
     ReadOptions,
     Result,
+    ResultCallback,
     Stored,
     Taken,
-    WriteBatch,
     WriteOptions,
     single_result_or_raise,
-    write_now,
+    start_batch_write,
 )
 from kvnode.topology.ids import PartitionId, partition_of
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import await_callback
 
 T = TypeVar("T")
@@ -71,14 +71,14 @@ class Coordinator:
         self.database = context.replica.get_native_database
         self.each_region = EachRegion(context)
         self._entropy = entropy
-        self.writes = Writes(context, self.each_region)
+        self.writes = WriteStarter(context, self.each_region)
         self._keyed_creates = KeyedCreates(
             context, self.writes, self.each_region, self.read, self._look_up_locally
         )
-        self._format = context.replica.format
-        self._partitions = context.placement.ring.partitions
+        self._cluster_format = context.replica.format
+        self._partition_count = context.placement.ring.partitions
         self._batcher = Batcher(context.loop, self.clock)
-        self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
+        self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
     def partition_for_new_id(self) -> int | None:
         """Choose a partition for a new document id, at random among those that this node stores.
@@ -94,19 +94,19 @@ class Coordinator:
     def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition from its own disk."""
         context = self.context
-        is_valid = context.placement.serves_reads[partition] and context.replica.is_readable(
+        is_valid = context.placement.serves_reads_by_partition[
             partition
-        )
+        ] and context.replica.is_readable(partition)
         return is_valid and not context.clock_guard.is_wrong
 
     def batch(
         self,
-        write: WriteBatch[T, R],
+        write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
-        done: Done[R],
+        done: ResultCallback[R],
     ) -> None:
         """Queue a write, so that concurrent writes can be sent as one batch.
 
@@ -115,16 +115,16 @@ class Coordinator:
         (``kvnode.coordinator.idempotency``).
         """
         group: Hashable = None
-        can_share = not options.each_region and CURRENT.get() is None
+        can_share = not options.each_region and CURRENT_SPAN.get() is None
         if document_id is not None:
             plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
-            group = plan.batch_key
+            group = plan.replica_set_key
             if options.keyed and self._keyed_creates.needs_election(options):
                 can_share = can_share and allows_fast_election(plan)
         if can_share:
             self._batcher.add(write, item, document_id, options, deadline_s, done, group)
         else:
-            write_now(write, [item], options, deadline_s, [done])
+            start_batch_write(write, [item], options, deadline_s, [done])
 
     # Creating -----------------------------------------------------------------------------------
 
@@ -138,7 +138,7 @@ class Coordinator:
             return [wrong_clock_error(guard) if guard.is_wrong else self._disk_low_error()] * len(
                 records
             )
-        if not self._format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
+        if not self._cluster_format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
             return await asyncio.gather(
                 *(self._create_if_format_enabled(*pair, options, deadline_s) for pair in records)
             )
@@ -160,7 +160,7 @@ class Coordinator:
         """
         records = EncodedRecords.of([(document_id, record)])
         try:
-            self._format.require_supported(records.flat[1])
+            self._cluster_format.require_supported(records.flat[1])
         except UpgradeNotFinalized as error:
             return error
         return (await self.create(records, options, deadline_s))[0]
@@ -177,9 +177,9 @@ class Coordinator:
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
         """Read a document, as ``kvnode.store.DocumentStore`` describes."""
-        seen, guard = options.seen, self.context.clock_guard
+        seen, guard = options.seen_by_client, self.context.clock_guard
         if guard.is_wrong:
-            return require_clock_independent(
+            return require_clock_independent_result(
                 await self.read_in_this_region(document_id, options, deadline_s), options, guard
             )
         if options.each_region:
@@ -208,7 +208,7 @@ class Coordinator:
         header: bytes,
         options: ReadOptions,
         deadline_s: float,
-        done: OnConfirmed,
+        done: PeerConfirmationCallback,
     ) -> None:
         """Check with one peer that it has the same record as this node, for a read at R=2.
 
@@ -220,8 +220,8 @@ class Coordinator:
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> Fetched:
         """Read a document from the replicas in this region only."""
-        context, required, seen = self.context, options.quorum, options.seen
-        partition = partition_of(document_id, self._partitions)
+        context, required, seen = self.context, options.quorum, options.seen_by_client
+        partition = partition_of(document_id, self._partition_count)
         is_authoritative, held = self._look_up_locally(document_id)
         if held is not None and required == 1 and (seen is None or seen.is_satisfied_by(held[0])):
             return Fetched(held[0], 1, required, context.copies)
@@ -231,8 +231,8 @@ class Coordinator:
         )
         if is_authoritative:
             read.add_local_response(targets[0], *(held or (None, None)))
-        if isinstance(options.sent_confirmation, PeerConfirmation):
-            read.resume(options.sent_confirmation)
+        if isinstance(options.reusable_peer_request, PeerConfirmation):
+            read.resume(options.reusable_peer_request)
         else:
             read.start()
         fetched = await read.result
@@ -246,7 +246,7 @@ class Coordinator:
         ``is_authoritative`` is False if this node may not serve the partition, or can't decode its
         record. ``found`` is the record in decoded and encoded form, or None.
         """
-        if self.can_read_locally(partition_of(document_id, self._partitions)):
+        if self.can_read_locally(partition_of(document_id, self._partition_count)):
             try:
                 return True, self.context.replica.get(document_id)
             except (CorruptRecord, UnsupportedFormat):
@@ -275,8 +275,8 @@ class Coordinator:
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
         """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
-        if not self._format.allows_v2 and record.tombstone and record.tombstone.erased:
-            self._format.require_v2("an erasing delete")
+        if not self._cluster_format.allows_v2 and record.tombstone and record.tombstone.erased:
+            self._cluster_format.require_v2("an erasing delete")
         if self.context.replica.disk_low and self.context.replica.out_of_space:
             raise self._disk_low_error()
         if options.each_region:
@@ -284,11 +284,13 @@ class Coordinator:
         deletion = document_id, record
         # ``await_callback`` raises a result that is a StoreError.
         stored: Stored = await await_callback(
-            partial(self.batch, self._delete_all, deletion, document_id, options, deadline_s)
+            partial(
+                self.batch, self._write_tombstone_batch, deletion, document_id, options, deadline_s
+            )
         )
         return stored
 
-    def _delete_all(
+    def _write_tombstone_batch(
         self, deletions: list[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
     ) -> Awaitable[Sequence[Result]]:
         # The replicas may have changed while the deletes waited for their batch.
@@ -298,7 +300,7 @@ class Coordinator:
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
         """Read a document and erase it, so that at most one caller ever receives it."""
         context = self.context
-        self._format.require_v2("take")
+        self._cluster_format.require_v2("take")
         context.clock_guard.wall_ms()
         if context.clock_guard.is_wrong:
             raise wrong_clock_error(context.clock_guard)
@@ -334,13 +336,13 @@ class Coordinator:
         """
         try:
             verify(document_id, encoded)
-            self._format.require_supported(encoded)
+            self._cluster_format.require_supported(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
             return self.writes.failed_results(1, error)
         records = EncodedRecords([document_id, encoded])
         return self.writes.start(
             records,
-            self._strict_majority,
+            self._strict_majority_options,
             deadline_s,
             from_replica=True,
             count_quarantined=count_quarantined,

@@ -37,6 +37,9 @@ from kvnode.topology.ring import ReplicaTarget
 #: With more replicas, the votes of the coordinator and one peer are not a majority.
 _FAST_ELECTION_REPLICAS_MAX: Final = 3
 
+#: The results of a write that may still be in flight.
+PendingResults = asyncio.Future[Sequence[Result]]
+
 
 def allows_fast_election(plan: WritePlan) -> bool:
     """Return whether the replicas can vote on an idempotency key in one round trip.
@@ -45,7 +48,7 @@ def allows_fast_election(plan: WritePlan) -> bool:
     a majority.
     """
     return (
-        plan.is_healthy
+        plan.all_replicas_healthy
         and plan.local_target is not None
         and 1 < len(plan.targets) <= _FAST_ELECTION_REPLICAS_MAX
     )
@@ -82,9 +85,9 @@ class FastElection:
         self._is_finished = False
         self._write: Write | None = None
         #: Whether peers may have stored the records; see rule 4.
-        self.was_sent = False
+        self.were_records_sent = False
         #: The future results of the write, or None if a full election is needed.
-        self.outcome: asyncio.Future[asyncio.Future[Sequence[Result]] | None] = (
+        self.write_results_or_none: asyncio.Future[PendingResults | None] = (
             context.loop.create_future()
         )
 
@@ -100,17 +103,17 @@ class FastElection:
         if is_contested:
             self._finish(None)
         else:
-            replica.when_durable(self._send, deferrable=False)
+            replica.when_durable(self._send_records_to_peers, deferrable=False)
 
     def expire(self) -> None:
         """Fall back to separate voting and writing, because the disk or the peers are too slow."""
         self._finish(None)
 
-    def _send(self) -> None:
+    def _send_records_to_peers(self) -> None:
         if self._is_finished or not self._may_continue():
             self._finish(None)
             return
-        self.was_sent, peers = True, self._plan.peer_targets
+        self.were_records_sent, peers = True, self._plan.peer_targets
         self._context.merges.send(
             peers,
             self._records.flat,
@@ -120,7 +123,7 @@ class FastElection:
             op=Op.VOTE_MERGE,
         )
 
-    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
+    def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a peer's response, or its failure (``kvnode.rpc.merges``)."""
         if self._write is not None:
             self._forward_response_to_write(self._write, target, discrepancies)
@@ -132,7 +135,7 @@ class FastElection:
             )
             self._write = write
             write.start(already_sent=True)
-            write.on_sent(target, discrepancies)
+            write.on_replica_response(target, discrepancies)
             self._finish(write.results)
 
     def _forward_response_to_write(
@@ -147,12 +150,12 @@ class FastElection:
                 [target], self._records.flat, self._write_deadline_s, write, awaited=1
             )
         else:
-            write.on_sent(target, discrepancies)
+            write.on_replica_response(target, discrepancies)
 
-    def _finish(self, results: "asyncio.Future[Sequence[Result]] | None") -> None:
+    def _finish(self, results: PendingResults | None) -> None:
         if not self._is_finished:
             self._is_finished = True
             self._context.write_timers.pop(self._timeout_handle)
             # The caller may have been cancelled.
-            if not self.outcome.done():
-                self.outcome.set_result(results)
+            if not self.write_results_or_none.done():
+                self.write_results_or_none.set_result(results)

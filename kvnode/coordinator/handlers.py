@@ -12,7 +12,7 @@ import msgspec
 
 from kvnode.codec import decode, verify
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.record import SeenCreate
+from kvnode.record import SeenVersion
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_id, parse_record_pairs, unpack
 from kvnode.rpc.connection import Handler, Responder
@@ -28,12 +28,14 @@ from kvnode.store import (
 from kvnode.topology.ids import NodeId
 
 #: Executes a request, given its fields and its deadline.
-Operation = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, SizedResponse]]
+OperationHandler = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, SizedResponse]]
 
 
-async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
+async def _handle_create(
+    coordinator: Coordinator, fields: Fields, deadline_s: float
+) -> SizedResponse:
     document_id, encoded, keyed, required, sloppy, each_region = fields
-    options = WriteOptions(_check_quorum(required), bool(sloppy), bool(each_region), bool(keyed))
+    options = WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region), bool(keyed))
     verify(document_id, encoded)
     records = EncodedRecords([document_id, encoded])
     return stored_to_wire(
@@ -41,14 +43,16 @@ async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -
     )
 
 
-async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
+async def _handle_read(
+    coordinator: Coordinator, fields: Fields, deadline_s: float
+) -> SizedResponse:
     *fields, each_region = fields
     return await _respond_to_read(
         coordinator.read, fields, deadline_s, each_region=bool(each_region)
     )
 
 
-async def _read_in_this_region(
+async def _handle_read_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> SizedResponse:
     return await _respond_to_read(coordinator.read_in_this_region, fields, deadline_s)
@@ -59,23 +63,27 @@ async def _respond_to_read(
 ) -> SizedResponse:
     document_id, required, sloppy, seen_create = fields
     options = ReadOptions(
-        _check_quorum(required), bool(sloppy), each_region, _parse_session_state(seen_create)
+        _parse_quorum(required), bool(sloppy), each_region, _parse_seen_version(seen_create)
     )
     return fetched_to_wire(document_id, await read(document_id, options, deadline_s))
 
 
-async def _delete(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
+async def _handle_delete(
+    coordinator: Coordinator, fields: Fields, deadline_s: float
+) -> SizedResponse:
     document_id, encoded, required, sloppy, each_region = fields
     stored = await coordinator.delete(
         document_id,
         decode(document_id, encoded),
-        WriteOptions(_check_quorum(required), bool(sloppy), bool(each_region)),
+        WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region)),
         deadline_s,
     )
     return stored_to_wire(document_id, stored)
 
 
-async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> SizedResponse:
+async def _handle_take(
+    coordinator: Coordinator, fields: Fields, deadline_s: float
+) -> SizedResponse:
     document_id, encoded = fields
     record = decode(document_id, encoded)
     if record.tombstone is None or not record.tombstone.erased:
@@ -83,7 +91,7 @@ async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
     return taken_to_wire(document_id, await coordinator.take(document_id, record, deadline_s))
 
 
-async def _write_in_this_region(
+async def _handle_write_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> SizedResponse:
     document_id, encoded = fields
@@ -93,26 +101,26 @@ async def _write_in_this_region(
     return stored_to_wire(document_id, single_result_or_raise(await write))
 
 
-def _check_quorum(required: object) -> int:
+def _parse_quorum(required: object) -> int:
     if not isinstance(required, int):
         raise TypeError(f"the quorum must be an integer, not {type(required).__name__}")
     return required
 
 
-def _parse_session_state(seen_create: object) -> SeenCreate | None:
+def _parse_seen_version(seen_create: object) -> SeenVersion | None:
     if seen_create is None:
         return None
     fields = tuple[int, bytes, bytes]
-    return SeenCreate(*msgspec.convert(seen_create, fields, builtin_types=(bytes,)))
+    return SeenVersion(*msgspec.convert(seen_create, fields, builtin_types=(bytes,)))
 
 
-_OPERATIONS: Final[Mapping[int, Operation]] = {
-    Op.CREATE: _create,
-    Op.READ: _read,
-    Op.READ_HERE: _read_in_this_region,
-    Op.DELETE: _delete,
-    Op.TAKE: _take,
-    Op.WRITE_HERE: _write_in_this_region,
+_OPERATIONS: Final[Mapping[int, OperationHandler]] = {
+    Op.CREATE: _handle_create,
+    Op.READ: _handle_read,
+    Op.READ_HERE: _handle_read_in_this_region,
+    Op.DELETE: _handle_delete,
+    Op.TAKE: _handle_take,
+    Op.WRITE_HERE: _handle_write_in_this_region,
 }
 
 
@@ -128,7 +136,7 @@ class CoordinatorHandlers:
     ) -> None:
         self._coordinator = coordinator
         self._watermarks = watermarks
-        self._requests = requests
+        self._request_tasks = requests
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -137,13 +145,13 @@ class CoordinatorHandlers:
                 for op, operation in _OPERATIONS.items()
             },
             **self._coordinator.context.reservations.handlers(),
-            Op.SHIP: self._handle_shipped_batch,
+            Op.SHIP: self._handle_cross_region_batch,
             Op.WATERMARK: self._handle_watermark,
         }
 
     def _start_operation(
         self,
-        operation: Operation,
+        operation: OperationHandler,
         connection: Responder,
         request_id: int,
         timeout_s: float,
@@ -153,9 +161,9 @@ class CoordinatorHandlers:
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         pending = operation(self._coordinator, fields, deadline_s)
         size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
-        self._requests.start(connection, request_id, pending, size_bytes)
+        self._request_tasks.start(connection, request_id, pending, size_bytes)
 
-    def _handle_shipped_batch(
+    def _handle_cross_region_batch(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
         """Store records from another region, and respond once each is on a majority of replicas."""
@@ -164,7 +172,7 @@ class CoordinatorHandlers:
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         size_bytes = sum(len(encoded) for _, encoded in pairs)
         storing = self._store_batch(pairs, deadline_s)
-        self._requests.start(connection, request_id, storing, size_bytes)
+        self._request_tasks.start(connection, request_id, storing, size_bytes)
 
     async def _store_batch(
         self, pairs: list[tuple[bytes, bytes]], deadline_s: float

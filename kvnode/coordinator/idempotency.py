@@ -43,7 +43,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import attempt_deadline_s, request_in_span
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Ring
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 
 #: How long a primary that has failed to vote is expected to keep failing.
 _VOTER_ASSUMED_DOWN_S: Final = 10.0
@@ -92,17 +92,17 @@ async def hold_election(
     """
     partition = partition_of(document_id, ring.partitions)
     voters, is_moving = ring.voters(partition), partition in ring.moves
-    if is_moving or not _can_all_vote(context, voters):
+    if is_moving or not _are_all_voters_available(context, voters):
         await _request_first_vote(context, voters, document_id, fingerprint, deadline_s)
     votes: list[bytes] = []
     pending_count = len(voters)
     result: asyncio.Future[Record | None] = context.loop.create_future()
 
-    def on_outcome(outcome: Outcome) -> None:
+    def on_vote_response(outcome: Outcome) -> None:
         nonlocal pending_count
         pending_count -= 1
         if isinstance(outcome, Lost):
-            context.voter_unavailable_until_s = context.clock.monotonic_s() + _VOTER_ASSUMED_DOWN_S
+            context.assume_voter_down_until_s = context.clock.monotonic_s() + _VOTER_ASSUMED_DOWN_S
         if result.done():
             return
         vote = _parse_vote(outcome, document_id)
@@ -125,7 +125,7 @@ async def hold_election(
             result.set_exception(Unavailable(detail, acked=len(votes), required=required))
 
     for node in voters:
-        _request_vote(context, node, document_id, fingerprint, deadline_s, on_outcome)
+        _request_vote(context, node, document_id, fingerprint, deadline_s, on_vote_response)
     left_s = deadline_s - context.clock.monotonic_s()
     timer = context.loop.call_later(left_s, fail_as_undecided, "no response in time")
     try:
@@ -134,9 +134,9 @@ async def hold_election(
         timer.cancel()
 
 
-def _can_all_vote(context: RequestContext, voters: tuple[NodeId, ...]) -> bool:
+def _are_all_voters_available(context: RequestContext, voters: tuple[NodeId, ...]) -> bool:
     are_connected = all(node == context.node or context.peers.connected(node) for node in voters)
-    return are_connected and context.clock.monotonic_s() >= context.voter_unavailable_until_s
+    return are_connected and context.clock.monotonic_s() >= context.assume_voter_down_until_s
 
 
 async def _request_first_vote(
@@ -181,7 +181,7 @@ def _request_vote(
     on_outcome: OnOutcome,
 ) -> None:
     if node != context.node:
-        span, fields = CURRENT.get(), [document_id, fingerprint]
+        span, fields = CURRENT_SPAN.get(), [document_id, fingerprint]
         request_in_span(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
         return
     try:

@@ -26,7 +26,7 @@ from kvnode.coordinator.fast_election import FastElection, allows_fast_election
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.regions import EachRegion
-from kvnode.coordinator.writes import Writes
+from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import KeyDeleted, KeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record
 from kvnode.rpc.handshake import VOTE_MERGE_FEATURE
@@ -37,17 +37,17 @@ from kvnode.store import (
     ReadOptions,
     Result,
     Stored,
-    UniformResults,
+    UniformWriteResults,
     WriteOptions,
     check_repeated_key,
 )
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 
 #: Any replica, or a fallback node, is enough to recognise a repeated key.
 _READ_FROM_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
 
 #: Returns whether this node is authoritative for a document, and its record, decoded and encoded.
-LookUpLocally = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
+LocalLookupFunction = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
 
 
 class KeyedCreates:
@@ -56,18 +56,18 @@ class KeyedCreates:
     def __init__(
         self,
         context: RequestContext,
-        writes: Writes,
+        writes: WriteStarter,
         each_region: EachRegion,
         read: ReadDocument,
-        look_up_locally: LookUpLocally,
+        look_up_locally: LocalLookupFunction,
     ) -> None:
         self._context = context
         self._writes = writes
         self._each_region = each_region
-        self._read = read
+        self._read_document = read
         self._look_up_locally = look_up_locally
         #: The creates in flight, by id. Each future is done when its batch has finished.
-        self._in_flight: dict[bytes, asyncio.Future[None]] = {}
+        self._creates_in_flight: dict[bytes, asyncio.Future[None]] = {}
 
     def needs_election(self, options: WriteOptions) -> bool:
         """Return whether the replicas must vote on which request body to store for a key.
@@ -84,7 +84,7 @@ class KeyedCreates:
         Without the wait, concurrent creates would each find the key unused. If W is less than a
         majority, there is no election, so all of them could be acknowledged.
         """
-        ids, in_flight = records.ids, self._in_flight
+        ids, in_flight = records.ids, self._creates_in_flight
         if not in_flight.keys().isdisjoint(ids):
             earlier = [in_flight[document_id] for document_id in ids if document_id in in_flight]
             await self._wait_for_earlier_creates(earlier, deadline_s)
@@ -93,7 +93,7 @@ class KeyedCreates:
         in_flight.update(dict.fromkeys(ids, done))
         try:
             return await self._writes.write_per_replica_set(
-                self._create_group, records, options, deadline_s
+                self._create_on_one_replica_set, records, options, deadline_s
             )
         finally:
             for document_id in ids:
@@ -114,7 +114,7 @@ class KeyedCreates:
         self._context.replica.when_durable(partial(durable.set_result, None), deferrable=False)
         await asyncio.wait([durable], timeout=until_s - now_s())
 
-    async def _create_group(
+    async def _create_on_one_replica_set(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
         """Create documents that have the same replicas, in one batch if that is safe."""
@@ -124,15 +124,15 @@ class KeyedCreates:
             pass
         elif self.needs_election(options):
             election = self._start_fast_election(records, options, deadline_s)
-            if election is not None and (write := await election.outcome) is not None:
+            if election is not None and (write := await election.write_results_or_none) is not None:
                 results = await write
-            elif election is not None and election.was_sent:
+            elif election is not None and election.were_records_sent:
                 create = self._create_after_failed_fast_election
         elif all(map(self._is_key_unused_locally, records.ids)):
             results = await self._writes.start(records, options, deadline_s)
         if results is None:
             return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
-        if isinstance(results, UniformResults):
+        if isinstance(results, UniformWriteResults):
             return results
         return [
             self._result_or_key_conflict(result, record)
@@ -153,7 +153,7 @@ class KeyedCreates:
         """
         plan = self._writes.plan_for_document(records.flat[0], sloppy=options.sloppy)
         is_possible = partial(self._can_use_fast_election, records.flat[0], plan, options)
-        if CURRENT.get() is not None or not allows_fast_election(plan) or not is_possible():
+        if CURRENT_SPAN.get() is not None or not allows_fast_election(plan) or not is_possible():
             return None
         election = FastElection(self._context, records, plan, options, deadline_s, is_possible)
         election.start()
@@ -169,7 +169,7 @@ class KeyedCreates:
         return (
             writes.plan_for_document(document_id, sloppy=options.sloppy) is plan
             and not context.clock_guard.is_wrong_or_jumped_back
-            and context.clock.monotonic_s() >= context.voter_unavailable_until_s
+            and context.clock.monotonic_s() >= context.assume_voter_down_until_s
             and writes.admission_error(plan, options.quorum) is None
         )
 
@@ -178,11 +178,11 @@ class KeyedCreates:
     ) -> Result:
         """Create one document, or return the existing document if its key was used before."""
         try:
-            existing = await self._look_up(document_id, deadline_s)
+            existing = await self._look_up_existing_record(document_id, deadline_s)
             if existing is None:
-                return await self._create_new(document_id, record, options, deadline_s)
+                return await self._create_with_unused_key(document_id, record, options, deadline_s)
             self._require_same_document(existing, record)
-            self._context.counts.replays += 1
+            self._context.counts.key_replays += 1
             # The earlier write may have reached fewer than W replicas, so it is stored again.
             stored = await self._writes.put(document_id, existing, options, deadline_s)
             self._require_same_document(stored.record, existing)
@@ -199,35 +199,37 @@ class KeyedCreates:
         outcome.
         """
         try:
-            return await self._create_new(document_id, record, options, deadline_s)
+            return await self._create_with_unused_key(document_id, record, options, deadline_s)
         except (KeyReused, KeyDeleted, WriteTimeout) as error:
             return error
         except StoreError as error:
             acked = error.acked if isinstance(error, Unavailable) else 0
             return WriteTimeout(str(error), acked=acked, required=options.quorum)
 
-    async def _create_new(
+    async def _create_with_unused_key(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
         """Store a document whose idempotency key was not found in use. Raises StoreError."""
         if self.needs_election(options):
-            record = await self._elect(document_id, record, options, deadline_s)
+            record = await self._elect_record_to_store(document_id, record, options, deadline_s)
         stored = await self._writes.put(document_id, record, options, deadline_s)
         self._require_same_document(stored.record, record)
         return stored
 
-    async def _look_up(self, document_id: bytes, deadline_s: float) -> Record | None:
+    async def _look_up_existing_record(
+        self, document_id: bytes, deadline_s: float
+    ) -> Record | None:
         """Read a document from any one replica. Returns None if it is absent or none responds."""
         is_authoritative, held = self._look_up_locally(document_id)
         if is_authoritative:
             return held[0] if held is not None else None
         try:
-            fetched = await self._read(document_id, _READ_FROM_ANY_REPLICA, deadline_s)
+            fetched = await self._read_document(document_id, _READ_FROM_ANY_REPLICA, deadline_s)
         except Unavailable:
             return None
         return fetched.record
 
-    async def _elect(
+    async def _elect_record_to_store(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Record:
         """Have the replicas vote, so that only one request body is acknowledged for this key.

@@ -39,24 +39,24 @@ class Latencies:
 
     def __init__(self) -> None:
         #: By peer, in seconds. Peers that were never measured are missing.
-        self.estimate_s: dict[NodeId, float] = {}
+        self.estimate_s_by_node: dict[NodeId, float] = {}
 
     def add(self, node: NodeId, sample_s: float) -> None:
         """Update a peer's estimate with one response time."""
-        estimate_s = self.estimate_s.get(node, INITIAL_LATENCY_ESTIMATE_S)
+        estimate_s = self.estimate_s_by_node.get(node, INITIAL_LATENCY_ESTIMATE_S)
         step_s = _ESTIMATE_STEP_FRACTION * estimate_s
         if sample_s > estimate_s:
             estimate_s += step_s * HEDGE_QUANTILE
         else:
             estimate_s = max(_ESTIMATE_MIN_S, estimate_s - step_s * (1 - HEDGE_QUANTILE))
-        self.estimate_s[node] = estimate_s
+        self.estimate_s_by_node[node] = estimate_s
 
     def hedge_delay_s(self, node: NodeId) -> float:
         """Return how long a read waits for a peer before it also queries another replica.
 
         This is the 95th percentile of the peer's response times, but at least HEDGE_DELAY_MIN_S.
         """
-        return max(HEDGE_DELAY_MIN_S, self.estimate_s.get(node, INITIAL_LATENCY_ESTIMATE_S))
+        return max(HEDGE_DELAY_MIN_S, self.estimate_s_by_node.get(node, INITIAL_LATENCY_ESTIMATE_S))
 
 
 class WritePlan(msgspec.Struct, frozen=True):
@@ -65,29 +65,29 @@ class WritePlan(msgspec.Struct, frozen=True):
     #: Primaries that are up and, for a sloppy quorum, fallback nodes for those that are down.
     targets: tuple[ReplicaTarget, ...]
     #: Primaries that are down and have no fallback node. The coordinator keeps their hints.
-    down_without_fallback: tuple[NodeId, ...]
+    down_replicas_without_fallback: tuple[NodeId, ...]
     #: Fallback nodes that are up and not yet targets. They replace targets that fail.
     fallbacks: tuple[NodeId, ...]
     #: How many acknowledgements are required beyond W while the partition is moving
     #: (``kvnode.topology.layout``).
     extra_acks: int = 0
     #: New primaries that are still receiving the partition. Their acknowledgements don't count.
-    nodes_being_filled: tuple[NodeId, ...] = ()
+    bootstrapping_nodes: tuple[NodeId, ...] = ()
     #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
-    is_healthy: bool = False
+    all_replicas_healthy: bool = False
     #: In a healthy plan, this node if it is a target, and the other targets.
     local_target: ReplicaTarget | None = None
     peer_targets: tuple[ReplicaTarget, ...] = ()
     #: Plans with the same value here have the same targets, so their documents can share a write.
-    batch_key: Hashable = None
+    replica_set_key: Hashable = None
 
     @property
     def quorum_target_count(self) -> int:
         """The number of targets whose acknowledgements count toward the write quorum."""
-        if not self.nodes_being_filled:
+        if not self.bootstrapping_nodes:
             return len(self.targets)
         return sum(
-            (target.hint_for or target.node) not in self.nodes_being_filled
+            (target.hint_for or target.node) not in self.bootstrapping_nodes
             for target in self.targets
         )
 
@@ -111,27 +111,29 @@ class Placement:
     ) -> None:
         self.self_node = self_node
         self._is_up = is_up
-        self._latency_s = latency_s
+        self._latency_s_by_node = latency_s
         self._live_nodes: frozenset[NodeId] = frozenset()
         #: Cached plans, by partition and by whether the quorum is sloppy.
         self._write_plans: dict[tuple[int, bool], WritePlan] = {}
         self._read_plans: dict[tuple[int, bool], tuple[ReplicaTarget, ...]] = {}
-        #: Cached results of ``quorum_share``, which load balancers' health checks poll.
-        self._quorum_share_cache: dict[int, float] = {}
+        #: Cached results of ``fraction_of_partitions_with_quorum``, which health checks poll.
+        self._quorum_fraction_cache: dict[int, float] = {}
         self.adopt(ring, zones)
 
     def adopt(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
         """Switch to a new ring and its members' zones, and discard the cached request plans."""
         self.ring = ring
-        self._zones = zones
+        self._zone_by_node = zones
         owned = frozenset(ring.partitions_of(self.self_node) if self.self_node else ())
         self._owns_partition = [partition in owned for partition in range(ring.partitions)]
         every = [PartitionId(partition) for partition in range(ring.partitions)]
         #: By partition, whether reads query this node.
-        self.serves_reads = [self.self_node in ring.readers(partition) for partition in every]
+        self.serves_reads_by_partition = [
+            self.self_node in ring.readers(partition) for partition in every
+        ]
         #: The partitions for which this node serves reads.
-        self.readable_partitions = tuple(compress(every, self.serves_reads))
-        self._fallbacks: dict[int, tuple[NodeId, ...]] = {}
+        self.readable_partitions = tuple(compress(every, self.serves_reads_by_partition))
+        self._fallbacks_by_partition: dict[int, tuple[NodeId, ...]] = {}
         self._set_live_nodes(self._find_live_nodes())
 
     def refresh(self) -> None:
@@ -144,24 +146,24 @@ class Placement:
             self._set_live_nodes(up)
         self._read_plans.clear()
 
-    def peer_changed(self, node: NodeId) -> None:
+    def on_peer_status_changed(self, node: NodeId) -> None:
         """Discard the cached request plans if the given node has gone up or down."""
-        if node in self._zones and self._is_up(node) != (node in self._live_nodes):
+        if node in self._zone_by_node and self._is_up(node) != (node in self._live_nodes):
             self._set_live_nodes(self._live_nodes ^ {node})
 
     def _find_live_nodes(self) -> frozenset[NodeId]:
-        return frozenset(node for node in self._zones if self._is_up(node))
+        return frozenset(node for node in self._zone_by_node if self._is_up(node))
 
     def _set_live_nodes(self, up: frozenset[NodeId]) -> None:
         """Record which nodes are up, and drop all cached plans."""
         self._live_nodes = up
-        self._quorum_share_cache.clear()
+        self._quorum_fraction_cache.clear()
         self._write_plans.clear()
         self._read_plans.clear()
 
     def is_fully_replicated(self, copies: int) -> bool:
         """Return whether every node stores every partition, so all writes go to the same nodes."""
-        return len(self._zones) == copies and not self.ring.moves
+        return len(self._zone_by_node) == copies and not self.ring.moves
 
     def owns(self, partition: int) -> bool:
         """Whether this node is one of the partition's replicas."""
@@ -186,29 +188,33 @@ class Placement:
             reachable = preference_list(
                 readers, self._fallbacks_of(partition), self._live_nodes, sloppy=sloppy
             )
-            near = read_order(reachable, self.self_node, self._zones, self._latency_s)
+            near = read_order(
+                reachable, self.self_node, self._zone_by_node, self._latency_s_by_node
+            )
             far = tuple(ReplicaTarget(node) for node in readers if node not in self._live_nodes)
             order = self._read_plans[partition, sloppy] = near + far
         return order
 
-    def quorum_share(self, required: int) -> float:
+    def fraction_of_partitions_with_quorum(self, required: int) -> float:
         """Return the fraction of partitions that have at least ``required`` replicas up."""
-        share = self._quorum_share_cache.get(required)
+        share = self._quorum_fraction_cache.get(required)
         if share is None:
             share = self.ring.fraction_of_partitions_with_quorum(
                 required, self._live_nodes.__contains__
             )
-            self._quorum_share_cache[required] = share
+            self._quorum_fraction_cache[required] = share
         return share
 
-    def under_replicated(self) -> int:
+    def under_replicated_partition_count(self) -> int:
         """Return the number of partitions that have a replica down."""
         return self.ring.count_under_replicated_partitions(self._live_nodes.__contains__)
 
     def _fallbacks_of(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        found = self._fallbacks.get(partition)
+        found = self._fallbacks_by_partition.get(partition)
         if found is None:
-            found = self._fallbacks[partition] = fallback_nodes(self.ring, partition, self._zones)
+            found = self._fallbacks_by_partition[partition] = fallback_nodes(
+                self.ring, partition, self._zone_by_node
+            )
         return found
 
     def _plan_write(self, partition: PartitionId, *, sloppy: bool) -> WritePlan:
@@ -219,22 +225,24 @@ class Placement:
         served = [target.hint_for or target.node for target in targets]
         # This node comes first, because its own copy costs no hop and completes a write with W=1.
         targets = tuple(sorted(targets, key=lambda target: target.node != self.self_node))
-        is_healthy = self._live_nodes.issuperset(primaries) and partition not in self.ring.moves
-        is_local = is_healthy and self.self_node in primaries
+        all_replicas_healthy = (
+            self._live_nodes.issuperset(primaries) and partition not in self.ring.moves
+        )
+        is_local = all_replicas_healthy and self.self_node in primaries
         # Otherwise the fallback nodes or the move make the plan specific to its partition.
-        is_shared = is_healthy or self.is_fully_replicated(len(primaries))
+        is_shared = all_replicas_healthy or self.is_fully_replicated(len(primaries))
         return WritePlan(
             targets=targets,
-            down_without_fallback=tuple(node for node in primaries if node not in served),
+            down_replicas_without_fallback=tuple(node for node in primaries if node not in served),
             fallbacks=tuple(
                 node for node in others if node in self._live_nodes and node not in used
             )
             if sloppy
             else (),
             extra_acks=self.ring.extra_acks(partition),
-            nodes_being_filled=self.ring.filling_replicas(partition),
-            is_healthy=is_healthy,
+            bootstrapping_nodes=self.ring.filling_replicas(partition),
+            all_replicas_healthy=all_replicas_healthy,
             local_target=targets[0] if is_local else None,
-            peer_targets=(targets[1:] if is_local else targets) if is_healthy else (),
-            batch_key=frozenset(primaries) if is_shared else partition,
+            peer_targets=(targets[1:] if is_local else targets) if all_replicas_healthy else (),
+            replica_set_key=frozenset(primaries) if is_shared else partition,
         )

@@ -33,7 +33,7 @@ from kvnode.coordinator.confirmation import PeerConfirmation
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import ReadTally, Verdict
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
-from kvnode.record import Record, SeenCreate, merge
+from kvnode.record import Record, SeenVersion, merge
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import FetchResult, Op
@@ -41,7 +41,7 @@ from kvnode.rpc.requests import request_in_span
 from kvnode.store import Fetched
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 
 #: Time limit for a repair that no client waits for.
 _BACKGROUND_REPAIR_TIMEOUT_S: Final = 1.0
@@ -57,7 +57,7 @@ class Read:
         targets: tuple[ReplicaTarget, ...],
         *,
         required: int,
-        seen: SeenCreate | None,
+        seen: SeenVersion | None,
         deadline_s: float,
     ) -> None:
         self._context = context
@@ -65,15 +65,15 @@ class Read:
         self._targets = targets
         self._tally = ReadTally(required, context.copies, len(targets))
         self._deadline_s = deadline_s
-        self._span = CURRENT.get()
+        self._span = CURRENT_SPAN.get()
         self._merged_record: Record | None = None
         #: The first record found, and its header. Requests carry the header, so that a replica with
         #: an equal copy need not send it. The merged record may be newer by then.
         self._first_record: Record | None = None
         self._first_record_header: bytes | None = None
         #: The record of each replica that has responded; None if the replica has none.
-        self._owner_records: list[tuple[NodeId, Record | None]] = []
-        self._owner_response_count = 0
+        self._replica_records: list[tuple[NodeId, Record | None]] = []
+        self._replica_response_count = 0
         self._seen_by_client = seen
         #: Records of fallback nodes. They count, but fallback nodes are not repaired.
         self._fallback_records: list[Record] = []
@@ -85,7 +85,7 @@ class Read:
         self._repairs_in_flight = 0
         self._queried_count = 0
         self._requests_in_flight = 0
-        self._timed_out = False
+        self._has_request_timed_out = False
         #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = 0.0
         self._hedge_timer_handle = 0
@@ -93,11 +93,11 @@ class Read:
 
     def start(self) -> None:
         """Query the first replicas."""
-        self._advance()
+        self._take_next_step()
 
     def resume(self, confirmation: PeerConfirmation) -> None:
         """Start the read, and reuse the request that ``confirmation`` has sent to one peer."""
-        is_slow = confirmation.outcome is None
+        is_slow = confirmation.peer_outcome is None
         # The local record or the plan may have changed since. A request that is still outstanding
         # must also fail in time for this read, whose deadline may be earlier.
         if (
@@ -106,9 +106,11 @@ class Read:
             and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
         ):
             self._queried_count, self._requests_in_flight = 2, 1
-            confirmation.forward_response(partial(self._on_outcome, confirmation.target, 0.0))
+            confirmation.forward_response(
+                partial(self._on_fetch_response, confirmation.target, 0.0)
+            )
         else:
-            self._advance()
+            self._take_next_step()
         if is_slow and self._queried_count < len(self._targets):
             # The time for the first hedge has already passed.
             self._stop_timer()
@@ -124,17 +126,17 @@ class Read:
             return
         if self._queried_count < len(self._targets):
             self._context.counts.hedged_reads += 1
-            self._query_next()
-        elif self._has_only_misses:
+            self._query_next_replica()
+        elif self._has_only_absent_responses:
             self._tally.straggler_wait_expired = True
-            self._advance()
+            self._take_next_step()
             return
         self._start_timer()
 
-    def _advance(self) -> None:
+    def _take_next_step(self) -> None:
         """Take the next step after a response: query more replicas, repair, or finish."""
         if self._record_being_repaired is not None and not self.result.done():
-            self._repair(self._record_being_repaired, self._deadline_s, awaited=1)
+            self._repair_stale_replicas(self._record_being_repaired, self._deadline_s, awaited=1)
             self._finish_if_repaired(self._record_being_repaired)
         if self._record_being_repaired is not None or self.result.done():
             self._repair_after_last_response()
@@ -143,17 +145,17 @@ class Read:
         if verdict is Verdict.PENDING:
             wanted = self._desired_requests_in_flight()
             while self._requests_in_flight < wanted and self._queried_count < len(self._targets):
-                self._query_next()
+                self._query_next_replica()
             self._start_timer()
             return
         self._stop_timer()
         if verdict is not Verdict.REACHED:
             self._fail()
-        elif self._merged_record is None or self._has_quorum(self._merged_record):
+        elif self._merged_record is None or self._is_record_on_quorum(self._merged_record):
             self._succeed(self._merged_record)
         else:
             self._record_being_repaired = self._merged_record
-            self._repair(self._merged_record, self._deadline_s, awaited=1)
+            self._repair_stale_replicas(self._merged_record, self._deadline_s, awaited=1)
             # If only fallback nodes are stale, no repair starts, so no response would call this.
             self._finish_if_repaired(self._merged_record)
         self._repair_after_last_response()
@@ -167,7 +169,7 @@ class Read:
         verdict = self._tally.verdict
         if verdict is not Verdict.REACHED or not self._is_behind_session():
             return verdict
-        if self._owner_response_count >= self._context.copies:
+        if self._replica_response_count >= self._context.copies:
             return verdict
         more = self._requests_in_flight or self._queried_count < len(self._targets)
         return Verdict.PENDING if more else Verdict.LOST
@@ -179,7 +181,7 @@ class Read:
         )
 
     @property
-    def _has_only_misses(self) -> bool:
+    def _has_only_absent_responses(self) -> bool:
         """Whether a replica has reported the document absent, and no node has returned it."""
         return self._tally.absent_count > 0 and not self._tally.found_count
 
@@ -195,14 +197,14 @@ class Read:
 
     # Read repair --------------------------------------------------------------------------------
 
-    def _has_quorum(self, merged: Record) -> bool:
+    def _is_record_on_quorum(self, merged: Record) -> bool:
         """Whether a quorum of the responses has the merged record, or a quorum has a tombstone."""
-        held = [record for _, record in self._owner_records] + self._fallback_records
+        held = [record for _, record in self._replica_records] + self._fallback_records
         self._up_to_date_replica_count = held.count(merged)
         deleted = sum(record is not None and record.tombstone is not None for record in held)
         return max(self._up_to_date_replica_count, deleted) >= self._tally.required
 
-    def _repair(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
+    def _repair_stale_replicas(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
         """Read repair: send the merged record to each replica that returned an older one or none.
 
         Args:
@@ -210,10 +212,10 @@ class Read:
         """
         stale = [
             node
-            for node, record in self._owner_records
+            for node, record in self._replica_records
             if record is None or not _is_at_least_as_new(record, merged)
         ]
-        self._owner_records = []
+        self._replica_records = []
         if not stale:
             return
         context, span = self._context, self._span
@@ -230,7 +232,7 @@ class Read:
                 continue
             context.counts.read_repairs += 1
 
-    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
+    def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
         """Handle a replica's response to a read repair (``kvnode.rpc.merges.Sender``)."""
         self._repairs_in_flight -= 1
         self._up_to_date_replica_count += not isinstance(discrepancies.get(0), Lost)
@@ -252,7 +254,7 @@ class Read:
                 self._stop_timer()
                 self._fail_with_repair_timeout()
                 return
-            self._query_next()
+            self._query_next_replica()
         self._start_timer()
 
     def _fail_with_repair_timeout(self) -> None:
@@ -279,7 +281,7 @@ class Read:
             return len(self._targets)
         return tally.required - tally.found_count - tally.absent_count
 
-    def _query_next(self) -> None:
+    def _query_next_replica(self) -> None:
         target = self._targets[self._queried_count]
         self._queried_count += 1
         self._requests_in_flight += 1
@@ -289,7 +291,7 @@ class Read:
         context = self._context
         if target.node == context.node:
             outcome = list(context.replica.fetch(self._document_id, None))
-            context.loop.call_soon(self._on_outcome, target, 0.0, outcome)
+            context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return
         request_in_span(
             self._span,
@@ -299,7 +301,7 @@ class Read:
             self._deadline_s,
             [self._document_id, self._first_record_header],
             0,
-            partial(self._on_outcome, target, context.clock.monotonic_s()),
+            partial(self._on_fetch_response, target, context.clock.monotonic_s()),
         )
 
     def add_local_response(
@@ -311,15 +313,15 @@ class Read:
         self._queried_count = 1
         self._add_response(target, record, encoded)
 
-    def _on_outcome(self, target: ReplicaTarget, sent_s: float, outcome: Outcome) -> None:
+    def _on_fetch_response(self, target: ReplicaTarget, sent_s: float, outcome: Outcome) -> None:
         self._requests_in_flight -= 1
         if sent_s and (isinstance(outcome, list) or outcome.code == "timeout"):
             context = self._context
             context.latencies.add(target.node, context.clock.monotonic_s() - sent_s)
         if isinstance(outcome, Lost):
-            self._timed_out = self._timed_out or outcome.code == "timeout"
+            self._has_request_timed_out = self._has_request_timed_out or outcome.code == "timeout"
             self._tally.fail()
-            self._advance()
+            self._take_next_step()
             return
         result, encoded = outcome[0], outcome[1]
         if result == FetchResult.SAME:
@@ -333,15 +335,15 @@ class Read:
                 self._tally.fail()
         else:
             self._tally.fail()
-        self._advance()
+        self._take_next_step()
 
     def _add_response(
         self, target: ReplicaTarget, record: Record | None, encoded: bytes | None
     ) -> None:
         """Count a replica's response, and merge its record (None if absent) into the result."""
         if target.hint_for is None:
-            self._owner_records.append((target.node, record))
-            self._owner_response_count += 1
+            self._replica_records.append((target.node, record))
+            self._replica_response_count += 1
         elif record is not None:
             self._fallback_records.append(record)
         if record is None:
@@ -370,7 +372,7 @@ class Read:
             last_queried = self._targets[self._queried_count - 1].node
             hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(last_queried)
             until_s = min(until_s, hedge_s)
-        elif self._has_only_misses and not self._tally.straggler_wait_expired:
+        elif self._has_only_absent_responses and not self._tally.straggler_wait_expired:
             until_s = context.straggler_deadline_s(self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
@@ -389,14 +391,14 @@ class Read:
             detail = (
                 f"{tally.absent_count} replicas lack the document; 'not found' needs {required}"
             )
-        kind = ReadTimeout if self._timed_out else Unavailable
+        kind = ReadTimeout if self._has_request_timed_out else Unavailable
         self.result.set_exception(kind(detail, acked=responses, required=required))
 
     def _repair_after_last_response(self) -> None:
         """Repair the stale replicas in the background, once no more responses are expected."""
         if self._merged_record is not None and not self._requests_in_flight:
             deadline_s = self._context.clock.monotonic_s() + _BACKGROUND_REPAIR_TIMEOUT_S
-            self._repair(self._merged_record, deadline_s, awaited=0)
+            self._repair_stale_replicas(self._merged_record, deadline_s, awaited=0)
 
 
 def _is_at_least_as_new(held: Record, wanted: Record) -> bool:

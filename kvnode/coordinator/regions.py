@@ -63,7 +63,7 @@ from kvnode.codec import encode
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
-from kvnode.record import Record, SeenCreate, merge, region_tag
+from kvnode.record import Record, SeenVersion, merge, region_tag
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op, fetched_from_wire
@@ -115,7 +115,7 @@ async def _send_to_region(
         return _RegionResult(region, acked, required, failure=outcome)
     # A write's response starts with the same fields as a read's.
     found = fetched_from_wire(document_id, outcome[:4])
-    return _RegionResult(region, found.answered, found.required, found.copies, found.record)
+    return _RegionResult(region, found.response_count, found.required, found.copies, found.record)
 
 
 def _connected_nodes_in(
@@ -142,7 +142,7 @@ class OtherRegions:
 
     def __init__(self, context: RequestContext, watermarks: Watermarks, slack_ms: int) -> None:
         self.context = context
-        self._region_tags = {region: region_tag(region) for region in watermarks.regions}
+        self._tag_by_region = {region: region_tag(region) for region in watermarks.regions}
         self._watermarks = watermarks
         self._id_age_margin_ms = slack_ms
         #: The number of reads that queried other regions, and of those that found the document
@@ -201,7 +201,7 @@ class OtherRegions:
             Unavailable, ReadTimeout: A region did not respond, and all other regions have only an
                 older state.
         """
-        seen = options.seen
+        seen = options.seen_by_client
         assert seen is not None
         merged: Fetched | None = None
         lost: Unavailable | None = None
@@ -216,7 +216,7 @@ class OtherRegions:
             if seen.is_satisfied_by(merged.record):
                 return merged
         self.read_count += 1
-        seen_in = [region for region in self.regions if self._region_tags[region] == seen.region]
+        seen_in = [region for region in self.regions if self._tag_by_region[region] == seen.region]
         others = [region for region in self.regions if region not in seen_in]
         rounds = [regions for regions in (seen_in, others) if regions]
         for regions in rounds:
@@ -228,7 +228,7 @@ class OtherRegions:
             lost = lost or region_error
             if found is None:
                 continue
-            merged = _merge(merged, found)
+            merged = _merge_read_results(merged, found)
             if seen.is_satisfied_by(merged.record):
                 self.found_count += 1
                 return merged
@@ -241,7 +241,7 @@ class OtherRegions:
         self,
         regions: Sequence[str],
         document_id: bytes,
-        seen: SeenCreate | None,
+        seen: SeenVersion | None,
         required: int,
         deadline_s: float,
     ) -> tuple[Fetched | None, Unavailable | None]:
@@ -270,7 +270,7 @@ class OtherRegions:
                 lost = lost or _region_error(result.region, result.failure)
             elif result.record is not None:
                 fetched = Fetched(result.record, result.acked, result.required, result.copies)
-                found = _merge(found, fetched)
+                found = _merge_read_results(found, fetched)
                 if seen is None or seen.is_satisfied_by(found.record):
                     break
         for task in tasks:
@@ -283,7 +283,7 @@ def _region_error(region: str, lost: Lost) -> Unavailable:
     return kind(f"region {region} may have the document, but can't be queried: {lost.detail}")
 
 
-def _merge(first: Fetched | None, second: Fetched) -> Fetched:
+def _merge_read_results(first: Fetched | None, second: Fetched) -> Fetched:
     """Merge the read results of two regions.
 
     The result also reports how many replicas responded. These counts are taken from ``second`` if
@@ -334,13 +334,13 @@ class EachRegion:
         results = [own, *others]
         found = _combine_region_results(results)
         if any(result.failure for result in others):
-            counts = {"acked": found.answered, "required": found.required}
+            counts = {"acked": found.response_count, "required": found.required}
             raise WriteTimeout(
                 f"too few replicas stored the write in some region: {_format_results(results)}",
                 **counts,
             )
         assert found.record is not None
-        return Stored(found.record, found.answered, found.required, found.copies, hints=0)
+        return Stored(found.record, found.response_count, found.required, found.copies, hints=0)
 
     async def read(
         self,
@@ -373,7 +373,7 @@ class EachRegion:
         lost = [result.failure.code for result in results if result.failure is not None]
         if lost and not is_deleted:
             kind = ReadTimeout if any(code in _TIMEOUT_CODES for code in lost) else Unavailable
-            counts = {"acked": found.answered, "required": found.required}
+            counts = {"acked": found.response_count, "required": found.required}
             raise kind(
                 f"too few replicas responded in some region: {_format_results(results)}", **counts
             )
@@ -412,7 +412,9 @@ class EachRegion:
             required = error.required or _quorum_size(self._rings, self._region, document_id)
             lost = Lost(error.code, error.detail, sent=False)
             return _RegionResult(self._region, error.acked, required, failure=lost)
-        return _RegionResult(self._region, here.answered, here.required, here.copies, here.record)
+        return _RegionResult(
+            self._region, here.response_count, here.required, here.copies, here.record
+        )
 
     async def _send_to_other_regions(
         self, op: Op, document_id: bytes, fields: Fields, size_bytes: int, deadline_s: float

@@ -53,15 +53,15 @@ from kvnode.rpc.operations import Op, ReserveResult
 from kvnode.rpc.requests import attempt_deadline_s, request_in_span
 from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 
 #: The limits of the exponential backoff of a take that finds the document reserved.
 _RETRY_DELAY_MIN_S: Final = 0.002
 _RETRY_DELAY_MAX_S: Final = 0.1
 
 
-class WriteInRegion(Protocol):
-    """The type of a function that stores records in this region, such as ``Writes.start``."""
+class RegionWriteFunction(Protocol):
+    """The type of a function that stores records in this region, such as ``WriteStarter.start``."""
 
     def __call__(
         self,
@@ -73,33 +73,33 @@ class WriteInRegion(Protocol):
     ) -> "asyncio.Future[Sequence[Result]]": ...
 
 
-class Electorate(NamedTuple):
+class RegionVoters(NamedTuple):
     """The replicas in one region that vote on a take (read-once), and how many votes it needs."""
 
     region: str
-    epoch: int
+    layout_epoch: int
     voters: tuple[NodeId, ...]
     required: int
 
-    def count(self, nodes: Iterable[NodeId]) -> int:
+    def count_voters_among(self, nodes: Iterable[NodeId]) -> int:
         return sum(node in self.voters for node in nodes)
 
 
-def electorates_of(context: RequestContext, document_id: bytes) -> list[Electorate]:
+def voters_by_region(context: RequestContext, document_id: bytes) -> list[RegionVoters]:
     """Return a document's voting replicas for each active region, sorted by region name."""
     partition = partition_of(document_id, context.rings.partitions)
     states, found = context.replica.region_states, []
     for region in sorted([states.own_region, *states.other_active_regions]):
         ring = context.rings.by_region[region]
         required = len(ring.readers(partition)) // 2 + 1 + ring.extra_acks(partition)
-        found.append(Electorate(region, ring.epoch, ring.voters(partition), required))
+        found.append(RegionVoters(region, ring.epoch, ring.voters(partition), required))
     return found
 
 
 async def take(
     context: RequestContext,
     entropy: Entropy,
-    write: WriteInRegion,
+    write: RegionWriteFunction,
     document_id: bytes,
     record: Record,
     deadline_s: float,
@@ -126,25 +126,25 @@ class _TakeAttempt:
     def __init__(
         self,
         context: RequestContext,
-        write: WriteInRegion,
+        write: RegionWriteFunction,
         document_id: bytes,
         token: bytes,
         deadline_s: float,
     ) -> None:
         self._context = context
-        self._write = write
+        self._write_in_region = write
         self._document_id = document_id
-        self._token = token
+        self._reservation_token = token
         self._deadline_s = deadline_s
-        self._span = CURRENT.get()
+        self._span = CURRENT_SPAN.get()
         self._started_s = context.clock.elapsed_s()
-        self._electorates = electorates_of(context, document_id)
+        self._voters_by_region = voters_by_region(context, document_id)
         #: The replicas that were sent RESERVE and may hold a reservation.
         self._possible_reservation_holders: list[NodeId] = []
         #: The replicas that have not responded in the current phase.
-        self._awaited_nodes: list[NodeId] = []
-        self._reserved_nodes: list[NodeId] = []
-        self._voted_nodes: list[NodeId] = []
+        self._nodes_yet_to_respond: list[NodeId] = []
+        self._nodes_that_granted_reservation: list[NodeId] = []
+        self._nodes_that_voted: list[NodeId] = []
         #: Whether a replica has reported that the document is reserved for another take.
         self._is_reserved_by_other_take = False
         self._is_erasing = False
@@ -165,7 +165,7 @@ class _TakeAttempt:
             await self._reserve(reserve_until_s)
             found = self._merged_record
             is_live = found is not None and found.status(self._now_ms()) is Status.ACTIVE
-            if is_live and self._is_majority(self._reserved_nodes):
+            if is_live and self._is_majority(self._nodes_that_granted_reservation):
                 return await self._erase_and_collect_votes(record)
         finally:
             if not self._is_erasing:
@@ -174,13 +174,13 @@ class _TakeAttempt:
             await self._replicate_tombstone(Record(tombstone=found.tombstone))
         elif self._is_reserved_by_other_take:
             return None
-        elif not self._is_majority(self._reserved_nodes):
-            raise self._error(
+        elif not self._is_majority(self._nodes_that_granted_reservation):
+            raise self._build_error(
                 Unavailable,
-                self._reserved_nodes,
+                self._nodes_that_granted_reservation,
                 "too few replicas are available to take the document",
             )
-        return self._result(found, self._reserved_nodes)
+        return self._build_result(found, self._nodes_that_granted_reservation)
 
     def _now_ms(self) -> int:
         return self._context.clock_guard.wall_ms()
@@ -191,9 +191,9 @@ class _TakeAttempt:
         straggler_deadline_s = partial(self._context.straggler_deadline_s, until_s)
         owners = iter(
             [
-                (node, electorate.epoch)
-                for electorate in self._electorates
-                for node in electorate.voters
+                (node, group.layout_epoch)
+                for group in self._voters_by_region
+                for node in group.voters
             ]
         )
         for node, epoch in owners:
@@ -201,35 +201,42 @@ class _TakeAttempt:
             await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
             if self._is_reserved_by_other_take or self._is_deleted():
                 return
-            if self._reserved_nodes:
+            if self._nodes_that_granted_reservation:
                 break
         for node, epoch in owners:
             self._send_reserve(node, epoch)
         await self._wait_until(self._is_reservation_decided, straggler_deadline_s())
         await self._wait_until(
-            lambda: self._is_reservation_decided() or self._is_majority(self._reserved_nodes),
+            lambda: (
+                self._is_reservation_decided()
+                or self._is_majority(self._nodes_that_granted_reservation)
+            ),
             until_s,
         )
 
     def _has_responded(self, node: NodeId) -> bool:
-        return node not in self._awaited_nodes
+        return node not in self._nodes_yet_to_respond
 
     def _is_deleted(self) -> bool:
         return self._merged_record is not None and self._merged_record.tombstone is not None
 
     def _is_reservation_decided(self) -> bool:
-        is_ready = self._merged_record is not None and self._is_majority(self._reserved_nodes)
-        return is_ready or self._is_deleted() or not self._awaited_nodes
+        is_ready = self._merged_record is not None and self._is_majority(
+            self._nodes_that_granted_reservation
+        )
+        return is_ready or self._is_deleted() or not self._nodes_yet_to_respond
 
     def _send_reserve(self, node: NodeId, epoch: int) -> None:
         context, on_outcome = self._context, partial(self._on_reserve_response, node)
         self._possible_reservation_holders.append(node)
-        self._awaited_nodes.append(node)
+        self._nodes_yet_to_respond.append(node)
         if node != context.node:
-            self._request(node, Op.RESERVE, [epoch, self._first_record_header], on_outcome)
+            self._send_request(node, Op.RESERVE, [epoch, self._first_record_header], on_outcome)
             return
         left_s = self._deadline_s - context.clock.monotonic_s()
-        reserve = partial(context.reservations.reserve, self._document_id, self._token, epoch)
+        reserve = partial(
+            context.reservations.reserve, self._document_id, self._reservation_token, epoch
+        )
         try:
             on_outcome([*reserve(self._first_record_header, left_s)])
         except StoreError as error:
@@ -238,7 +245,7 @@ class _TakeAttempt:
     def _on_reserve_response(self, node: NodeId, outcome: Outcome) -> None:
         if self._is_erasing:
             return
-        self._awaited_nodes.remove(node)
+        self._nodes_yet_to_respond.remove(node)
         if isinstance(outcome, Lost):
             if not outcome.sent:
                 self._possible_reservation_holders.remove(node)
@@ -249,8 +256,8 @@ class _TakeAttempt:
             if state != ReserveResult.GRANTED:
                 self._possible_reservation_holders.remove(node)
             elif is_readable:
-                self._reserved_nodes.append(node)
-        self._wake()
+                self._nodes_that_granted_reservation.append(node)
+        self._wake_waiter()
 
     def _merge_replica_record(self, encoded: bytes) -> bool:
         """Merge a replica's record into the result. Return whether it could be decoded."""
@@ -267,16 +274,18 @@ class _TakeAttempt:
     def _release_reservations(self) -> None:
         for node in self._possible_reservation_holders:
             if node == self._context.node:
-                self._context.reservations.release(self._document_id, self._token)
+                self._context.reservations.release(self._document_id, self._reservation_token)
             else:
                 # If the request is lost, the reservation expires.
-                self._request(node, Op.RELEASE, [], lambda _: None)
+                self._send_request(node, Op.RELEASE, [], lambda _: None)
 
     async def _replicate_tombstone(self, tombstone: Record) -> None:
         """Copy an existing tombstone to a majority of the replicas, waiting briefly (rule 4)."""
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
-        await self._write(records, self._majority_write_options(), until_s, from_replica=True)
+        await self._write_in_region(
+            records, self._majority_write_options(), until_s, from_replica=True
+        )
 
     def _majority_write_options(self) -> WriteOptions:
         return WriteOptions(self._context.copies // 2 + 1, sloppy=False)
@@ -291,21 +300,24 @@ class _TakeAttempt:
             records = with_safe_timestamps(records, context.clock_guard, -1)
         if self._remaining_s() <= 0:
             raise Unavailable("the request timed out before the document was taken: try again")
-        self._is_erasing, self._awaited_nodes = True, list(self._possible_reservation_holders)
+        self._is_erasing, self._nodes_yet_to_respond = (
+            True,
+            list(self._possible_reservation_holders),
+        )
         for node in self._possible_reservation_holders:
-            self._send_consume(node, records.flat[1])
-        deleted = self._write(records, self._majority_write_options(), self._deadline_s)
+            self._send_tombstone_for_vote(node, records.flat[1])
+        deleted = self._write_in_region(records, self._majority_write_options(), self._deadline_s)
         await self._wait_until(self._is_vote_decided, self._deadline_s)
-        if not self._is_majority(self._voted_nodes) or self._remaining_s() < 0:
-            raise self._error(
-                WriteTimeout, self._voted_nodes, "too few replicas confirmed the take"
+        if not self._is_majority(self._nodes_that_voted) or self._remaining_s() < 0:
+            raise self._build_error(
+                WriteTimeout, self._nodes_that_voted, "too few replicas confirmed the take"
             )
-        deleted.add_done_callback(lambda _: self._wake())
+        deleted.add_done_callback(lambda _: self._wake_waiter())
         await self._wait_until(
-            lambda: deleted.done() and not self._awaited_nodes,
+            lambda: deleted.done() and not self._nodes_yet_to_respond,
             context.straggler_deadline_s(self._deadline_s),
         )
-        return self._result(records[0][1], self._voted_nodes, found.create)
+        return self._build_result(records[0][1], self._nodes_that_voted, found.create)
 
     def _remaining_s(self) -> float:
         """Return the seconds left until the deadline.
@@ -317,42 +329,45 @@ class _TakeAttempt:
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
     def _is_vote_decided(self) -> bool:
-        can_win = self._is_majority([*self._voted_nodes, *self._awaited_nodes])
-        return self._is_majority(self._voted_nodes) or not can_win
+        can_win = self._is_majority([*self._nodes_that_voted, *self._nodes_yet_to_respond])
+        return self._is_majority(self._nodes_that_voted) or not can_win
 
-    def _send_consume(self, node: NodeId, tombstone: bytes) -> None:
+    def _send_tombstone_for_vote(self, node: NodeId, tombstone: bytes) -> None:
         on_outcome = partial(self._on_vote_response, node)
         if node != self._context.node:
-            self._request(node, Op.CONSUME, [tombstone], on_outcome)
+            self._send_request(node, Op.CONSUME, [tombstone], on_outcome)
             return
         try:
             self._context.reservations.consume(
-                self._document_id, self._token, tombstone, lambda vote: on_outcome([vote])
+                self._document_id,
+                self._reservation_token,
+                tombstone,
+                lambda vote: on_outcome([vote]),
             )
         except StoreError as error:
             on_outcome(Lost(error.code, str(error), sent=False))
 
     def _on_vote_response(self, node: NodeId, outcome: Outcome) -> None:
-        self._awaited_nodes.remove(node)
+        self._nodes_yet_to_respond.remove(node)
         if outcome == [True]:
-            self._voted_nodes.append(node)
-        self._wake()
+            self._nodes_that_voted.append(node)
+        self._wake_waiter()
 
     # Both phases --------------------------------------------------------------------------------
 
-    def _request(
+    def _send_request(
         self, node: NodeId, op: Op, fields: list[object], on_outcome: Callable[[Outcome], None]
     ) -> None:
-        fields = [self._document_id, self._token, *fields]
+        fields = [self._document_id, self._reservation_token, *fields]
         peers = self._context.peers
         request_in_span(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
 
     def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
         return all(
-            electorate.count(nodes) >= electorate.required for electorate in self._electorates
+            group.count_voters_among(nodes) >= group.required for group in self._voters_by_region
         )
 
-    def _wake(self) -> None:
+    def _wake_waiter(self) -> None:
         if self._state_changed is not None and not self._state_changed.done():
             self._state_changed.set_result(None)
 
@@ -361,23 +376,25 @@ class _TakeAttempt:
         loop, now_s = self._context.loop, self._context.clock.monotonic_s
         while not is_met() and (left_s := until_s - now_s()) > 0:
             self._state_changed = loop.create_future()
-            timer = loop.call_later(max(left_s, _RETRY_DELAY_MIN_S), self._wake)
+            timer = loop.call_later(max(left_s, _RETRY_DELAY_MIN_S), self._wake_waiter)
             try:
                 await self._state_changed
             finally:
                 timer.cancel()
 
-    def _result(
+    def _build_result(
         self, record: Record | None, counted: Sequence[NodeId], won: Create | None = None
     ) -> Taken:
-        required = sum(electorate.required for electorate in self._electorates)
-        copies = sum(len(electorate.voters) for electorate in self._electorates)
+        required = sum(group.required for group in self._voters_by_region)
+        copies = sum(len(group.voters) for group in self._voters_by_region)
         return Taken(won, record, len(counted), required, copies)
 
-    def _error(self, kind: type[Unavailable], counted: Sequence[NodeId], why: str) -> Unavailable:
+    def _build_error(
+        self, kind: type[Unavailable], counted: Sequence[NodeId], why: str
+    ) -> Unavailable:
         counts = ", ".join(
-            f"{electorate.count(counted)} of {electorate.required} in region {electorate.region}"
-            for electorate in self._electorates
+            f"{group.count_voters_among(counted)} of {group.required} in region {group.region}"
+            for group in self._voters_by_region
         )
-        required = sum(electorate.required for electorate in self._electorates)
+        required = sum(group.required for group in self._voters_by_region)
         return kind(f"{why}: {counts}", acked=len(counted), required=required)

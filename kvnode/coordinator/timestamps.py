@@ -24,9 +24,11 @@ def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
     return ClockWrong(f"this server is out of service because {why}: use another one")
 
 
-def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
+def require_clock_independent_result(
+    fetched: Fetched, options: ReadOptions, guard: ClockGuard
+) -> Fetched:
     """Return a read's result if it does not depend on this node's clock, or raise ClockWrong."""
-    record, seen = fetched.record, options.seen
+    record, seen = fetched.record, options.seen_by_client
     if record is None or options.each_region or not (seen is None or seen.is_satisfied_by(record)):
         raise wrong_clock_error(guard)
     if record.tombstone is None and record.create and record.create.expires_at_ms != NEVER_MS:
@@ -54,7 +56,7 @@ def with_safe_timestamps(
     for index, document_id in enumerate(records.ids):
         lifetime = lifetime_of(flat[2 * index + 1])
         if lifetime.family is DELETED:
-            retention_ms = lifetime.ends_at_ms - lifetime.deleted_at_ms
+            retention_ms = lifetime.expires_or_purge_at_ms - lifetime.deleted_at_ms
             tombstone = Tombstone(now_ms, now_ms + retention_ms, is_erased(flat[2 * index + 1]))
             flat[2 * index + 1] = encode(document_id, Record(tombstone=tombstone))
         elif lifetime.family is EXPIRING or lifetime.created_at_ms <= maybe_purged_before_ms:

@@ -53,10 +53,10 @@ from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedForm
 from kvnode.record import merge
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import MergeDiscrepancies
-from kvnode.store import EncodedRecords, Result, Stored, UniformResults, WriteOptions
+from kvnode.store import EncodedRecords, Result, Stored, UniformWriteResults, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import ReplicaTarget
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 
 #: Python 3.11 takes ten times as long to look up an enum member in its class.
 _REACHED: Final = Verdict.REACHED
@@ -93,7 +93,7 @@ class Write:
         self.count_quarantined = count_quarantined
         #: Whether the timestamps are known to be safe even if the clock is suspect; see rule 8.
         self._timestamps_checked = from_replica
-        self.span = CURRENT.get()
+        self.span = CURRENT_SPAN.get()
         #: Whether the response waits for more than W; see rule 7.
         self.waits_for_all_replicas = not from_replica and any(
             map(has_tombstone, records.flat[1::2])
@@ -123,7 +123,8 @@ class Write:
 
         Args:
             already_sent: The caller has already sent the documents to the other replicas, and will
-                pass each response to ``on_sent``. This is allowed only if all replicas are up.
+                pass each response to ``on_replica_response``. This is allowed only if all replicas
+                are up.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
         if context.clock_guard.is_wrong_or_jumped_back and not self._make_timestamps_safe():
@@ -131,8 +132,8 @@ class Write:
         if plan.local_target is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
             context.clock_guard.wall_ms()
-        if plan.is_healthy and quorum <= len(plan.targets):
-            absent = self._start_batch(already_sent=already_sent)
+        if plan.all_replicas_healthy and quorum <= len(plan.targets):
+            absent = self._store_and_send_batch(already_sent=already_sent)
         else:
             for position in range(len(self.records)):
                 self._track_individually(position).start()
@@ -142,7 +143,7 @@ class Write:
         if not self.is_outbox_durable:
             self._append_to_outbox(absent)
 
-    def _start_batch(self, *, already_sent: bool) -> Container[int]:
+    def _store_and_send_batch(self, *, already_sent: bool) -> Container[int]:
         """Store and send all documents as one batch.
 
         Returns the positions of the documents that this node has not stored on its own disk.
@@ -202,7 +203,7 @@ class Write:
 
     def _on_outbox_durable(self) -> None:
         self.is_outbox_durable = True
-        self._complete_all_if_ready()
+        self._complete_documents_and_batch_if_ready()
 
     def expire(self) -> None:
         """Handle the timer: stop waiting for slow replicas, or fail the write at its deadline."""
@@ -210,7 +211,7 @@ class Write:
             self.waits_for_all_replicas = False
             self.deadline_s = self.request_deadline_s
             self._timeout_handle = self.context.write_timers.add(self)
-            self._complete_all_if_ready()
+            self._complete_documents_and_batch_if_ready()
             return
         if not self._is_quorum_reached:
             for position in range(len(self.records)):
@@ -218,24 +219,24 @@ class Write:
         for write in self._document_writes.values():
             write.expire()
 
-    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
+    def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a replica's response to the write, or its failure (``kvnode.rpc.merges``)."""
         if discrepancies or self._document_writes:
             for position in discrepancies:
                 self._track_individually(position)
             for position, write in self._document_writes.items():
-                write.on_sent(
+                write.on_replica_response(
                     target, {0: discrepancies[position]} if position in discrepancies else {}
                 )
         self._tally.acknowledge(target.node, hint=False)
-        self._complete_batch_if_ready()
+        self._complete_batch_if_acknowledged()
 
-    def _complete_all_if_ready(self) -> None:
+    def _complete_documents_and_batch_if_ready(self) -> None:
         for write in self._document_writes.values():
             write.complete_if_decided()
-        self._complete_batch_if_ready()
+        self._complete_batch_if_acknowledged()
 
-    def _complete_batch_if_ready(self) -> None:
+    def _complete_batch_if_acknowledged(self) -> None:
         if not self.is_outbox_durable:
             return
         tally, context = self._tally, self.context
@@ -243,7 +244,7 @@ class Write:
         if not (self._is_quorum_reached or is_awaited) and tally.verdict is _REACHED:
             self._is_quorum_reached = True
             context.merges.flush()
-            results = UniformResults(self.records, tally.acked, tally.required, context.copies)
+            results = UniformWriteResults(self.records, tally.acked, tally.required, context.copies)
             if not self._document_writes:
                 self._complete(results)
             else:
@@ -296,14 +297,14 @@ class DocumentWrite:
     """
 
     def __init__(self, write: Write, position: int, acked_by: Iterable[NodeId]) -> None:
-        self._write, self._position = write, position
+        self._write, self._position_in_batch = write, position
         self._context, self._plan = write.context, write.plan
         self._document_id, self._merged_record = write.records[position]
-        self._encoded = write.records.flat[2 * position + 1]
+        self._encoded_record = write.records.flat[2 * position + 1]
         #: The record in the latest response. Most replicas send the same one, which is merged once.
         self._last_response_record: bytes | None = None
         #: The fallback nodes not used yet; None until the first one is needed.
-        self._fallbacks: list[NodeId] | None = None
+        self._unused_fallbacks: list[NodeId] | None = None
         #: Hints on their way to the disk that don't count toward W, and so are not in the tally.
         self._pending_non_quorum_hints = 0
         #: Whether there is such a hint on disk.
@@ -322,7 +323,7 @@ class DocumentWrite:
 
         If a replica is down and has no fallback node, this node stores the hint for it.
         """
-        for _ in self._plan.down_without_fallback:
+        for _ in self._plan.down_replicas_without_fallback:
             self._count_pending_hint()
         # Nodes that the response does not wait for may defer their commit.
         urgent = (
@@ -330,7 +331,7 @@ class DocumentWrite:
         )
         for number, target in enumerate(self._plan.targets):
             self._send(target, deferrable=number >= urgent)
-        for primary in self._plan.down_without_fallback:
+        for primary in self._plan.down_replicas_without_fallback:
             self._store_hint_locally(primary)
 
     def expire(self) -> None:
@@ -339,7 +340,7 @@ class DocumentWrite:
             self._fail("no response in time")
 
     def _send(self, target: ReplicaTarget, *, deferrable: bool) -> None:
-        context, write, flat = self._context, self._write, [self._document_id, self._encoded]
+        context, write, flat = self._context, self._write, [self._document_id, self._encoded_record]
         if target.node != context.node:
             awaited = 0 if deferrable else 1
             context.merges.send(
@@ -351,7 +352,7 @@ class DocumentWrite:
             discrepancies = context.merge_locally(flat, target, self, write.span)
             self.is_stored_locally = not isinstance(discrepancies.get(0), Lost)
 
-    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
+    def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a node's response, or its failure (``kvnode.rpc.merges``)."""
         held = discrepancies.get(0)
         if isinstance(held, Lost) and self._write.count_quarantined and held.code == StaleCopy.code:
@@ -365,7 +366,7 @@ class DocumentWrite:
         if not self._write.from_replica and self._was_quarantined_or_ignored(held):
             self.tally.fail(maybe_stored=True)
         elif isinstance(held, Lost):
-            self._hint_for_failed_target(target, held)
+            self._store_hint_for_failed_target(target, held)
         else:
             self._acknowledge(target)
         self.complete_if_decided()
@@ -378,7 +379,7 @@ class DocumentWrite:
         """
         if isinstance(held, Lost):
             return held.code == StaleCopy.code
-        return held is not None and has_tombstone(self._encoded) and not has_tombstone(held)
+        return held is not None and has_tombstone(self._encoded_record) and not has_tombstone(held)
 
     def _acknowledge(self, target: ReplicaTarget) -> None:
         """Count a node that has the document on disk, as its own copy or as a hint.
@@ -386,12 +387,12 @@ class DocumentWrite:
         A new replica does not count while it is still receiving its partition. A hint for that
         replica does not count either (rule 5).
         """
-        if (target.hint_for or target.node) in self._plan.nodes_being_filled:
+        if (target.hint_for or target.node) in self._plan.bootstrapping_nodes:
             self.tally.fail(maybe_stored=True)
         else:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
-    def _hint_for_failed_target(self, target: ReplicaTarget, lost: Lost) -> None:
+    def _store_hint_for_failed_target(self, target: ReplicaTarget, lost: Lost) -> None:
         """Store a hint for a replica that failed, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
@@ -410,15 +411,17 @@ class DocumentWrite:
         only there. The batch's ``WritePlan`` can't be used, because it lists the fallback nodes of
         the first document's partition.
         """
-        if self._fallbacks is None:
+        if self._unused_fallbacks is None:
             placement, targets = self._context.placement, self._plan.targets
             partition = partition_of(self._document_id, placement.ring.partitions)
             plan = placement.write_plan(partition, sloppy=self._write.options.sloppy)
             used = {target.node for target in targets}
             # If the failed target is known to be down by now, its replacement is a target there.
             standing_in = [target.node for target in plan.targets if target.hint_for is not None]
-            self._fallbacks = [node for node in (*standing_in, *plan.fallbacks) if node not in used]
-        return self._fallbacks.pop(0) if self._fallbacks else None
+            self._unused_fallbacks = [
+                node for node in (*standing_in, *plan.fallbacks) if node not in used
+            ]
+        return self._unused_fallbacks.pop(0) if self._unused_fallbacks else None
 
     def _count_pending_hint(self) -> None:
         if self._write.options.sloppy:
@@ -438,7 +441,7 @@ class DocumentWrite:
             else self._on_non_quorum_hint_stored
         )
         hints = self._context.replica.hints
-        hints.store_hint(primary, self._document_id, self._encoded, partial(on_held, target))
+        hints.store_hint(primary, self._document_id, self._encoded_record, partial(on_held, target))
 
     def _on_quorum_hint_stored(self, target: ReplicaTarget, kept: bool) -> None:
         if kept:
@@ -482,4 +485,4 @@ class DocumentWrite:
 
     def _complete(self, result: Result) -> None:
         self._is_complete = True
-        self._write.set_result(self._position, result)
+        self._write.set_result(self._position_in_batch, result)

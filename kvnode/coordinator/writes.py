@@ -1,4 +1,4 @@
-"""``Writes`` checks whether this node can accept a write, and starts it on the right replicas."""
+"""``WriteStarter`` checks whether this node can accept a write, and starts it on its replicas."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
@@ -19,22 +19,22 @@ from kvnode.work import run_concurrently
 WRITES_IN_FLIGHT_MAX: Final = 20_000
 
 #: Stores records that have the same replicas, and returns the result of each.
-WriteGroup = Callable[[EncodedRecords, WriteOptions, float], Awaitable[Sequence[Result]]]
+WriteGroupFunction = Callable[[EncodedRecords, WriteOptions, float], Awaitable[Sequence[Result]]]
 
 
-class Writes:
+class WriteStarter:
     """Starts the writes that this node coordinates."""
 
     def __init__(self, context: RequestContext, each_region: EachRegion) -> None:
         self._context = context
         self._each_region = each_region
-        self._partitions = context.placement.ring.partitions
+        self._partition_count = context.placement.ring.partitions
         #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
         self.may_coordinate = True
 
     def plan_for_document(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
         """Return the nodes to which a write of this document would be sent now."""
-        partition = partition_of(document_id, self._partitions)
+        partition = partition_of(document_id, self._partition_count)
         return self._context.placement.write_plan(partition, sloppy=sloppy)
 
     def start(
@@ -65,7 +65,11 @@ class Writes:
         return write.results
 
     def write_per_replica_set(
-        self, write: WriteGroup, records: EncodedRecords, options: WriteOptions, deadline_s: float
+        self,
+        write: WriteGroupFunction,
+        records: EncodedRecords,
+        options: WriteOptions,
+        deadline_s: float,
     ) -> Awaitable[Sequence[Result]]:
         """Call ``write`` once for each group of records with the same replicas."""
         context = self._context
@@ -74,7 +78,7 @@ class Writes:
         groups: dict[Hashable, list[int]] = {}
         for position, document_id in enumerate(records.ids):
             plan = self.plan_for_document(document_id, sloppy=options.sloppy)
-            groups.setdefault(plan.batch_key, []).append(position)
+            groups.setdefault(plan.replica_set_key, []).append(position)
         if len(groups) == 1:
             return write(records, options, deadline_s)
         return _write_groups(write, records, list(groups.values()), options, deadline_s)
@@ -116,7 +120,7 @@ class Writes:
 
 
 async def _write_groups(
-    write: WriteGroup,
+    write: WriteGroupFunction,
     records: EncodedRecords,
     groups: list[list[int]],
     options: WriteOptions,

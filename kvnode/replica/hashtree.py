@@ -191,7 +191,7 @@ class HashForest:
 
     def bucket_of(self, document_id: bytes, lifetime: Lifetime) -> Bucket:
         partition = tail_of(document_id) // self._leaves_per_partition
-        return Bucket(lifetime.family, partition, lifetime.ends_at_ms // self.bucket_ms)
+        return Bucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // self.bucket_ms)
 
     def mark_leaf_changed(self, tail: int) -> None:
         """Mark a leaf as changed, so that the next batch stores it."""

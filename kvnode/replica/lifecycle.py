@@ -147,16 +147,17 @@ class Lifecycle:
         """
         if lifetime.family is DELETED:
             is_in_purged_bucket = (
-                lifetime.ends_at_ms // self.bucket_ms < self._purge_states[partition].purged_up_to
+                lifetime.expires_or_purge_at_ms // self.bucket_ms
+                < self._purge_states[partition].purged_up_to
             )
             is_obsolete = (
                 is_in_purged_bucket
-                and lifetime.ends_at_ms
+                and lifetime.expires_or_purge_at_ms
                 <= self._clock_guard.latest_possible_ms() + self.clock_skew_max_ms
             )
             return Admission.OBSOLETE if is_obsolete else Admission.STORE
         if lifetime.family is EXPIRING and (
-            lifetime.ends_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
+            lifetime.expires_or_purge_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
         ):
             return Admission.OBSOLETE
         if (
@@ -232,7 +233,7 @@ class Lifecycle:
         that end. For a very short TTL, it is the creation time plus the maximum clock skew, if that
         is later.
         """
-        bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
+        bucket_end_ms = (lifetime.expires_or_purge_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.clock_skew_max_ms)
 
     def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:

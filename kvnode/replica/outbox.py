@@ -36,7 +36,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord
-from kvnode.ports import PAGE_BYTES, Clock, Salvage
+from kvnode.ports import PAGE_BYTES, Clock, SalvageResult
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -432,7 +432,7 @@ class Outbox:
         elif found.gaps:
             self.abandon_log()
 
-    def _first_entry_at_or_after(self, sequence: int) -> Salvage:
+    def _first_entry_at_or_after(self, sequence: int) -> SalvageResult:
         """Scan the disk for the first entry at or after a sequence number.
 
         The result has at most one row, and lists any unreadable key ranges that were skipped.

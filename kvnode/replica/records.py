@@ -231,7 +231,10 @@ class RecordStore:
             self._residue.mark_record(document_id)
         elif decode_verified(encoded).create is not None:
             # Using the start of the bucket for all its records saves rewriting the mark.
-            ended_ms = lifetime.ends_at_ms - lifetime.ends_at_ms % self.forest.bucket_ms
+            ended_ms = (
+                lifetime.expires_or_purge_at_ms
+                - lifetime.expires_or_purge_at_ms % self.forest.bucket_ms
+            )
             self._residue.mark_record(document_id, ended_ms)
 
     def remove_corrupt(self, document_id: bytes, bucket: Bucket | None) -> None:

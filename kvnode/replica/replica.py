@@ -578,7 +578,7 @@ class Replica:
         if stored is None:
             return False
         lifetime = lifetime_of(stored)
-        number = lifetime.ends_at_ms // self.lifecycle.bucket_ms
+        number = lifetime.expires_or_purge_at_ms // self.lifecycle.bucket_ms
         is_obsolete = (lifetime.family is EXPIRING and number < expiring) or (
             lifetime.family is DELETED and number < deleted
         )

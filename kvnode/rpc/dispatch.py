@@ -21,7 +21,7 @@ from kvnode.errors import NotMember, StoreError, Unavailable
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.rpc.operations import Fields, Op
-from kvnode.tracing import OpenSpan, Tracer, spans_for_request, spans_to_wire, use_span
+from kvnode.tracing import OpenSpan, Tracer, find_requested_spans, spans_to_wire, use_span
 
 #: The limit on incoming requests that are waiting for other nodes.
 REQUEST_TASKS_MAX: Final = 10_000
@@ -129,7 +129,7 @@ class Dispatch:
         contexts, op, *fields = fields
         if op not in _TRACEABLE_OPS:
             raise ValueError(f"a TRACED request wraps operation {op}, which cannot be traced")
-        spans = self._tracer.begin_from_contexts(contexts, f"rpc.{Op(op).name.lower()}")
+        spans = self._tracer.begin_spans_from_contexts(contexts, f"rpc.{Op(op).name.lower()}")
         responder = _TracedResponder(connection, spans)
         try:
             with use_span(spans[0] if op in _COORDINATOR_OPS else None):
@@ -140,7 +140,7 @@ class Dispatch:
     def _handle_span_lookup(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        spans = spans_for_request(self._tracer, fields)
+        spans = find_requested_spans(self._tracer, fields)
         connection.reply(request_id, spans_to_wire(spans), 512 * len(spans))
 
 

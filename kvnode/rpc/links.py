@@ -40,7 +40,7 @@ from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.topology.ids import NodeId
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
@@ -150,7 +150,7 @@ class Dialer:
 
     async def _dial_with_backoff(self, node: NodeId) -> None:
         # The link outlives the request for which it is opened.
-        CURRENT.set(None)
+        CURRENT_SPAN.set(None)
         backoff_s = DIAL_BACKOFF_MIN_S
         may_go_idle = self._transport.may_go_idle(node)
         backoff_max_s = IDLE_PEER_BACKOFF_MAX_S if may_go_idle else DIAL_BACKOFF_MAX_S
@@ -165,7 +165,7 @@ class Dialer:
 
     async def _await_dial_back(self, node: NodeId, at_once: bool) -> None:
         """Wait for ``node`` to dial this process, and periodically ask it to do so."""
-        CURRENT.set(None)
+        CURRENT_SPAN.set(None)
         pause_s = DIAL_BACK_WAIT_S
         while self._transport.idle_peers.needs_link(node):
             if not at_once:

@@ -51,7 +51,7 @@ MergeDiscrepancies = Mapping[int, bytes | Lost]
 class Sender(Protocol):
     """The callback interface for code that sends records through ``MergeBatcher``."""
 
-    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
+    def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Called once for each target replica, when its response arrives or the request fails.
 
         The records are durable on that replica, unless ``discrepancies`` maps them to ``Lost``.
@@ -66,7 +66,7 @@ class FutureSender:
             asyncio.get_running_loop().create_future()
         )
 
-    def on_sent(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
+    def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
         """Set the result, unless the future was cancelled."""
         if not self.outcome.done():
             self.outcome.set_result(discrepancies.get(0))
@@ -121,7 +121,7 @@ class _Batch:
                     if index in discrepancies
                 }
                 first += count
-            sender.on_sent(target, own)
+            sender.on_replica_response(target, own)
 
 
 class MergeBatcher:
@@ -148,7 +148,9 @@ class MergeBatcher:
         span: OpenSpan | None = None,
         op: Op = Op.MERGE,
     ) -> None:
-        """Queue records for several replicas. ``sender.on_sent`` is called later, once for each.
+        """Queue records for several replicas.
+
+        ``sender.on_replica_response`` is called later, once for each replica.
 
         A batch times out at the latest deadline of its records. The replica may delay committing a
         batch only if no sender is waiting for it.

@@ -254,7 +254,7 @@ def fetched_to_wire(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
     This is the response to READ or READ_HERE.
     """
     encoded = encode(document_id, fetched.record) if fetched.record is not None else None
-    fields = [encoded, fetched.answered, fetched.required, fetched.copies]
+    fields = [encoded, fetched.response_count, fetched.required, fetched.copies]
     return fields, len(encoded) if encoded else 0
 
 

@@ -16,7 +16,7 @@ from kvnode.rpc.connection import Lost, OnOutcome, Outcome, future_callback
 from kvnode.rpc.operations import MALFORMED_RESPONSE, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
-from kvnode.tracing import CURRENT, OpenSpan
+from kvnode.tracing import CURRENT_SPAN, OpenSpan
 
 
 class Requester:
@@ -113,7 +113,7 @@ async def request_in_turn(
         until_s = attempt_deadline_s(now_s, deadline_s)
         outcome: asyncio.Future[Outcome] = loop.create_future()
         done = future_callback(outcome)
-        request_in_span(CURRENT.get(), transport, node, op, until_s, fields, size_bytes, done)
+        request_in_span(CURRENT_SPAN.get(), transport, node, op, until_s, fields, size_bytes, done)
         result = await outcome
         if not isinstance(result, Lost) or result.code not in _FAILOVER_CODES:
             return FailoverResult(result, maybe_applied)

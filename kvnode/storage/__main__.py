@@ -124,9 +124,9 @@ def main() -> int:
     try:
         (arguments.act or _create_databases)(arguments)
     except (CannotStart, ConfigError, OSError) as error:
-        from kvnode.log import process_log  # noqa: PLC0415
+        from kvnode.log import create_process_logger  # noqa: PLC0415
 
-        process_log(node=arguments.node).error("node.refused", detail=str(error))
+        create_process_logger(node=arguments.node).error("node.refused", detail=str(error))
         return 1
     return 0
 

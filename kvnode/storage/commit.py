@@ -44,7 +44,7 @@ from math import inf
 from typing import Final
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import Salvage
+from kvnode.ports import SalvageResult
 from kvnode.storage.notes import Note
 
 #: New values by key. None deletes the key.
@@ -119,7 +119,9 @@ class Engine(ABC):
         """Return a key's durable value, or None. Raises CorruptRecord if it is unreadable."""
 
     @abstractmethod
-    def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
+    def salvage(
+        self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
+    ) -> SalvageResult:
         """Scan the range start <= key < stop, skipping corrupt blocks.
 
         Returns the readable key-value pairs, and the key ranges that were skipped.

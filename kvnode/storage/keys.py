@@ -276,7 +276,7 @@ def salvage_prefix(
     """Like ``scan_prefix``, but skip corrupt blocks instead of raising an error.
 
     Args:
-        gaps: A list to which the skipped key ranges are appended (``kvnode.ports.Salvage``).
+        gaps: A list to which the skipped key ranges are appended (``kvnode.ports.SalvageResult``).
     """
     start, stop = prefix, prefix_end_key(prefix)
     while True:

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import core, leveldb
-from kvnode.ports import Salvage
+from kvnode.ports import SalvageResult
 from kvnode.storage import writer
 from kvnode.storage.commit import Changes, Engine, NotExpunged
 from kvnode.storage.database import (
@@ -127,7 +127,9 @@ class LevelDBEngine(Engine):
     def native_database_handle(self) -> object | None:
         return self._database if leveldb is core else None
 
-    def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
+    def salvage(
+        self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
+    ) -> SalvageResult:
         """Scan a key range, and return the readable key-value pairs and the corrupt ranges.
 
         An iterator cannot be trusted after a corrupt block: it skips the block, and then yields
@@ -152,7 +154,7 @@ class LevelDBEngine(Engine):
             if gaps and gaps[-1][1] == first:
                 first = gaps.pop()[0]
             gaps.append((first, after))
-        return Salvage(pairs, gaps)
+        return SalvageResult(pairs, gaps)
 
     def _scan_until_corruption(
         self,

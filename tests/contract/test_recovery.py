@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.__main__ import _start
+from kvnode.__main__ import _start_node
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import leveldb
 from kvnode.storage import database
@@ -344,7 +344,7 @@ def test_corruption_is_reported_even_if_marker_cannot_be_written(tmp_path):
         raise CorruptBlock("a row is damaged")
 
     with pytest.raises(CannotStart, match=r"a row is damaged.*No such file"):
-        asyncio.run(_start(SimpleNamespace(start=start), tmp_path / "gone", Mock()))
+        asyncio.run(_start_node(SimpleNamespace(start=start), tmp_path / "gone", Mock()))
 
 
 # Unreadable tables: the next start recognises a crash by SIGBUS

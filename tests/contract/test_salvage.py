@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.errors import CorruptRecord
 from kvnode.native import leveldb
-from kvnode.ports import Salvage
+from kvnode.ports import SalvageResult
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.support.torn import changed, memory_directory, write
@@ -35,8 +35,8 @@ def test_salvage_returns_the_same_rows_as_scan_on_an_intact_database(bench):
     """So callers need not know in advance whether to scan or to salvage."""
     for limit in range(8):
         found = bench.engine.scan(b"k1", b"k5", limit)
-        assert bench.engine.salvage(b"k1", b"k5", limit) == Salvage(found, [])
-    assert bench.engine.salvage(b"k5", b"k1", 9) == Salvage([], [])
+        assert bench.engine.salvage(b"k1", b"k5", limit) == SalvageResult(found, [])
+    assert bench.engine.salvage(b"k5", b"k1", 9) == SalvageResult([], [])
 
 
 def test_salvage_reports_corrupt_range_and_reads_past_it(bench):
@@ -88,7 +88,7 @@ def _built(directory, rounds):
 
 def _paged(engine, limit):
     """Read the whole range page by page, as every caller does."""
-    whole = Salvage([], [])
+    whole = SalvageResult([], [])
     start = b""
     for _ in range(PAGES_MAX):
         page = engine.salvage(start, b"\xff", limit)

@@ -110,7 +110,7 @@ async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees
         return await store_read(document_id, options, deadline_s)
 
     def confirm(_partition, _document_id, _header, options, deadline_s, done):
-        calls.append((replace(options, sent_confirmation="the request"), deadline_s))
+        calls.append((replace(options, reusable_peer_request="the request"), deadline_s))
         served.clock.ahead_s += 0.5
         served.store.read = read
         asyncio.get_running_loop().call_soon(done, calls[0][0])
@@ -151,7 +151,7 @@ async def test_slow_read_on_the_native_path_records_a_trace_span(served, monkeyp
     monkeypatch.setattr(served.own, "can_read_locally", answer_late)
     assert await is_read_natively(served, path)
     ((span,),) = served.traces.traces()
-    assert (span.name, span.document) == (f"GET {DOCUMENT_BY_ID_ROUTE}", path.rpartition("/")[2])
+    assert (span.name, span.document_id) == (f"GET {DOCUMENT_BY_ID_ROUTE}", path.rpartition("/")[2])
 
 
 async def test_bulk_reads_use_the_native_path_unless_they_need_a_quorum_or_are_traced(served):

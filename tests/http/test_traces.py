@@ -47,7 +47,7 @@ async def test_traces_of_create_read_and_delete_are_found_by_document_id(served)
     assert said(request)["request_id"] == created.headers["x-request-id"]
     assert said(request)["http.response.status_code"] == 201
     assert (said(store)["write_quorum"], said(store)["acked"], said(store)["copies"]) == (2, 2, 3)
-    assert all(span.document == document_id for span in spans)
+    assert all(span.document_id == document_id for span in spans)
     assert created.headers["traceparent"] == f"00-{TRACE}-{request.span_id.hex()}-01"
     assert answer.headers["traceparent"].startswith(f"00-{TRACE}-")
 
@@ -116,7 +116,7 @@ async def test_slow_unsampled_request_records_a_span():
         created = await call
         ((span,),) = traces(served)
         assert span.duration_us >= 1000
-        assert (span.document, span.error) == (created.json(dict)["id"], "")
+        assert (span.document_id, span.error) == (created.json(dict)["id"], "")
         assert said(span)["sampled"] is False
 
 
@@ -150,7 +150,7 @@ async def test_bulk_operations_are_child_spans_of_the_request(served):
     assert (request.name, len(parts)) == ("POST /documents/_bulk", 3)
     assert all(part.parent_id == request.span_id for part in parts)
     created = [result["id"] for result in answer.json(dict)["results"][:2]]
-    assert {part.document for part in parts} >= set(created)
+    assert {part.document_id for part in parts} >= set(created)
 
 
 async def test_span_ends_with_an_error_if_the_client_disconnects_mid_body(served):

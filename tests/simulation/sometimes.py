@@ -76,7 +76,7 @@ def met_in_history(cluster):
         met["hint over the cap"] += replica.hints.dropped_counts["overflow"]
         met["read repaired"] += coordinator.counts.read_repairs
         met["read hedged"] += coordinator.counts.hedged_reads
-        met["key replayed"] += coordinator.counts.replays
+        met["key replayed"] += coordinator.counts.key_replays
         met["bodies in conflict"] += replica.conflicts.detected_count
     return met
 

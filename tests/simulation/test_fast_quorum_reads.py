@@ -28,7 +28,9 @@ def outcomes(monkeypatch):
             held is None
             or held[0].tombstone is not None
             or (options.quorum, options.each_region) != (2, False)
-            or not (options.seen is None or options.seen.is_satisfied_by(held[0]))
+            or not (
+                options.seen_by_client is None or options.seen_by_client.is_satisfied_by(held[0])
+            )
         ):
             return await ordinary_read(self, document_id, options, deadline_s)
         partition = partition_of(document_id, self.context.placement.ring.partitions)

@@ -112,7 +112,7 @@ async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counte
     await converge(cluster)
     first = min(
         (answer.create for answer in created if isinstance(answer, Created)),
-        key=lambda create: create.order(),
+        key=lambda create: create.conflict_sort_key(),
     )
     for via in (*NODES, DOCS):
         assert (await cluster.read(via, id_of_key(KEY))).create == first

@@ -30,7 +30,7 @@ from kvnode.services.jobs import JobState
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import NodeId, format_document_id, parse_document_id
 from kvnode.topology.settings import AntiEntropySettings, HintSettings, RegionSettings
-from kvnode.tracing import CURRENT
+from kvnode.tracing import CURRENT_SPAN
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import level, unready_reasons
 from tests.simulation.run import simulated
@@ -293,9 +293,9 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
 def traced(machine, tracer):
     """Trace the requests to a machine in this block, as children of the yielded span."""
     request, context = tracer.begin("request", "server"), machine.process.context
-    context.run(CURRENT.set, request)
+    context.run(CURRENT_SPAN.set, request)
     yield request
-    context.run(CURRENT.set, None)
+    context.run(CURRENT_SPAN.set, None)
 
 
 def spans(cluster, request):

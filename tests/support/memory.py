@@ -11,7 +11,7 @@ from itertools import islice
 from math import inf
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import Salvage
+from kvnode.ports import SalvageResult
 from kvnode.storage.commit import Engine
 
 
@@ -65,7 +65,7 @@ class MemoryEngine(Engine):
             else:
                 pairs.append((key, self._disk.values[key]))
                 bytes_max -= len(pairs[-1][1])
-        return Salvage(pairs, gaps)
+        return SalvageResult(pairs, gaps)
 
     def _keys(self, start, stop):
         keys = self._disk.sorted_keys

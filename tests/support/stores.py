@@ -48,7 +48,7 @@ class MemoryStore(standin.MemoryStore):
     async def read(self, document_id, options, deadline_s):
         await self._reached(options)
         fetched = await super().read(document_id, options, deadline_s)
-        return replace(fetched, answered=fetched.answered + self.more)
+        return replace(fetched, response_count=fetched.response_count + self.more)
 
     async def delete(self, document_id, record, options, deadline_s):
         assert record.create is None

@@ -19,7 +19,7 @@ def test_attributes_round_trip_and_internal_fields_stay_hidden(media_type, binar
     given = Attributes(media_type)
     stored = StoredAttributes.of(given, binary=binary, key=key, nonce=nonce)
     decoded = decode_attributes(encode_attributes(stored))
-    assert (decoded, decoded.public) == (stored, given)
+    assert (decoded, decoded.client_attributes) == (stored, given)
 
 
 def test_attribute_encoding_is_byte_for_byte_stable():
@@ -30,7 +30,7 @@ def test_attribute_encoding_is_byte_for_byte_stable():
 
 def test_decoder_ignores_unknown_fields_from_a_newer_release():
     later = msgspec.msgpack.encode({"media_type": "a/b", "language": "en"})
-    assert decode_attributes(later).public == Attributes("a/b")
+    assert decode_attributes(later).client_attributes == Attributes("a/b")
 
 
 @pytest.mark.parametrize("encoded", [b"\xc1", b"\x01", b"\x81\xa3key\xa1\xff"])

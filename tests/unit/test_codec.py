@@ -160,11 +160,11 @@ def test_record_round_trips_through_its_encoding(document_id, record):
     assert decode(document_id, encoded) == record
     create, tombstone = record.create or Create(b"", 0, 0, b""), record.tombstone
     family = codec.EXPIRING if create.expires_at_ms else codec.LASTING
-    ends_at_ms, deleted_at_ms = create.expires_at_ms, 0
+    expires_or_purge_at_ms, deleted_at_ms = create.expires_at_ms, 0
     if tombstone is not None:
-        family, ends_at_ms = codec.DELETED, tombstone.purge_at_ms
+        family, expires_or_purge_at_ms = codec.DELETED, tombstone.purge_at_ms
         deleted_at_ms = tombstone.deleted_at_ms
-    lifetime = codec.Lifetime(family, ends_at_ms, create.created_at_ms, deleted_at_ms)
+    lifetime = codec.Lifetime(family, expires_or_purge_at_ms, create.created_at_ms, deleted_at_ms)
     assert codec.lifetime_of(encoded) == lifetime
     assert codec.has_tombstone(encoded) == (tombstone is not None)
 

@@ -63,7 +63,7 @@ async def test_peer_confirmation_is_ignored_if_the_local_record_has_changed():
     region.wire.fates[A2] = Fate.ANSWERS
     await region.hold(DELETED, None, None)
     # The peer now confirms the header of LIVE, which must not count as a second tombstone.
-    options.sent_confirmation._on_outcome([1, None])
+    options.reusable_peer_request._on_peer_outcome([1, None])
     assert (await region.coordinator.read(region.id, options, deadline_s)).record == DELETED
     assert len(region.having(DELETED)) >= 2
 

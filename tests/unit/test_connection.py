@@ -15,7 +15,7 @@ import uvloop
 from kvnode import client as client_module
 from kvnode.client import ClusterClient
 from kvnode.codec import encode
-from kvnode.log import process_log
+from kvnode.log import create_process_logger
 from kvnode.record import Create, Record
 from kvnode.rpc import connection as connection_module
 from kvnode.rpc import links as links_module
@@ -306,7 +306,7 @@ async def test_each_request_gets_exactly_one_outcome_under_faults(connected, see
 
 
 def document_service(rings, address, **options):
-    clock, entropy, log = SystemClock(), SystemEntropy(), process_log(node="test")
+    clock, entropy, log = SystemClock(), SystemEntropy(), create_process_logger(node="test")
     known = {"addresses": {A1: address}, "secret": SECRET, "region": "a"}
     ports = {"clock": clock, "entropy": entropy, "log": log, "lifecycle": LifecycleSettings()}
     return ClusterClient(cluster_id=CLUSTER, rings=rings, **known, **ports, **options)

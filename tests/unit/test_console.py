@@ -231,7 +231,7 @@ async def listening():
     elsewhere = tuple(replace(one, ops_port=1) for one in SETTINGS.node)
     node = SimpleNamespace(
         settings=replace(SETTINGS, node=elsewhere),
-        own=find_node(SETTINGS, "a1"),
+        own_settings=find_node(SETTINGS, "a1"),
         rings=RINGS,
         clock=SystemClock(),
         certificates=None,

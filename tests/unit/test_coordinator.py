@@ -35,7 +35,7 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import Create, Record, SeenCreate, Tombstone, merge
+from kvnode.record import Create, Record, SeenVersion, Tombstone, merge
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
@@ -44,7 +44,7 @@ from kvnode.store import (
     Fetched,
     ReadOptions,
     Stored,
-    UniformResults,
+    UniformWriteResults,
     WriteOptions,
     single_result_or_raise,
 )
@@ -100,7 +100,7 @@ class Region:
         latencies = Latencies()
         zones = dict.fromkeys(NODES, "z")
         self.placement = Placement(
-            rings.by_region["a"], here, zones, self.wire.connected, latencies.estimate_s
+            rings.by_region["a"], here, zones, self.wire.connected, latencies.estimate_s_by_node
         )
         self.context = RequestContext(
             node=here,
@@ -136,7 +136,7 @@ class Region:
         await asyncio.sleep(3 * DEADLINE_S)
         assert not self.context.write_timers, "nothing is watched for ever"
         assert not self.context.hedge_timers
-        assert self.here not in self.context.latencies.estimate_s, "it asks itself"
+        assert self.here not in self.context.latencies.estimate_s_by_node, "it asks itself"
 
     def owners(self, *fates):
         return {one for one in OWNERS if self.wire.fates.get(one, Fate.ANSWERS) in fates}
@@ -398,7 +398,7 @@ async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region,
             assert len(able) >= max(quorum, 2)
             assert not known, "one owner that has it is enough"
         else:
-            assert found.answered >= quorum
+            assert found.response_count >= quorum
             assert len(region.having(found.record)) >= quorum
 
     await region.settled()
@@ -408,7 +408,7 @@ async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region,
     assert counts.read_repairs - repairs == repaired
     assert (counts.stale_reads > stale) == (repaired > 0)
     asked = {node for node, op in region.wire.sent if op is Op.FETCH} | {region.here}
-    assert failed is not None or 1 <= found.answered <= len(able & asked)
+    assert failed is not None or 1 <= found.response_count <= len(able & asked)
     shown = [record for owner in able & asked if (record := held[owner]) is not None]
     if shown:
         # A replica that responds during a write-back may have newer data. Anti-entropy spreads it.
@@ -454,13 +454,13 @@ async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_repl
 ):
     """An older version is returned only after all replicas have responded."""
     assert LIVE.create is not None
-    seen = SeenCreate(
-        LIVE.create.created_at_ms, LIVE.create.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
+    seen = SeenVersion(
+        LIVE.create.created_at_ms, LIVE.create.checksum[: SeenVersion.CHECKSUM_PREFIX_BYTES]
     )
     await region.hold(*random.choices([None, LIVE, DELETED, LATER], k=3))
     able = region.owners(Fate.ANSWERS, Fate.READS)
     has_it = able & region.having(LIVE)
-    found, failed, _ = await region.read(1, sloppy=False, seen=seen)
+    found, failed, _ = await region.read(1, sloppy=False, seen_by_client=seen)
     if failed is None:
         assert seen.is_satisfied_by(found.record) == bool(has_it)
         assert has_it or able == {*OWNERS}
@@ -672,7 +672,7 @@ async def test_rebuilding_replica_does_not_count_towards_the_quorum():
     for gone, in_time in ((A5, True), (A2, False)):
         region.begin(**{gone: Fate.GONE})
         plan = region.placement.write_plan(PartitionId(0), sloppy=False)
-        filled = msgspec.structs.replace(plan, nodes_being_filled=(A3,))
+        filled = msgspec.structs.replace(plan, bootstrapping_nodes=(A3,))
         region.placement._write_plans[0, False] = filled
         _, failed, took_s = await region.create(2, sloppy=False)
         assert (failed is None, took_s < SOON_S) == (in_time, True)
@@ -760,7 +760,7 @@ async def test_healthy_requests_take_the_fast_path(monkeypatch):
     for kind, options in enumerate(kinds):
         keys = [(bytes([3 * kind + number] * 16), LIVE) for number in range(3)]
         found = await region.coordinator.create(keys, options, region._deadline_s)
-        assert isinstance(found, UniformResults), "they are one write"
+        assert isinstance(found, UniformWriteResults), "they are one write"
 
 
 @heres
@@ -820,7 +820,7 @@ async def test_read_is_hedged_when_a_replica_is_slow():
     assert region.context.counts == CoordinatorCounts(hedged_reads=4), "one more is enough"
 
     region.begin(a1=Fate.HANGS, a2=Fate.GONE, a3=Fate.GONE)
-    region.context.latencies.estimate_s |= {A1: 4.0, A2: 5.0, A3: 5.0}
+    region.context.latencies.estimate_s_by_node |= {A1: 4.0, A2: 5.0, A3: 5.0}
     _, failed, _ = await region.read(1, sloppy=True)
     assert type(failed) is ReadTimeout, "whatever those say that are asked then"
 
@@ -865,7 +865,7 @@ async def test_read_tries_another_replica_when_read_repair_fails(here):
         await region.hold(*(None if owner == full else LIVE for owner in OWNERS))
         region.nodes[full].replica.disk_low = True
         found, _, took_s = await region.read(2, sloppy=True)
-        assert (found.record, found.answered >= 2, took_s < SOON_S) == (LIVE, True, True)
+        assert (found.record, found.response_count >= 2, took_s < SOON_S) == (LIVE, True, True)
         region.nodes[full].replica.disk_low = False
         await region.settled()
 
@@ -909,15 +909,15 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     assert await create(LIVE) == LIVE
     votes = [node for node, op in region.wire.sent if op in {Op.VOTE, Op.VOTE_MERGE}]
     assert votes == ([owner for owner in OWNERS if owner != here] if quorum > 1 else [])
-    assert (counts.replays, counts.key_conflicts) == (0, 0)
+    assert (counts.key_replays, counts.key_conflicts) == (0, 0)
     later = Record(msgspec.structs.replace(LIVE.create, created_at_ms=9))
     assert await create(later) == LIVE
-    assert (counts.replays, counts.key_conflicts) == (1, 0)
+    assert (counts.key_replays, counts.key_conflicts) == (1, 0)
     assert await create(other) is KeyReused
-    assert (counts.replays, counts.key_conflicts) == (1, 1)
+    assert (counts.key_replays, counts.key_conflicts) == (1, 1)
     await region.hold(DELETED, DELETED, DELETED)
     assert await create(LIVE) is KeyDeleted
-    assert (counts.replays, counts.key_conflicts) == (1, 1)
+    assert (counts.key_replays, counts.key_conflicts) == (1, 1)
 
     # Replicas have voted for this content, and its coordinator has died.
     region.begin()
@@ -1036,7 +1036,7 @@ async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_le
 @pytest.mark.parametrize("here", [None, LIVE])
 @pytest.mark.parametrize("there", [None, LIVE])
 @pytest.mark.parametrize("regions_that_may_have_created", [[], ["b"]])
-@pytest.mark.parametrize("seen", [None, SeenCreate(5, b"ccc")])
+@pytest.mark.parametrize("seen", [None, SeenVersion(5, b"ccc")])
 @pytest.mark.parametrize("regions", [[], ["b"]])
 @virtually
 async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_yet(
@@ -1066,10 +1066,10 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
         read_for_session=read_for_session,
     )
     region.coordinator.each_region = SimpleNamespace(read=read_each)
-    found, _, _ = await region.read(2, sloppy=False, seen=seen, each_region=True)
+    found, _, _ = await region.read(2, sloppy=False, seen_by_client=seen, each_region=True)
     assert found.record == (there if seen and not here and regions else here)
     asked.clear()
-    found, _, _ = await region.read(2, sloppy=False, seen=seen)
+    found, _, _ = await region.read(2, sloppy=False, seen_by_client=seen)
     if seen is not None and regions:
         assert found is answer
         assert [request[0] for request in asked] == [region.id]

@@ -14,7 +14,7 @@ import pytest
 from kvnode.codec import encode
 from kvnode.coordinator.regions import EachRegion, OtherRegions
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
-from kvnode.record import Create, Record, SeenCreate, Tombstone, merge, region_tag
+from kvnode.record import Create, Record, SeenVersion, Tombstone, merge, region_tag
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
@@ -30,7 +30,7 @@ NEW = Record(Create(b"x", 5, 0, b"c" * 32))
 #: Different content under the same key. It is older, so it replaces the new record.
 OLD = Record(Create(b"y", 4, 0, b"d" * 32))
 DELETED = Record(tombstone=Tombstone(7, 10**12))
-SEEN = SeenCreate(4, b"ddd", region_tag("b"))
+SEEN = SeenVersion(4, b"ddd", region_tag("b"))
 #: A region's possible responses other than a record or None.
 SILENT, GONE, REFUSES, LATE = "silent", "gone", "refuses", "late"
 UNABLE = (SILENT, GONE, REFUSES, LATE)
@@ -139,7 +139,7 @@ async def test_document_missing_locally_is_read_from_any_region_that_has_it(worl
     unable = [says for says in others if says in UNABLE]
     if having:
         assert found.record == having[0], "the first that answers is enough"
-        assert (found.answered, found.required, found.copies) == COUNTS
+        assert (found.response_count, found.required, found.copies) == COUNTS
     elif unable:
         # The first of several errors is reported.
         timed_out = min(unable, key={GONE: 0, REFUSES: 1, LATE: 1, SILENT: 2}.get) in {
@@ -160,7 +160,7 @@ async def test_document_missing_locally_is_read_from_any_region_that_has_it(worl
 async def test_session_read_searches_regions_for_the_state_the_client_has_seen(world, case):
     """Rule 7: an older state is returned only after all regions have responded."""
     before = world.others.read_count, world.others.found_count
-    options = ReadOptions(2, sloppy=False, seen=SEEN)
+    options = ReadOptions(2, sloppy=False, seen_by_client=SEEN)
     found, failed = await result_of(
         world.others.read_for_session(ID, options, world.read_in_this_region, world.deadline_s)
     )
@@ -228,7 +228,7 @@ async def test_read_at_level_each_quorum_merges_the_records_of_all_regions(world
         assert (failed.acked, failed.required) == (acked, required)
     else:
         assert found.record == (reduce(merge, known) if known else None)
-        assert (found.answered, found.required) == (acked, required)
+        assert (found.response_count, found.required) == (acked, required)
         assert found.copies == COPIES * sum(says not in UNABLE for says in case)
 
 

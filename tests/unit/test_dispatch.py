@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvnode.codec import encode
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import KeyReused, Overloaded, StoreError, Unavailable
-from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, SeenCreate, Tombstone
+from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, SeenVersion, Tombstone
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import Inspection, ReplicaHandlers, inspection_from_wire
@@ -380,8 +380,10 @@ def test_out_of_range_numbers_are_rejected_without_crashing(op):
 def test_client_parses_responses_of_other_releases():
     created, read = RECORDED[Op.CREATE][1], RECORDED[Op.READ][1]
     assert stored_from_wire(ID, created) == Stored(RECORD, acked=2, required=2, copies=3, hints=1)
-    assert fetched_from_wire(ID, read) == Fetched(RECORD, answered=1, required=1, copies=3)
-    assert fetched_from_wire(ID, [None, 2, 1, 3]) == Fetched(None, answered=2, required=1, copies=3)
+    assert fetched_from_wire(ID, read) == Fetched(RECORD, response_count=1, required=1, copies=3)
+    assert fetched_from_wire(ID, [None, 2, 1, 3]) == Fetched(
+        None, response_count=2, required=1, copies=3
+    )
     for fields in (read[:-1], [*created, 0]):
         with pytest.raises(ValueError, match="unpack"):
             fetched_from_wire(ID, fields)
@@ -476,7 +478,7 @@ def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
     asked = []
     monkeypatch.setattr(StubCoordinator, "_fail", lambda _, options: asked.append(options))
     keyed, sloppy, each_region = flags
-    seen = SeenCreate(5, b"abc", b"de")
+    seen = SeenVersion(5, b"abc", b"de")
     serve(
         [Op.CREATE, 1, 1000, ID, ENCODED, keyed, 2, sloppy, each_region],
         [Op.READ, 2, 1000, ID, 3, sloppy, seen.fields, each_region],

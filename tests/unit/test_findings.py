@@ -31,7 +31,7 @@ NOW_MS = 10_000_000_000
 
 def node():
     return Fake(
-        own=Fake(id="a1"),
+        own_settings=Fake(id="a1"),
         region="a",
         uptime_s=1e6,
         clock=Fake(wall_ms=lambda: NOW_MS),

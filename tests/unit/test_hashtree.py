@@ -50,7 +50,7 @@ def place_of(document_id, lifetime):
     if lifetime.family is Family.LASTING:
         return tail_of(document_id)
     partition = tail_of(document_id) // WIDTH
-    return Bucket(lifetime.family, partition, lifetime.ends_at_ms // BUCKET_MS)
+    return Bucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
 
 
 def forest_of(told):

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
-from kvnode.ports import Salvage
+from kvnode.ports import SalvageResult
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.storage.keys import (
@@ -184,7 +184,7 @@ def test_unreadable_hint_is_skipped_and_schedules_one_repair():
     book = disk.store
     assert (disk.owed(), book.dropped_counts["corrupt"], book.stored_count) == ([(A2, 0)], 1, 2)
     gap = hint_key(A2, document(0)), hint_key(A2, document(65_535))
-    disk.engine.salvage = lambda *_: Salvage([], [gap])
+    disk.engine.salvage = lambda *_: SalvageResult([], [gap])
     assert disk.store.page_for_target(A2, b"", 10) == []
     assert disk.owed() == [(A2, 0), (A2, 1)], "a block may have hints of several partitions"
 

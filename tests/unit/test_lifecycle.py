@@ -51,7 +51,7 @@ def test_late_tombstone_gets_a_later_purge_time_if_its_purge_was_already_agreed(
     else:
         lifetime = lifetime_of(encode(bytes(16), made))
         assert lifetime.family is Family.DELETED
-        assert lifetime.ends_at_ms // BUCKET_MS >= PROMISED
+        assert lifetime.expires_or_purge_at_ms // BUCKET_MS >= PROMISED
         assert merge(joined, made) == merge(made, joined) == made, "the old date comes back"
 
 
@@ -92,12 +92,12 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
 @given(
     purges=st.tuples(*[st.builds(PurgeState, st.integers(1, 3), _few, st.integers(0, 9_000))] * 2),
     family=st.sampled_from(Family),
-    ends_at_ms=st.integers(0, 4_000) | st.sampled_from([97_999, 98_000]),
+    expires_or_purge_at_ms=st.integers(0, 4_000) | st.sampled_from([97_999, 98_000]),
     after_ms=st.integers(-1, 1),
     vouched=st.booleans(),
 )
 def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
-    purges, family, ends_at_ms, after_ms, vouched
+    purges, family, expires_or_purge_at_ms, after_ms, vouched
 ):
     """Rules 1 and 2.
 
@@ -108,12 +108,12 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
         lifecycle.set_purge_state(partition, state)
     state = purges[0]
     created_at_ms = max(0, state.newest_deleted_ms + SKEW_MS + after_ms)
-    lifetime = Lifetime(family, ends_at_ms, created_at_ms, 0)
+    lifetime = Lifetime(family, expires_or_purge_at_ms, created_at_ms, 0)
     if family is Family.DELETED:
-        over = ends_at_ms // BUCKET_MS < state.purged_up_to
+        over = expires_or_purge_at_ms // BUCKET_MS < state.purged_up_to
     else:
         # Every node's clock shows at least this time.
-        over = family is Family.EXPIRING and ends_at_ms < NOW_S * 1000 - SKEW_MS
+        over = family is Family.EXPIRING and expires_or_purge_at_ms < NOW_S * 1000 - SKEW_MS
     late = family is not Family.DELETED and after_ms <= 0 and not vouched
     expected = Admission.OBSOLETE if over else Admission.MAYBE_PURGED if late else Admission.STORE
     assert lifecycle.admit(0, lifetime, vouched=vouched) is expected

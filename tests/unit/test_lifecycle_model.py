@@ -238,7 +238,7 @@ class Lives(RuleBasedStateMachine):
             document_id
             for document_id, encoded in leader.records.items()
             if (lifetime := lifetime_of(encoded)).family is Family.DELETED
-            and lifetime.ends_at_ms // leader.replica.lifecycle.bucket_ms
+            and lifetime.expires_or_purge_at_ms // leader.replica.lifecycle.bucket_ms
             < proposal.purge_up_to_bucket
         ]
         for one in asked:

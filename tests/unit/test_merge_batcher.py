@@ -38,7 +38,7 @@ class Told:
     def __init__(self):
         self.outcomes = []
 
-    def on_sent(self, target, discrepancies):
+    def on_replica_response(self, target, discrepancies):
         self.outcomes.append((target, discrepancies))
 
 

@@ -44,7 +44,7 @@ class Region:
 
 def plans_of(placement):
     """Return all plans of a placement, which caches them from then on."""
-    return [placement.quorum_share(required) for required in (1, 2, 3)], [
+    return [placement.fraction_of_partitions_with_quorum(required) for required in (1, 2, 3)], [
         (plan(PartitionId(one), sloppy=sloppy), placement.owns(one))
         for plan in (placement.write_plan, placement.read_plan)
         for one in range(PARTITIONS)
@@ -69,9 +69,9 @@ def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, part
     plan = region.placement.write_plan(partition, sloppy=sloppy)
     nodes = [target.node for target in plan.targets]
     served = [target.hint_for or target.node for target in plan.targets]
-    assert sorted([*served, *plan.down_without_fallback]) == sorted(primaries)
+    assert sorted([*served, *plan.down_replicas_without_fallback]) == sorted(primaries)
     assert all(map(region.is_up, nodes))
-    assert not any(map(region.is_up, plan.down_without_fallback))
+    assert not any(map(region.is_up, plan.down_replicas_without_fallback))
     for target in plan.targets:
         stands_in = target.node not in primaries
         assert stands_in == (target.hint_for is not None)
@@ -87,10 +87,12 @@ def test_write_plan_accounts_for_every_primary_replica_exactly_once(region, part
         assert plan.fallbacks == ()
     # The coordinator's own copy needs no network hop.
     assert region.self_node not in nodes[1:]
-    assert plan.is_healthy == all(map(region.is_up, primaries))
-    assert (plan.local_target is not None) == (plan.is_healthy and region.self_node in primaries)
+    assert plan.all_replicas_healthy == all(map(region.is_up, primaries))
+    assert (plan.local_target is not None) == (
+        plan.all_replicas_healthy and region.self_node in primaries
+    )
     assert tuple(filter(None, (plan.local_target, *plan.peer_targets))) == (
-        plan.targets if plan.is_healthy else ()
+        plan.targets if plan.all_replicas_healthy else ()
     )
 
 
@@ -101,11 +103,11 @@ def test_write_plans_in_the_same_batching_group_have_the_same_targets(region, sl
         plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)
         shared = (
             set(plan.targets),
-            set(plan.down_without_fallback),
+            set(plan.down_replicas_without_fallback),
             plan.extra_acks,
-            plan.nodes_being_filled,
+            plan.bootstrapping_nodes,
         )
-        assert seen.setdefault(plan.batch_key, shared) == shared
+        assert seen.setdefault(plan.replica_set_key, shared) == shared
 
 
 @given(regions, partitions, st.booleans())
@@ -145,7 +147,7 @@ def test_cached_plans_are_recomputed_only_when_placement_is_notified_of_a_peer_c
         region.up ^= {node} & set(region.nodes)
         assert plans_of(region.placement) == before
         for one in (node, node, NodeId("z9")):
-            region.placement.peer_changed(one)
+            region.placement.on_peer_status_changed(one)
         assert plans_of(region.placement) == plans_of(region.new_placement())
     region.up ^= set(region.nodes)
     region.placement.refresh()
@@ -181,7 +183,7 @@ def test_read_plan_prefers_the_local_zone_then_low_latency():
 def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
     a1, a2, a3, a4 = [NodeId(f"a{number}") for number in range(1, 5)]
     targets = (ReplicaTarget(a1), ReplicaTarget(a2), ReplicaTarget(a4, hint_for=a3))
-    for nodes_being_filled, quorum_target_count in (
+    for bootstrapping_nodes, quorum_target_count in (
         ((), 3),
         ((a2,), 2),
         ((a3,), 2),
@@ -189,7 +191,7 @@ def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
         ((a1, a3), 1),
     ):
         assert (
-            WritePlan(targets, (), (), nodes_being_filled=nodes_being_filled).quorum_target_count
+            WritePlan(targets, (), (), bootstrapping_nodes=bootstrapping_nodes).quorum_target_count
             == quorum_target_count
         )
 
@@ -201,11 +203,11 @@ def test_reads_use_a_new_replica_only_after_it_has_its_data():
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old,), (new,))})
     for node, answered in ((old, {0}), (new, set()), (other, {1})):
         placement = Placement(moving, node, zones, lambda _: True, {})
-        assert {one for one in range(2) if placement.serves_reads[one]} == answered
+        assert {one for one in range(2) if placement.serves_reads_by_partition[one]} == answered
     # The readers still differ from the primaries, so W primaries are not enough.
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old, other), ())})
     placement = Placement(moving, old, zones, lambda _: True, {})
-    assert not placement.write_plan(PartitionId(0), sloppy=True).is_healthy
+    assert not placement.write_plan(PartitionId(0), sloppy=True).all_replicas_healthy
     assert not placement.is_fully_replicated(len(zones))
 
 
@@ -230,7 +232,7 @@ def test_latency_estimate_converges_to_the_95th_percentile(shape, scale_s):
     for number in range(SETTLING + MEASURED):
         sample_s = scale_s * SHAPES[shape](rng)
         if number >= SETTLING:
-            below += sample_s <= latencies.estimate_s[PEER]
+            below += sample_s <= latencies.estimate_s_by_node[PEER]
         latencies.add(PEER, sample_s)
     assert below / MEASURED == pytest.approx(HEDGE_QUANTILE, abs=0.02)
 
@@ -242,7 +244,9 @@ def test_latency_estimate_stays_positive_and_finite(samples_s):
     for sample_s in samples_s:
         latencies.add(PEER, sample_s)
         assert (
-            0 < latencies.estimate_s[PEER] <= max(INITIAL_LATENCY_ESTIMATE_S, 1.05 * max(samples_s))
+            0
+            < latencies.estimate_s_by_node[PEER]
+            <= max(INITIAL_LATENCY_ESTIMATE_S, 1.05 * max(samples_s))
         )
 
 

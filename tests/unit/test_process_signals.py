@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cluster.local import processes
 from cluster.local.supervisor import node_signals_blocked
 from kvnode.errors import CannotStart
-from kvnode.log import LogFile, process_log
+from kvnode.log import LogFile, create_process_logger
 from kvnode.process import Signals, run_program
 
 LONG_S = 60.0
@@ -36,7 +36,7 @@ class Process:
         self.told = asyncio.Event()
         self.ended = []
         file = file or LogFile()
-        log = process_log(lambda _: self.told.set(), file)
+        log = create_process_logger(lambda _: self.told.set(), file)
         self.signals = Signals(log, file, self.ended.append)
         self.signals.begin_serving(drain_s, drain=self.draining.set, stop=self.stopped.set)
 
@@ -113,18 +113,18 @@ def test_only_stop_signals_terminate_a_starting_process():
     """While the process opens its database, a log rotation signal must not terminate it."""
     ended = []
     file = LogFile()
-    Signals(process_log(None, file), file, ended.append)
+    Signals(create_process_logger(None, file), file, ended.append)
     for name in SIGNALS:
         os.kill(os.getpid(), signal.Signals[f"SIG{name}"])
     assert ended == ["SIGINT", "SIGQUIT", "SIGTERM"]
 
 
 STARTS = """
-from kvnode.log import LogFile, process_log
+from kvnode.log import LogFile, create_process_logger
 from kvnode.process import Signals
 
 file = LogFile()
-Signals(process_log(None, file), file, print)
+Signals(create_process_logger(None, file), file, print)
 print("ready")
 """
 

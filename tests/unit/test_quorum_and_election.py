@@ -165,7 +165,7 @@ class Voters:
         self.counts = CoordinatorCounts()
         self.replica = SimpleNamespace(vote=self._vote)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
-        self.voter_unavailable_until_s = -1.0
+        self.assume_voter_down_until_s = -1.0
         self.waiting = []
 
     def request(self, _node, _op, *rest):

@@ -189,7 +189,7 @@ def bucket_of(document_id, encoded):
     if lifetime.family is Family.LASTING:
         return None
     partition = partition_of(document_id, PARTITIONS)
-    return Bucket(lifetime.family, partition, lifetime.ends_at_ms // BUCKET_MS)
+    return Bucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
 
 
 def in_pages(read):

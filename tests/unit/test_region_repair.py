@@ -101,7 +101,7 @@ class Regions:
         refused = target.node in self.down or document_id in self.refused
         if not refused:
             self.entrusted.append((target.node, document_id, encoded))
-        sender.on_sent(target, {0: LOST} if refused else {})
+        sender.on_replica_response(target, {0: LOST} if refused else {})
 
     def connected(self, node):
         return node not in self.down

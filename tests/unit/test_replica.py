@@ -494,7 +494,7 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
         replica.records.put(ID, encoded, lifetime, stored)
         stored = encoded
     over = lifetime is not None and (
-        lifetime.ends_at_ms
+        lifetime.expires_or_purge_at_ms
         < {Family.LASTING: 0, Family.EXPIRING: expiring, Family.DELETED: deleted}[lifetime.family]
     )
     assert replica.remove_obsolete(ID, bucket, expiring=expiring, deleted=deleted) == over
@@ -612,7 +612,9 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
         context,
         EncodedRecords.of([(ID, LIVE)]),
         WritePlan(
-            targets=(ReplicaTarget(NodeId("a1")),), down_without_fallback=(A2,), fallbacks=()
+            targets=(ReplicaTarget(NodeId("a1")),),
+            down_replicas_without_fallback=(A2,),
+            fallbacks=(),
         ),
         WriteOptions(1, sloppy=True),
         60.0,

@@ -289,7 +289,7 @@ async def test_shipping_skips_missing_records_and_schedules_a_repair_for_corrupt
 
 @virtually
 async def test_trace_context_is_propagated_with_shipped_writes(monkeypatch):
-    monkeypatch.setattr(shipping, "CONTEXTS_MAX", 3)
+    monkeypatch.setattr(shipping, "SPAN_CONTEXTS_PER_MESSAGE_MAX", 3)
     regions = Regions(batch_bytes_max=600)
     await regions.write(12)
     of = {number: bytes([number]) * 24 for number in (1, 3, 4, 5, 6, 12)}

@@ -299,7 +299,9 @@ class Recipients:
         (target,), (document_id, encoded) = targets, flat
         self.asked.append((target, document_id))
         held = self.answers[encoded]
-        asyncio.get_running_loop().call_later(-len(self.asked), sender.on_sent, target, {0: held})
+        asyncio.get_running_loop().call_later(
+            -len(self.asked), sender.on_replica_response, target, {0: held}
+        )
 
     def flush(self):
         pass

@@ -22,12 +22,12 @@ from kvnode.rpc.operations import Op
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import TraceSettings
 from kvnode.tracing import (
-    CONTEXT_BYTES,
-    CONTEXTS_MAX,
+    SPAN_CONTEXT_BYTES,
+    SPAN_CONTEXTS_PER_MESSAGE_MAX,
     Span,
     Tracer,
     TraceStore,
-    spans_for_request,
+    find_requested_spans,
     spans_from_wire,
     spans_to_wire,
 )
@@ -105,12 +105,23 @@ def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
     clocks.advance(1.0)
     assert tracer.allows_new_trace()
     assert (
-        len(tracer.begin_from_contexts(bytes(CONTEXT_BYTES * CONTEXTS_MAX), "rpc.merge"))
-        == CONTEXTS_MAX
+        len(
+            tracer.begin_spans_from_contexts(
+                bytes(SPAN_CONTEXT_BYTES * SPAN_CONTEXTS_PER_MESSAGE_MAX), "rpc.merge"
+            )
+        )
+        == SPAN_CONTEXTS_PER_MESSAGE_MAX
     )
-    for contexts in (b"", b"x", bytes(CONTEXT_BYTES * (CONTEXTS_MAX + 1)), "text", None, 7):
+    for contexts in (
+        b"",
+        b"x",
+        bytes(SPAN_CONTEXT_BYTES * (SPAN_CONTEXTS_PER_MESSAGE_MAX + 1)),
+        "text",
+        None,
+        7,
+    ):
         with pytest.raises(ValueError, match=r"(malformed|more than \d+) trace contexts"):
-            tracer.begin_from_contexts(contexts, "rpc.merge")
+            tracer.begin_spans_from_contexts(contexts, "rpc.merge")
 
 
 def test_span_times_are_unaffected_by_wall_clock_steps():
@@ -180,7 +191,7 @@ class OtherNodes:
         tracer = self.tracers[node]
         if tracer is None:
             return Lost("timeout", "", sent=True)
-        return spans_to_wire(spans_for_request(tracer, fields))
+        return spans_to_wire(find_requested_spans(tracer, fields))
 
 
 def views(own, **others):
@@ -229,7 +240,7 @@ def test_malformed_spans_from_another_node_are_skipped(answer):
     """A view must not fail because one node runs another release."""
     assert spans_from_wire([answer]) == [] or isinstance(answer, list)
     with pytest.raises((TypeError, ValueError)):
-        spans_for_request(new_tracer()[0], [answer, None])
+        find_requested_spans(new_tracer()[0], [answer, None])
 
 
 def test_rejects_invalid_query_parameters_and_trace_ids():

@@ -201,7 +201,7 @@ class Console:
         router.add_get("/ui/documents/{id}", self._proxy_document_request)
         router.add_delete("/ui/documents/{id}", self._proxy_document_request)
         if self._authenticator is not None:
-            SignInPage(self._authenticator, self._node.own.id).add_routes(app)
+            SignInPage(self._authenticator, self._node.own_settings.id).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
 
     async def _record_history(self) -> None:
@@ -225,14 +225,14 @@ class Console:
         if request.query.get("cluster", self._short_cluster_id) != self._short_cluster_id:
             raise web.HTTPConflict(
                 text=(
-                    f"Node {self._node.own.id} belongs to a different cluster than the page that "
-                    "linked here. Open /ui to see this node's cluster.\n"
+                    f"Node {self._node.own_settings.id} belongs to a different cluster than the "
+                    "page that linked here. Open /ui to see this node's cluster.\n"
                 )
             )
         async with self._monitor.keep_polling():
             if self._monitor.overview is None:
                 await self._monitor.wait_for_next_poll()
-        page = self._page_template.replace("<!-- node -->", self._node.own.id)
+        page = self._page_template.replace("<!-- node -->", self._node.own_settings.id)
         page = page.replace("<!-- cluster -->", self._short_cluster_id)
         bytes_max = self._node.settings.documents.content_bytes_max
         page = page.replace("<!-- bytes-max -->", str(bytes_max))
@@ -307,7 +307,7 @@ class Console:
 
     async def _proxy_document_request(self, request: web.Request) -> web.Response:
         path = request.path.removeprefix("/ui")
-        own, certificates = self._node.own, self._node.certificates
+        own, certificates = self._node.own_settings, self._node.certificates
         url = f"http{'s' if certificates else ''}://{host_and_port(own.host, own.http_port)}{path}"
         names = ("Content-Type", "Idempotency-Key")
         headers = {name: request.headers[name] for name in names if name in request.headers}

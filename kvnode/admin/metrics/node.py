@@ -60,7 +60,7 @@ def _request_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_idempotent_replays",
         "Keyed creates that returned the existing document for their key.",
-        counts.replays,
+        counts.key_replays,
     )
     yield counter(
         "stele_idempotency_conflicts",
@@ -350,13 +350,16 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_under_replicated_partitions",
         "Partitions of this region with at least one replica down.",
-        node.placement.under_replicated(),
+        node.placement.under_replicated_partition_count(),
     )
     ring = node.placement.ring
     yield gauge(
         "stele_partitions_without_quorum",
         "Partitions of this region without a majority of their replicas up.",
-        round(ring.partitions * (1 - node.placement.quorum_share(ring.copies // 2 + 1))),
+        round(
+            ring.partitions
+            * (1 - node.placement.fraction_of_partitions_with_quorum(ring.copies // 2 + 1))
+        ),
     )
     yield gauge(
         "stele_trouble",

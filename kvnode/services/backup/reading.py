@@ -305,7 +305,7 @@ class BackupReader(Component):
         if lifetime.family is Family.LASTING:
             number = tail_of(document_id)
         else:
-            number = lifetime.ends_at_ms // self._replica.lifecycle.bucket_ms
+            number = lifetime.expires_or_purge_at_ms // self._replica.lifecycle.bucket_ms
         line = msgspec.json.encode(record_to_line(document_id, encoded)) if lines else b""
         return Row(document_id, digest_of(document_id, encoded), lifetime.family, number, line)
 

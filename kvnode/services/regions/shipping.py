@@ -42,7 +42,7 @@ from kvnode.services.backoff import Backoff
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work, wake
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partition_of
-from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
+from kvnode.tracing import SPAN_CONTEXTS_PER_MESSAGE_MAX, TRACE_ID_BYTES, OpenSpan
 
 #: The most batches in flight at once.
 _BATCHES_IN_FLIGHT_MAX: Final = 4
@@ -200,7 +200,7 @@ class Shipping(OutboxReader):
             return self._requester.send(target, Op.SHIP, [codec, packed], len(packed))
         spans = [
             self._context.tracer.begin("rpc.ship", "client", parent=context)
-            for context in batch.trace_contexts[:CONTEXTS_MAX]
+            for context in batch.trace_contexts[:SPAN_CONTEXTS_PER_MESSAGE_MAX]
         ]
         for span in spans:
             span.set_attributes(peer=target, region=self._target_region, records=len(batch.records))

@@ -77,4 +77,4 @@ class RemovalVerifier(Component):
         if lifetime.family is DELETED or lifetime.created_at_ms > removal_time_ms:
             return False
         past_ms = max(removal_time_ms, self._replica.lifecycle.passed_on_all_clocks_ms())
-        return lifetime.family is LASTING or lifetime.ends_at_ms > past_ms
+        return lifetime.family is LASTING or lifetime.expires_or_purge_at_ms > past_ms

@@ -46,7 +46,7 @@ def writes_dated_by_a_suspect_clock(records, *_):
     return records
 
 
-@instead(coordinator, "require_clock_independent", "I31: ", _HISTORIES)
+@instead(coordinator, "require_clock_independent_result", "I31: ", _HISTORIES)
 def expiry_decided_by_a_wrong_clock(fetched, *_):
     """A node that knows that its clock is wrong serves all reads."""
     return fetched
@@ -107,7 +107,9 @@ def tombstones_swept_before_their_deadline(self, partition, first_retained_ttl_b
 @instead(Lifecycle, "admit", r"== \[\]", _DEADLINE)
 def tombstones_dropped_before_their_deadline(self, original, partition, lifetime, vouched):
     """A new tombstone below the purge mark is acknowledged and not stored."""
-    is_below = lifetime.ends_at_ms // self.bucket_ms < self.purge_state(partition).purged_up_to
+    is_below = (
+        lifetime.expires_or_purge_at_ms // self.bucket_ms < self.purge_state(partition).purged_up_to
+    )
     if lifetime.family is DELETED and is_below:
         return Admission.OBSOLETE
     return original(self, partition, lifetime, vouched=vouched)

@@ -179,7 +179,7 @@ def create_beats_tombstone(a, b):
     return b if b.create is not None and a.create is None else merge(a, b)
 
 
-@instead(KeyedCreates, "_elect", "I8: |I9: |I12: ", played(random_history, 10))
+@instead(KeyedCreates, "_elect_record_to_store", "I8: |I9: |I12: ", played(random_history, 10))
 async def election_skipped(self, document_id, record, *_):
     """Conflicting creates of a key are merged without an election, even in strong mode."""
     return record
@@ -217,7 +217,7 @@ def fast_election_ignores_other_votes(self, original, pairs):
 def record_sent_before_the_vote_is_durable(self, original):
     """A power loss can erase the coordinator's vote, so a conflicting create may also win."""
     original(self)
-    self._context.loop.call_soon(self._send)
+    self._context.loop.call_soon(self._send_records_to_peers)
 
 
 @instead(
@@ -251,16 +251,16 @@ def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
 
 @instead(
     Read,
-    "_repair",
+    "_repair_stale_replicas",
     "a majority of its replicas do not have it",
     partial(test_reads.test_quorum_read_repairs_a_document_found_on_only_one_replica, 0),
 )
 def stale_replicas_not_repaired(self, merged, *_, **__):
     """Reads report stale replicas as repaired without repairing them."""
-    stale = [node for node, record in self._owner_records if record != merged]
-    self._owner_records, self._repairs_in_flight = [], len(stale)
+    stale = [node for node, record in self._replica_records if record != merged]
+    self._replica_records, self._repairs_in_flight = [], len(stale)
     for node in stale:
-        self._context.loop.call_soon(self.on_sent, ReplicaTarget(node), {})
+        self._context.loop.call_soon(self.on_replica_response, ReplicaTarget(node), {})
 
 
 @ablation("I12: ", played(random_history, 1))
@@ -400,9 +400,9 @@ def repair_stops_after_one_page(self, original, op, fields, size_bytes=0):
 @instead(Placement, "adopt", "3 are required", partial(_STANDS_IN, 0))
 def stale_fallbacks_kept_after_layout_change(self, original, *new):
     """The coordinator keeps using the fallback nodes of the previous layout."""
-    before = getattr(self, "_fallbacks", {})
+    before = getattr(self, "_fallbacks_by_partition", {})
     original(self, *new)
-    self._fallbacks = before
+    self._fallbacks_by_partition = before
 
 
 @instead(wire, "creating", "assert", partial(_LOST, 0, test_python_client.CREATES["create_many"]))

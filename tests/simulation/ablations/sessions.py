@@ -8,7 +8,7 @@ from docservice.session import Session
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import OtherRegions
-from kvnode.record import SeenCreate, region_tag
+from kvnode.record import SeenVersion, region_tag
 from kvnode.rpc.requests import request_in_turn
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
@@ -39,7 +39,7 @@ def deletions_not_kept_in_the_token(self, original, document_id, known):
         original(self, document_id, known)
 
 
-@instead(SeenCreate, "is_satisfied_by", "I14: ", played(random_sessions, 2))
+@instead(SeenVersion, "is_satisfied_by", "I14: ", played(random_sessions, 2))
 def absence_satisfies_the_session(self, original, record):
     """A read returns 404 if a majority lacks the document, even if the session has seen it."""
     return record is None or original(self, record)
@@ -59,7 +59,7 @@ def session_read_stops_at_a_majority(self):
 
 
 @instead(
-    SeenCreate,
+    SeenVersion,
     "is_satisfied_by",
     "DID NOT RAISE",
     partial(test_sessions.test_session_never_reads_the_losing_version_of_a_key_conflict, 0),
@@ -117,7 +117,7 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 def session_not_sent_to_other_region(patch):
     """The other region does not receive the session's state, and reads only one replica."""
     without_comparing(patch)
-    patch.setattr(SeenCreate, "fields", None)
+    patch.setattr(SeenVersion, "fields", None)
 
 
 @instead(

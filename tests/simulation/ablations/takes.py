@@ -72,7 +72,7 @@ def one_vote_wins(patch):
 
 @instead(
     take,
-    "electorates_of",
+    "voters_by_region",
     _TWO_WINNERS,
     _played(test_takes.test_take_request_fails_until_an_unreachable_region_is_declared_gone),
 )
@@ -84,7 +84,7 @@ def takes_in_one_region(original, context, document_id):
 
 @instead(
     take,
-    "electorates_of",
+    "voters_by_region",
     _TWO_WINNERS,
     _played(test_takes.test_take_request_fails_if_the_network_splits_in_half_during_rebalancing),
 )

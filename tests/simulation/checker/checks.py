@@ -53,7 +53,7 @@ import msgspec
 
 from docservice.documents import Created, DocumentDeleted, DocumentNotFound, Found
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
-from kvnode.record import Record, SeenCreate
+from kvnode.record import Record, SeenVersion
 from kvnode.store import Stored
 from tests.simulation.checker.history import Kind, NoAnswer, Refused
 
@@ -226,7 +226,8 @@ def _deletes(deletes, creates, found, evidence):
                 continue
             left = _left(delete, evidence, op)
             strict = (
-                not op.options.sloppy and left + op.heard(op.answer.read_result.answered) > copies
+                not op.options.sloppy
+                and left + op.heard(op.answer.read_result.response_count) > copies
             )
             if strict and _after(op, delete):
                 yield "I3", f"still there: {op}, after {delete}"
@@ -249,7 +250,9 @@ def _reported_deletions(operations, found, evidence):
         purged_s = evidence.purged_s.get(gone.document_id, inf)
         left = gone.options.quorum - evidence.atlas.destroyed_since(gone.document_id, 0)
         for op in _that_meet(found, gone, evidence):
-            overlaps = left + op.heard(op.answer.read_result.answered) > evidence.bounds.copies
+            overlaps = (
+                left + op.heard(op.answer.read_result.response_count) > evidence.bounds.copies
+            )
             is_same_life = not created_after(op.answer.create, purged_s, evidence.bounds)
             if overlaps and is_same_life and not op.options.sloppy and _after(op, gone):
                 yield "I33", f"back again: {op}, after {gone}"
@@ -421,8 +424,8 @@ def _older(before, op, evidence):
             return None if excused else "absent"
         if isinstance(op.answer, Found):
             create = op.answer.create
-            seen_create = SeenCreate(
-                shown.created_at_ms, shown.checksum[: SeenCreate.CHECKSUM_PREFIX_BYTES]
+            seen_create = SeenVersion(
+                shown.created_at_ms, shown.checksum[: SeenVersion.CHECKSUM_PREFIX_BYTES]
             )
             newer = seen_create.is_satisfied_by(Record(create)) or created_after(
                 create, purged_s, evidence.bounds

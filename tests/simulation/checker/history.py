@@ -123,7 +123,7 @@ class Operation(msgspec.Struct, eq=False):
     def stored(self):
         if self.won:
             votes = self.answer.read_result
-            return Stored(votes.record, votes.answered, votes.required, votes.copies, 0)
+            return Stored(votes.record, votes.response_count, votes.required, votes.copies, 0)
         if not isinstance(self.answer, Created):
             return self.answer if isinstance(self.answer, Stored) else None
         acks = self.answer.acks
@@ -158,7 +158,7 @@ class Operation(msgspec.Struct, eq=False):
                 again = "again, " if replayed else ""
                 return f"created, {again}{stored.acked} acked, {stored.hints} of them hints"
             case Found(create=create, read_result=fetched):
-                return f"found {create.content!r}, {fetched.answered} answered"
+                return f"found {create.content!r}, {fetched.response_count} answered"
             case Stored(acked=acked, hints=hints):
                 return f"deleted, {acked} acked, {hints} of them hints"
             case None:
